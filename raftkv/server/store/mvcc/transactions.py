@@ -37,6 +37,7 @@ from raftkv.wire.commands import (
     Answer,
     Command,
 )
+from raftkv.wire.layouts import DeleteCommand
 
 _END: Final[Command] = [-1]
 
@@ -91,13 +92,12 @@ def _plan(mvcc: Mvcc, command: Command, revision: Revision | None = None) -> Ste
         kind: int = operation[0]
         if kind != TXN:
             continue
-        compares: list[Command] = operation[2]
+        _, _, compares, success, failure = operation
         succeeded = True
         for compare in compares:
             if mvcc.has_worked_a_step():
                 yield from _pause(mvcc, revision)
-            key: bytes = compare[2]
-            range_end: bytes = compare[4]
+            _, _, key, _, range_end = compare
             is_now = revision is None or revision == mvcc.revision
             if not range_end:
                 record = mvcc.get(key) if revision is None else mvcc.get_at(key, revision)
@@ -112,7 +112,7 @@ def _plan(mvcc: Mvcc, command: Command, revision: Revision | None = None) -> Ste
             if not succeeded:
                 break
         plan.outcomes.append(succeeded)
-        branch: list[Command] = operation[3] if succeeded else operation[4]
+        branch: list[Command] = success if succeeded else failure
         waiting.append(_END)
         for inner in reversed(branch):
             waiting.append(inner)  # noqa: PERF402 (compiled, this loop needs no iterator)
@@ -128,9 +128,10 @@ def _pause(mvcc: Mvcc, revision: Revision | None) -> Steps[None]:
 
 def _holds(compare: Command, record: bytes | None) -> bool:
     """Evaluate a compare for one key. A missing key has no value, and its revisions, version and lease are 0."""
-    result: int = compare[0]
-    target: int = compare[1]
-    operand: Any = compare[3] or 0
+    result: int
+    target: int
+    result, target, _, given, _ = compare
+    operand: Any = given or 0
     actual: Any
     if target == COMPARE_VALUE:
         if record is None:
@@ -155,7 +156,8 @@ def _holds_for_all(mvcc: Mvcc, compare: Command, revision: Revision | None) -> S
     """Evaluate a compare for each key of its range. An empty range is treated like a missing key."""
     is_empty = True
     mvcc.work += RANGE_WORK
-    for number, records in enumerate(operations.pieces(mvcc, compare[2], compare[4], revision)):
+    _, _, key, _, range_end = compare
+    for number, records in enumerate(operations.pieces(mvcc, key, range_end, revision)):
         if number:
             yield from _pause(mvcc, revision)
         mvcc.count_bytes(sum(map(len, records)))
@@ -172,12 +174,11 @@ def _check_puts(mvcc: Mvcc, plan: Plan) -> None:
         if kind == DELETE_RANGE:
             deletes.append(operation)
         elif kind == PUT:
-            key: bytes = operation[2]
-            flags: int = operation[5]
+            _, _, key, _, lease, flags = operation
             if flags & (IGNORE_VALUE | IGNORE_LEASE) and (_is_deleted(key, deletes) or mvcc.get(key) is None):
                 raise KeyNotFound("ignore_value and ignore_lease need an existing key")
-            if operation[4]:
-                mvcc.leases.check(operation[4], key)
+            if lease:
+                mvcc.leases.check(lease, key)
 
 
 def _is_deleted(key: bytes, deletes: list[Command]) -> bool:
@@ -187,8 +188,9 @@ def _is_deleted(key: bytes, deletes: list[Command]) -> bool:
     only such a delete can match here. etcd panics in that case.
     """
     for delete in deletes:
-        end = range_bound(delete[2], delete[3])
-        if delete[2] <= key and (end is None or key < end):
+        earlier = DeleteCommand(*delete)
+        end = range_bound(earlier.key, earlier.range_end)
+        if earlier.key <= key and (end is None or key < end):
             return True
     return False
 
@@ -197,7 +199,7 @@ def _check_ranges(mvcc: Mvcc, plan: Plan) -> None:
     for operation in plan.operations:
         kind: int = operation[0]
         if kind == RANGE:
-            revision: int = operation[5]
+            _, _, _, _, _, revision, _, _, _, _, _, _ = operation
             if revision > 0:
                 check_revision(mvcc, revision)
             elif revision < 0 and revision < mvcc.compact_revision:
@@ -237,7 +239,8 @@ def _execute(
             if not size.is_dropped:
                 responses.append([PUT, mvcc.revision_in_progress(), previous])
         elif kind == DELETE_RANGE:
-            if operation[3]:
+            _, _, _, range_end, _ = operation
+            if range_end:
                 mvcc.work += RANGE_WORK
                 count, previous_all = yield from operations.delete_range(mvcc, operation, size)
             else:
