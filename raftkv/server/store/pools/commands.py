@@ -28,7 +28,9 @@ from raftkv.server.store.mvcc.records import create_revision_of
 from raftkv.server.store.pools.model import Amounts, Pool, Request, grace_ms, settings_of
 from raftkv.server.store.pools.schedule import choose_grants
 from raftkv.server.store.steps import Steps
+from raftkv.wire.admin_layouts import NamedCommand
 from raftkv.wire.commands import OK, Answer, Command
+from raftkv.wire.layouts import view
 from raftkv.wire.pool_changes import changed_settings
 from raftkv.wire.pools import (
     CREATE,
@@ -130,7 +132,7 @@ def _with_machines(state: "State", name: str, pool: Pool, listed: dict[str, Amou
 def delete_pool(state: "State", command: Command) -> Steps[Answer]:
     """POOL_DELETE: delete a pool."""
     validate(command, state.cluster.settings)
-    name = command[2]
+    name = view(NamedCommand, command).name
     pools = state.pools
     if name not in pools.pools:
         raise PoolNotFound(f"there is no pool {name!r}")
@@ -148,12 +150,12 @@ def request_grant(state: "State", command: Command) -> Steps[Answer]:
     If the same request exists already, the answer is its current state. POOL_ASK also changes its options.
     """
     validate(command, state.cluster.settings)
-    _, _, request_id, lease, _, _ = command
+    _, _, request_id, lease, _, options = command
     pools = state.pools
     yield from pools.sync(state.mvcc.events)
     request = _request_of(state, command)
     known = pools.requests.get(request_id)
-    restarts = command[5].get("restart", False)
+    restarts = options.get("restart", False)
     if restarts and (known is None or known.waits or known.notice_ms):
         raise PoolRequestNotFound(f"request {request_id!r} has no grant whose run limit could begin again")
     if known is not None:
