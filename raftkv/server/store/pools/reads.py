@@ -17,7 +17,9 @@ from raftkv.server.store.pools.model import Pool, Request, settings_of, weight_m
 from raftkv.server.store.pools.pools import Pools
 from raftkv.server.store.pools.requests import Requests
 from raftkv.server.store.pools.schedule import Decision, Reason, explain
+from raftkv.wire.admin_layouts import NamedCommand, PoolQueueCommand
 from raftkv.wire.commands import OK, Answer
+from raftkv.wire.layouts import view
 from raftkv.wire.pools import POOL_QUEUE, POOL_WHY, POOLS
 
 # A listing of a pool's queue can say how much of a resource a waiting request wants, and how much is free. For requests
@@ -44,13 +46,16 @@ def read_pools(
     if kind == POOLS:
         return [OK, revision, [_pool_map(requests.lines[name]) for name in sorted(pools.pools)]]
     if kind == POOL_WHY:
-        request = requests.get(command[2])
+        asked = view(NamedCommand, command)
+        request = requests.get(asked.name)
         if request is None:
-            raise PoolRequestNotFound(f"there is no request {command[2]!r}")
+            raise PoolRequestNotFound(f"there is no request {asked.name!r}")
         found = _why(requests, request, clock_ms, store_format)
         return [OK, revision, found | _request_map(request, max(clock_ms, now_ms))]
     assert kind == POOL_QUEUE, "there are three reads"
-    cursor = QueueCursor(requests, revision, clock_ms, store_format, command[2], waiting_max, now_ms)
+    cursor = QueueCursor(
+        requests, revision, clock_ms, store_format, PoolQueueCommand(*command).pool, waiting_max, now_ms
+    )
     while not cursor.step():
         pass
     return cursor.answer()
