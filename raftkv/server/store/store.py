@@ -45,6 +45,7 @@ from raftkv.server.store.state import State
 from raftkv.server.store.steps import KEYS_PER_STEP, Steps
 from raftkv.server.store.watch.delivery import WatchHub
 from raftkv.server.support.checksums import crc32
+from raftkv.wire.admin_layouts import PoolQueueCommand
 from raftkv.wire.commands import GET, LEASES, LIMITS, OK, RANGE, READ_TXN, Answer, Command, decode_batch
 from raftkv.wire.pools import POOL_QUEUE, POOL_QUEUE_HEAD, POOL_READS
 from raftkv.wire.settings import LimitsInForce, settings_of
@@ -448,9 +449,10 @@ class Store:
         if kind in AUTH_READS:
             return read_auth(state, command)
         if kind == POOL_QUEUE_HEAD:
-            listing = [POOL_QUEUE, *command[1:3]]
+            head = PoolQueueCommand(*command)
+            listing = [POOL_QUEUE, head.flags, head.pool]
             return read_pools(
-                state.pools, self.revision, state.clock_ms, state.cluster.format, listing, command[3], now_ms
+                state.pools, self.revision, state.clock_ms, state.cluster.format, listing, head.waiting_max, now_ms
             )
         if kind in POOL_READS:
             return read_pools(state.pools, self.revision, state.clock_ms, state.cluster.format, command, None, now_ms)
@@ -463,9 +465,15 @@ class Store:
         """
         state = self._state
         validate(command, state.cluster.settings)
-        most = command[3] if command[0] == POOL_QUEUE_HEAD else None
+        asked = PoolQueueCommand(*command)
         return QueueCursor(
-            state.pools.requests, self.revision, state.clock_ms, state.cluster.format, command[2], most, now_ms
+            state.pools.requests,
+            self.revision,
+            state.clock_ms,
+            state.cluster.format,
+            asked.pool,
+            asked.waiting_max,
+            now_ms,
         )
 
     def range_cursor(self, command: Command) -> Cursor:
