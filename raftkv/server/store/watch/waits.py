@@ -23,6 +23,7 @@ from raftkv.server.store.mvcc.mvcc import Mvcc
 from raftkv.server.store.mvcc.records import DELETE_EVENT, HEADER_BYTES, POSITION_BYTES, key_of, key_value, revision_of
 from raftkv.server.store.tally import Tally
 from raftkv.wire.commands import OK, Answer, failure
+from raftkv.wire.layouts import WaitCommand
 from raftkv.wire.watching import UNTIL_CHANGED, UNTIL_DIFFERS, UNTIL_EXISTS
 
 ENDED_KEPT_MAX: Final = 1_024
@@ -191,7 +192,8 @@ class Waits:
 
         Raises the errors of Access.check if the user may not read these keys.
         """
-        name = (*command[1:3], *command[3], command[4])
+        asked = WaitCommand(*command)
+        name = (asked.condition, asked.needs_all, *asked.keys, asked.after)
         condition = self._conditions.get(name)
         mvcc, last = self._mvcc, self._last_met
         if mvcc is not None:
