@@ -50,6 +50,7 @@ from raftkv.wire.commands import (
     error_of,
     failure,
 )
+from raftkv.wire.layouts import KeepAliveCommand, LeaseGrantAnswer, view
 from raftkv.wire.pools import POOL_TICK
 from raftkv.wire.protocol import KEEP_ALIVE, MEMBERS, PING, STATUS, WAIT, WATCH_CREATE, WATCH_EVENTS
 from raftkv.wire.validate import validate
@@ -334,7 +335,7 @@ class Cluster:
     def _execute(self, command: Command) -> Answer:
         operation = command[0]
         if operation == KEEP_ALIVE:
-            return [OK, self.store.revision, [self._renew(lease_id) for lease_id in command[1]]]
+            return [OK, self.store.revision, [self._renew(lease_id) for lease_id in KeepAliveCommand(*command).leases]]
         if operation == LEASE_TTL:
             return self._time_to_live(command)
         if operation == PING:
@@ -361,7 +362,7 @@ class Cluster:
         data = encode_batch(at_ms, [[session, register, ack_below, None, 0, [command]]])
         ((answer,),) = self.store.apply(Entry(self.store.applied_index + 1, 1, ENTRY_COMMANDS, data))
         if (command[2] if command[0] == RESERVED else command)[0] == LEASE_GRANT and answer[0] == OK:
-            self._renew(answer[2])
+            self._renew(view(LeaseGrantAnswer, answer).lease)
         if (pool_deadline_ms := self.store.pool_deadline_ms) is not None:
             self.expect(pool_deadline_ms / 1000 - self.started_at)
         if self._upkeep is not None and self.store.leases.lost_keys:
