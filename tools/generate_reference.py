@@ -11,7 +11,7 @@ from typing import Callable, Iterable
 
 from raftkv.errors import all_codes
 from raftkv.server.config.settings import SETTINGS
-from raftkv_cli.help import option_row, synopsis
+from raftkv_cli.parsing.help import option_row, synopsis
 from raftkv_cli.spec import Verb
 from raftkv_cli.verbs import load_verb
 

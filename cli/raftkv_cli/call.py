@@ -5,11 +5,11 @@ from contextlib import ExitStack
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Callable, Iterable, Iterator, Mapping, Sequence, TypeVar
 
-from raftkv_cli.connect import open_client
+from raftkv_cli.connection.connect import open_client
+from raftkv_cli.connection.settings import Settings
 from raftkv_cli.converters import converted, split_list
 from raftkv_cli.exit_codes import UsageError
 from raftkv_cli.output import at_once, write_bytes, write_json, write_line, write_message, write_table
-from raftkv_cli.settings import Settings
 
 if TYPE_CHECKING:
     from raftkv import Client

@@ -20,7 +20,7 @@ from typing import Any, Callable, NamedTuple, Sequence
 from raftkv.client.sansio.endpoints import split_address
 from raftkv.server.transport.addresses import LISTENING_SOCKET
 from raftkv_cli import parent_death
-from raftkv_cli.probe import probe
+from raftkv_cli.connection.probe import probe
 from raftkv_cli.spec import Failed
 
 LAYOUT_FILE = "cluster.json"

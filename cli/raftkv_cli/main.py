@@ -12,8 +12,9 @@ from typing import NamedTuple, Sequence
 from raftkv.errors import RaftKVError
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
+from raftkv_cli.connection.settings import Settings, resolve_settings
 from raftkv_cli.output import is_interactive, lease_name, silence_stdout, write_message
-from raftkv_cli.parse import (
+from raftkv_cli.parsing.parse import (
     GLOBAL_OPTIONS,
     HELP,
     ParsedArgs,
@@ -26,7 +27,6 @@ from raftkv_cli.parse import (
     suggestion,
     verb_options,
 )
-from raftkv_cli.settings import Settings, resolve_settings
 from raftkv_cli.signals import ReaderGone, Terminated, signals_as_exceptions
 from raftkv_cli.spec import Failed, Option, UsageError, Verb
 from raftkv_cli.verbs import VERBS, load_verb
@@ -124,7 +124,7 @@ def main(argv: Sequence[str]) -> int:
 
 
 def with_verb(before: ParsedArgs) -> ParsedArgs:
-    """Translates a command of another tool, such as `endpoint status`, to the equivalent verb (habits.py).
+    """Translates a command of another tool, such as `endpoint status`, to the equivalent verb (other_tools.py).
 
     It also accepts a verb in capital letters.
     """
@@ -132,7 +132,7 @@ def with_verb(before: ParsedArgs) -> ParsedArgs:
         before = before._replace(arguments=[before.arguments[0].lower()])
     if not before.arguments or before.arguments[0] in VERBS:
         return before
-    from raftkv_cli.habits import same_verb
+    from raftkv_cli.parsing.other_tools import same_verb
 
     words = [*before.arguments, *before.rest]
     verb, count = same_verb(words)
@@ -144,7 +144,7 @@ def unknown_verb(name: str) -> UsageError:
 
     Spelling suggestions name only read-only verbs, because a user may run a suggestion without checking it.
     """
-    from raftkv_cli.habits import READ_ONLY_VERBS, UNKNOWN_VERB_ADVICE
+    from raftkv_cli.parsing.other_tools import READ_ONLY_VERBS, UNKNOWN_VERB_ADVICE
 
     if name in UNKNOWN_VERB_ADVICE:
         return UsageError(f"there is no verb {name}: use {UNKNOWN_VERB_ADVICE[name]}")
@@ -212,7 +212,7 @@ def cluster_settings(options: dict[str, object]) -> Settings:
 
 
 def overview_plan(*, asked: bool) -> Plan:
-    from raftkv_cli.help import overview
+    from raftkv_cli.parsing.help import overview
 
     if not asked and not is_interactive():
         raise UsageError(f"a verb is missing: {', '.join(VERBS)}")
@@ -220,7 +220,7 @@ def overview_plan(*, asked: bool) -> Plan:
 
 
 def help_plan(verb: Verb) -> Plan:
-    from raftkv_cli.help import verb_help
+    from raftkv_cli.parsing.help import verb_help
 
     if verb.parses_itself:
         return Plan(verb, Call({}, {}, "value", Settings(), ("--help",)))
@@ -238,7 +238,7 @@ def print_refusal(name: str, error: RaftKVError, writes: bool, call: Call | None
             "otherwise `raftkv doctor` says what is missing"
         )
     elif error.code == "job_not_found" and call is not None:
-        from raftkv_cli.habits import queue_advice
+        from raftkv_cli.parsing.other_tools import queue_advice
 
         text += queue_advice(error.message, call.options)
     elif error.code == "not_acquired" and call is not None and code == exit_codes.NOT_DONE:

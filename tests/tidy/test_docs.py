@@ -12,7 +12,7 @@ import raftkv
 from raftkv.errors import all_codes
 from raftkv.wire.versions import SINCE, show_version
 from raftkv_cli.exit_codes import NOT_DONE_CODES
-from raftkv_cli.parse import GLOBAL_OPTIONS
+from raftkv_cli.parsing.parse import GLOBAL_OPTIONS
 from raftkv_cli.verbs import VERBS, load_verb
 from tests.public import public_objects
 

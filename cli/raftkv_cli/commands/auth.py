@@ -2,7 +2,7 @@
 
 from raftkv.client.sansio.diagnosis import exposed_ports
 from raftkv_cli.call import Call
-from raftkv_cli.connect import is_etcd
+from raftkv_cli.connection.connect import is_etcd
 from raftkv_cli.output import write_message
 from raftkv_cli.spec import Action, Verb
 

@@ -9,9 +9,9 @@ from contextlib import suppress
 from raftkv.errors import NotHeld
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
-from raftkv_cli.holding import LEFTOVERS, run_command
+from raftkv_cli.holds.holding import LEFTOVERS, run_command
+from raftkv_cli.holds.waiting import CONFLICT, VERBOSE, WAIT, wait_to_acquire
 from raftkv_cli.spec import Action, Argument, Verb, integer_at_least
-from raftkv_cli.waiting import CONFLICT, VERBOSE, WAIT, wait_to_acquire
 
 
 def close(call: Call) -> None:

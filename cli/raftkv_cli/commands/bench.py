@@ -19,7 +19,7 @@ from raftkv.errors import from_code
 from raftkv_cli import exit_codes, parent_death
 from raftkv_cli.bench_worker import KEY_PREFIX, Plan
 from raftkv_cli.call import Call
-from raftkv_cli.connect import client_arguments
+from raftkv_cli.connection.connect import client_arguments
 from raftkv_cli.extras import require_posix
 from raftkv_cli.output import is_terminal
 from raftkv_cli.spec import Argument, Failed, OneOf, Option, UsageError, Verb, integer_at_least, positive_seconds

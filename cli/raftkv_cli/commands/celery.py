@@ -15,7 +15,7 @@ from raftkv.client.recipes.celery_queues import (
 )
 from raftkv.errors import KeyNotFound
 from raftkv_cli.call import Call
-from raftkv_cli.console import answers, to_id
+from raftkv_cli.connection.console import answers, to_id
 from raftkv_cli.output import at_once, clock, lease_name, named_bytes, readable, write_json, write_line, write_table
 from raftkv_cli.spec import Action, Argument, Option, UsageError, Verb, integer_at_least
 

@@ -9,9 +9,9 @@ from contextlib import suppress
 from typing import Any, Mapping, Sequence
 
 from raftkv_cli.call import Call
+from raftkv_cli.connection.settings import resolve_settings
 from raftkv_cli.output import write_bytes, write_line
-from raftkv_cli.parse import GLOBAL_OPTIONS, action_word, all_options, parse_args
-from raftkv_cli.settings import resolve_settings
+from raftkv_cli.parsing.parse import GLOBAL_OPTIONS, action_word, all_options, parse_args
 from raftkv_cli.spec import Argument, OneOf, Option, UsageError, Verb
 from raftkv_cli.verbs import VERBS, load_verb
 
@@ -106,7 +106,7 @@ def names(verb: Verb, typed: Sequence[str], option: str, last: str) -> list[str]
     """
     from urllib.parse import quote
 
-    from raftkv_cli.console import answers, to_id
+    from raftkv_cli.connection.console import answers, to_id
 
     try:
         parsed, command = parse_args(typed, options_of(verb)), verb.name.split()

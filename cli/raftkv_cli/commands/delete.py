@@ -5,8 +5,8 @@ import os
 from raftkv.wire.commands import prefix_range_end
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call, one_row
-from raftkv_cli.connect import OPEN_END
-from raftkv_cli.guards import GUARD, writer
+from raftkv_cli.connection.connect import OPEN_END
+from raftkv_cli.holds.guards import GUARD, writer
 from raftkv_cli.spec import Argument, Option, UsageError, Verb
 
 BATCH_KEYS = 1_000

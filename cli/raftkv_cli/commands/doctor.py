@@ -21,7 +21,7 @@ from raftkv.wire import causes
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.commands.status import size_text
-from raftkv_cli.connect import require_raftkv
+from raftkv_cli.connection.connect import require_raftkv
 from raftkv_cli.extras import explaining_missing_packages, require_linux
 from raftkv_cli.output import readable, write_line, write_table
 from raftkv_cli.spec import Option, UsageError, Verb

@@ -10,9 +10,9 @@ from raftkv.client.blocking.election import Election
 from raftkv.client.recipes.base.owners import process_name
 from raftkv.client.recipes.election import Leader
 from raftkv_cli import exit_codes
-from raftkv_cli.breaking import break_hold
 from raftkv_cli.call import Call
-from raftkv_cli.holding import TTL_SECONDS, HoldingVerb
+from raftkv_cli.holds.breaking import break_hold
+from raftkv_cli.holds.holding import TTL_SECONDS, HoldingVerb
 from raftkv_cli.output import named_bytes, readable
 from raftkv_cli.signals import while_output_is_read
 from raftkv_cli.spec import Argument, Option, UsageError, Verb

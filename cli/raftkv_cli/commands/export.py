@@ -12,10 +12,10 @@ from raftkv.client.sansio import requests
 from raftkv.common.limits import MIB
 from raftkv.errors import Compacted, PermissionDenied
 from raftkv_cli.call import Call, one_row
-from raftkv_cli.key_lines import INCOMPLETE, INTERNAL_PREFIXES, format_line, internal_keys_note, keys_text
 from raftkv_cli.output import is_interactive, is_terminal, silence_stdout, write_bytes, write_message
 from raftkv_cli.progress import ProgressLine
 from raftkv_cli.spec import Argument, Option, UsageError, Verb, integer_at_least
+from raftkv_cli.transfer.key_lines import INCOMPLETE, INTERNAL_PREFIXES, format_line, internal_keys_note, keys_text
 
 FIRST_PAGE_KEYS = 16
 PAGE_KEYS_MAX = 1_000

@@ -6,7 +6,7 @@ from typing import Sequence
 from raftkv.client.results import KeyValue, RangeResult
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call, one_row
-from raftkv_cli.connect import OPEN_END
+from raftkv_cli.connection.connect import OPEN_END
 from raftkv_cli.output import is_interactive, kv_document, lease_name, readable, write_message
 from raftkv_cli.spec import Argument, OneOf, Option, UsageError, Verb, integer_at_least
 

@@ -7,9 +7,9 @@ from raftkv.client.tls import TlsConnector
 from raftkv.errors import ClusterMismatch, RaftKVError
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
-from raftkv_cli.connect import require_raftkv
-from raftkv_cli.probe import ProbeReply, probe_all
-from raftkv_cli.settings import Settings
+from raftkv_cli.connection.connect import require_raftkv
+from raftkv_cli.connection.probe import ProbeReply, probe_all
+from raftkv_cli.connection.settings import Settings
 from raftkv_cli.spec import Verb
 
 MISDIRECTED = 421  # HTTP status 421, Misdirected Request

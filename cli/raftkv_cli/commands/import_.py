@@ -13,14 +13,14 @@ from raftkv.client.results import KeyValue
 from raftkv.common.printable import json_line
 from raftkv.errors import PermissionDenied, RaftKVError
 from raftkv_cli.call import Call, one_row
-from raftkv_cli.connect import is_etcd, open_client
-from raftkv_cli.import_file import CHANGE, CREATE, SKIP, UNCHANGED, ImportFile, open_import_file
-from raftkv_cli.import_target import Target
+from raftkv_cli.connection.connect import is_etcd, open_client
 from raftkv_cli.input import source
-from raftkv_cli.key_lines import Record, internal_keys_note, keys_text
 from raftkv_cli.output import named_bytes, readable, shortened, write_bytes, write_message
 from raftkv_cli.progress import ProgressLine
 from raftkv_cli.spec import Argument, Failed, Option, UsageError, Verb, positive_seconds
+from raftkv_cli.transfer.import_file import CHANGE, CREATE, SKIP, UNCHANGED, ImportFile, open_import_file
+from raftkv_cli.transfer.import_target import Target
+from raftkv_cli.transfer.key_lines import Record, internal_keys_note, keys_text
 
 NOTHING_CHANGED = "nothing was changed"
 PRINTED_AT_ONCE = 1_000

@@ -7,9 +7,9 @@ from raftkv.errors import InvalidRequest
 from raftkv.server.config.settings import BY_NAME, LIMITS_PREFIX
 from raftkv.wire.limit_changes import RULES, check_name
 from raftkv_cli.call import Call
-from raftkv_cli.connect import require_raftkv
+from raftkv_cli.connection.connect import require_raftkv
 from raftkv_cli.converters import converted
-from raftkv_cli.parse import suggestion
+from raftkv_cli.parsing.parse import suggestion
 from raftkv_cli.spec import Action, Argument, UsageError, Verb
 
 HEADINGS = ("name", "value", "default", "change with", "bounds")

@@ -11,11 +11,11 @@ from raftkv.client.blocking.lock import Lock
 from raftkv.client.recipes.base.owners import process_name
 from raftkv.client.recipes.lock import Holder
 from raftkv.errors import NotAcquired, RaftKVError
-from raftkv_cli.breaking import advise_break, break_hold
 from raftkv_cli.call import Call
-from raftkv_cli.connect import login
-from raftkv_cli.console import answers, queue_times
-from raftkv_cli.holding import TTL_SECONDS, HoldingVerb
+from raftkv_cli.connection.connect import login
+from raftkv_cli.connection.console import answers, queue_times
+from raftkv_cli.holds.breaking import advise_break, break_hold
+from raftkv_cli.holds.holding import TTL_SECONDS, HoldingVerb
 from raftkv_cli.output import clock, lease_name, named_bytes, readable
 from raftkv_cli.spec import Argument, Failed, Option, UsageError, Verb
 

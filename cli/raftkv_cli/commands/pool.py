@@ -20,7 +20,8 @@ from raftkv.client.recipes.pool import (
 from raftkv.errors import LockLost, RaftKVError
 from raftkv.wire.pools import MACHINES_MAX
 from raftkv_cli.call import Call
-from raftkv_cli.holding import GRACE_SECONDS, LEFTOVERS, TTL_SECONDS, grace_option, run_command, ttl_option
+from raftkv_cli.holds.holding import GRACE_SECONDS, LEFTOVERS, TTL_SECONDS, grace_option, run_command, ttl_option
+from raftkv_cli.holds.waiting import CONFLICT, WAIT, wait_to_acquire
 from raftkv_cli.output import readable, write_message
 from raftkv_cli.spec import (
     Action,
@@ -37,7 +38,6 @@ from raftkv_cli.spec import (
 from raftkv_cli.stop_signals import StopSignals
 from raftkv_cli.supervision.held_command import hold_until_signal
 from raftkv_cli.supervision.time_limit import TimeLimit
-from raftkv_cli.waiting import CONFLICT, WAIT, wait_to_acquire
 
 MARGIN_SECONDS = 1.0
 SETTINGS = {

@@ -3,7 +3,7 @@
 import os
 
 from raftkv_cli.call import Call, one_row
-from raftkv_cli.guards import GUARD, writer
+from raftkv_cli.holds.guards import GUARD, writer
 from raftkv_cli.input import read_bytes
 from raftkv_cli.spec import Argument, Option, Verb, parse_lease
 

@@ -11,7 +11,7 @@ from raftkv.client.recipes.queue import Item
 from raftkv.errors import LockLost, RaftKVError
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
-from raftkv_cli.holding import (
+from raftkv_cli.holds.holding import (
     LEFTOVERS,
     TTL_SECONDS,
     grace_option,
@@ -20,12 +20,12 @@ from raftkv_cli.holding import (
     say_given_back,
     ttl_option,
 )
+from raftkv_cli.holds.waiting import CONFLICT, WAIT, wait_to_acquire
 from raftkv_cli.input import read_bytes
 from raftkv_cli.output import named_bytes, readable, write_line
 from raftkv_cli.spec import Action, Argument, Failed, Option, Verb, integer_at_least
 from raftkv_cli.stop_signals import StopSignals
 from raftkv_cli.supervision.held_command import check_runnable, data_variables
-from raftkv_cli.waiting import CONFLICT, WAIT, wait_to_acquire
 
 PRIORITY_MAX = 10**9
 

@@ -17,7 +17,7 @@ from raftkv.wire import causes
 from raftkv_cli.call import Call
 from raftkv_cli.extras import explaining_missing_packages, require_linux
 from raftkv_cli.output import write_message
-from raftkv_cli.parse import GLOBAL_OPTIONS
+from raftkv_cli.parsing.parse import GLOBAL_OPTIONS
 from raftkv_cli.spec import Failed, Option, UsageError, Verb
 
 if TYPE_CHECKING:

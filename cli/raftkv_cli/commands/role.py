@@ -5,7 +5,7 @@ from typing import Any, Callable, cast, get_args
 from raftkv.client.sansio.auth_requests import Kind, Permission, Quota
 from raftkv.wire.commands import prefix_range_end
 from raftkv_cli.call import Call, one_column
-from raftkv_cli.connect import OPEN_END
+from raftkv_cli.connection.connect import OPEN_END
 from raftkv_cli.converters import in_bytes, integer_at_least
 from raftkv_cli.output import named_bytes, readable
 from raftkv_cli.spec import Action, Argument, OneOf, Option, UsageError, Verb

@@ -5,9 +5,9 @@ The exit codes are those of `raftkv lock`: the command's own, 4 if the semaphore
 
 from raftkv.client.recipes.base.owners import process_name
 from raftkv.client.recipes.semaphore import Entry
-from raftkv_cli.breaking import advise_break, break_hold
 from raftkv_cli.call import Call
-from raftkv_cli.holding import TTL_SECONDS, HoldingVerb
+from raftkv_cli.holds.breaking import advise_break, break_hold
+from raftkv_cli.holds.holding import TTL_SECONDS, HoldingVerb
 from raftkv_cli.output import lease_name, named_bytes, readable
 from raftkv_cli.spec import Argument, Option, UsageError, Verb, integer_at_least
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Callable, Mapping
 from raftkv.errors import NoQuorum, NotLeader
 from raftkv_cli.call import Call
 from raftkv_cli.commands.status import size_text
-from raftkv_cli.connect import open_client, require_raftkv
+from raftkv_cli.connection.connect import open_client, require_raftkv
 from raftkv_cli.extras import explaining_missing_packages, require_linux, require_posix
 from raftkv_cli.output import write_bytes, write_message
 from raftkv_cli.progress import ProgressLine
@@ -35,7 +35,7 @@ STEPS = {"copy": "the member copies and verifies its store", "download": "downlo
 def save(call: Call) -> None:
     require_posix("snapshot save")
     from raftkv.wire.backup import TRAILER_BYTES
-    from raftkv_cli import backup_folder
+    from raftkv_cli.transfer import backup_folder
 
     require_raftkv(call.settings, "snapshot save", "`etcdctl snapshot save`")
     call.at_most_one("--stale", "--keep")  # a backup that may lack writes must not replace any other
@@ -92,7 +92,7 @@ def retention(call: Call) -> tuple[float, int]:
 
 def save_making_room(call: Call, path: str, deleted: list[Path]) -> Mapping[str, Any]:
     """If the volume is full, deletes expired backups, adds them to `deleted`, and tries again."""
-    from raftkv_cli import backup_folder
+    from raftkv_cli.transfer import backup_folder
 
     folder, (keep_seconds, newest) = Path(path).parent, retention(call)
     while True:

@@ -5,8 +5,8 @@ import sys
 from raftkv.common.queued_output import queue_output
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
-from raftkv_cli.connect import client_arguments
-from raftkv_cli.holding import LEFTOVERS, grace_option, rules_of
+from raftkv_cli.connection.connect import client_arguments
+from raftkv_cli.holds.holding import LEFTOVERS, grace_option, rules_of
 from raftkv_cli.spec import Option, UsageError, Verb, integer_at_least
 from raftkv_cli.supervision.held_command import run_while_held
 

@@ -9,7 +9,7 @@ from raftkv.client.sansio.endpoints import split_address
 from raftkv.common.queued_output import queue_output
 from raftkv.errors import ConfigError, RaftKVError
 from raftkv_cli.call import Call
-from raftkv_cli.connect import client_arguments
+from raftkv_cli.connection.connect import client_arguments
 from raftkv_cli.extras import require_posix
 from raftkv_cli.spec import Option, UsageError, Verb, integer_at_least, positive_seconds
 

@@ -16,8 +16,16 @@ from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.input import read_line, read_text
 from raftkv_cli.output import kv_document, readable, write_message
+from raftkv_cli.parsing.txn_script import (
+    SCRIPT_BYTES_MAX,
+    Comparison,
+    Line,
+    Operation,
+    ScriptError,
+    parse_parts,
+    parse_script,
+)
 from raftkv_cli.spec import Argument, Failed, Option, Verb
-from raftkv_cli.txn_script import SCRIPT_BYTES_MAX, Comparison, Line, Operation, ScriptError, parse_parts, parse_script
 
 PROMPTS = ("compares:", "success requests (put, get, del):", "failure requests (put, get, del):")
 TARGETS: dict[str, Callable[[bytes], Any]] = {

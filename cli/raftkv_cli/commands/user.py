@@ -5,7 +5,7 @@ The actions are named as in etcdctl.
 
 from raftkv.common.input_text import without_password
 from raftkv_cli.call import Call, one_column, one_row
-from raftkv_cli.secrets import new_password
+from raftkv_cli.connection.secrets import new_password
 from raftkv_cli.spec import Action, Argument, Option, UsageError, Verb
 
 

@@ -26,7 +26,7 @@ from raftkv.errors import ClusterMismatch, LeaseNotFound, PermissionDenied, Raft
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import text_of
-from raftkv_cli.connect import client_arguments, is_etcd
+from raftkv_cli.connection.connect import client_arguments, is_etcd
 from raftkv_cli.exit_codes import Failed, UsageError
 from raftkv_cli.job_work import guards, hardware, launch, state
 from raftkv_cli.job_work.attempt import Attempt, Setup

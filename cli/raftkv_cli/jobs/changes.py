@@ -10,7 +10,6 @@ from raftkv.client.recipes.jobs.storage import bulk
 from raftkv.errors import JobNotFound, JobState
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
-from raftkv_cli.habits import queue_advice
 from raftkv_cli.jobs.options import (
     FILTERS,
     ID,
@@ -28,6 +27,7 @@ from raftkv_cli.jobs.options import (
     submitted_by,
 )
 from raftkv_cli.output import readable, write_json, write_line, write_message
+from raftkv_cli.parsing.other_tools import queue_advice
 from raftkv_cli.spec import Action, Argument, Failed, UsageError
 
 CHANGED = {

@@ -16,7 +16,7 @@ from raftkv.errors import FencingTokenStale, JobNotFound, RaftKVError
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
-from raftkv_cli.holding import (
+from raftkv_cli.holds.holding import (
     LEFTOVERS,
     TTL_SECONDS,
     grace_option,
@@ -25,6 +25,7 @@ from raftkv_cli.holding import (
     say_given_back,
     ttl_option,
 )
+from raftkv_cli.holds.waiting import CONFLICT, WAIT, wait_to_acquire
 from raftkv_cli.jobs.options import (
     ID,
     QUEUE,
@@ -42,7 +43,6 @@ from raftkv_cli.output import readable, write_message
 from raftkv_cli.spec import Action, Argument, Failed, Option, Run, fencing_token, split_list
 from raftkv_cli.stop_signals import StopSignals
 from raftkv_cli.supervision.held_command import Outcome, check_runnable, data_variables
-from raftkv_cli.waiting import CONFLICT, WAIT, wait_to_acquire
 
 RESULT_BYTES_MAX = 1024 * 1024
 

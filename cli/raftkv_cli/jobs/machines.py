@@ -20,11 +20,11 @@ from raftkv.errors import PermissionDenied
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
 from raftkv_cli.exit_codes import Failed
+from raftkv_cli.holds.waiting import WAIT
 from raftkv_cli.jobs.options import QUEUE, WORKER, queue_of
 from raftkv_cli.jobs.submit_checks import why_queue_is_doubtful
 from raftkv_cli.output import is_terminal, readable, write_message
 from raftkv_cli.spec import Action, Argument, Option, UsageError
-from raftkv_cli.waiting import WAIT
 
 MACHINES_NAMED_MAX: Final = 5
 

@@ -13,7 +13,7 @@ from raftkv.client.options import variable
 from raftkv.client.recipes.base.adapter import blocking
 from raftkv.client.recipes.jobs.model.job import NAME_BYTES_MAX, Job
 from raftkv_cli.call import Call
-from raftkv_cli.holding import TTL_SECONDS
+from raftkv_cli.holds.holding import TTL_SECONDS
 from raftkv_cli.spec import Argument, Failed, OneOf, Option, UsageError, in_seconds, integer_at_least
 
 PRIORITY = integer_at_least(-(10**9), 10**9)

@@ -34,9 +34,9 @@ from raftkv_cli.jobs.options import (
     text_of,
 )
 from raftkv_cli.jobs.submit_checks import warn_if_unrunnable
-from raftkv_cli.local_time import local_time
 from raftkv_cli.output import shortened, write_json, write_line, write_message
-from raftkv_cli.parse import without_conflict
+from raftkv_cli.parsing.local_time import local_time
+from raftkv_cli.parsing.parse import without_conflict
 from raftkv_cli.spec import Action, Argument, Failed, OneOf, Option, UsageError, converted, integer_at_least
 
 DURATIONS = ("--run-limit", "--progress-limit", "--every", "--keep", "--keep-failed")

@@ -8,6 +8,7 @@ from typing import Callable, TypeVar
 from raftkv.errors import JobState, NotAcquired
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
+from raftkv_cli.holds.waiting import CONFLICT, WAIT
 from raftkv_cli.jobs import sweep
 from raftkv_cli.jobs.listing import situation
 from raftkv_cli.jobs.options import (
@@ -25,7 +26,6 @@ from raftkv_cli.jobs.options import (
 from raftkv_cli.output import is_terminal, write_message
 from raftkv_cli.signals import while_output_is_read
 from raftkv_cli.spec import Action, Failed, UsageError
-from raftkv_cli.waiting import CONFLICT, WAIT
 
 T = TypeVar("T")
 

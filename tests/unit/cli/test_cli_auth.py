@@ -7,8 +7,8 @@ import pytest
 
 from raftkv.client.sansio.auth_requests import AuthStatus, Permission
 from raftkv.errors import AuthFailed
-from raftkv_cli import secrets
-from raftkv_cli.probe import ProbeReply
+from raftkv_cli.connection import secrets
+from raftkv_cli.connection.probe import ProbeReply
 
 OK, FAILED, USAGE = 0, 1, 2
 
@@ -55,7 +55,7 @@ def test_the_list_of_all_locks_asks_for_the_password(cli, monkeypatch):
         logins.append(b64decode(arguments[-1]))
         return ProbeReply(200, '{"complete": true, "items": [], "next": null}', 0.1)
 
-    monkeypatch.setattr("raftkv_cli.console.probe", probe)
+    monkeypatch.setattr("raftkv_cli.connection.console.probe", probe)
     monkeypatch.setattr(secrets, "ask_password", lambda user: "typed")
     assert cli("--user", "ann", "lock", "--queue", "-o", "json") == (OK, b"[]\n", "")
     assert logins == [b"ann:typed"]

@@ -14,7 +14,8 @@ from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
 from raftkv.server.store.meta import CLUSTER_KEY, PREDECESSORS_KEY, STATE_KEY, load_cluster, load_state
 from raftkv.wire.backup import trailer
 from raftkv.wire.settings import Settings
-from raftkv_cli import backup_folder, progress
+from raftkv_cli import progress
+from raftkv_cli.transfer import backup_folder
 
 DAY_S = 86_400
 OURS, OTHER, THIRD = 1, 2, 3

@@ -13,7 +13,7 @@ import pytest
 from raftkv_cli.bench_worker import Plan, key_of, rounded_up
 from raftkv_cli.call import Call
 from raftkv_cli.commands.bench import Worker, make_plans, percentile, summary
-from raftkv_cli.settings import Settings
+from raftkv_cli.connection.settings import Settings
 from raftkv_cli.spec import Failed
 
 

@@ -1,6 +1,6 @@
 """More on the subject of test_cli_breaking.py of tests/contract: the tests that need internals."""
 
-from raftkv_cli import breaking
+from raftkv_cli.holds import breaking
 
 
 def test_the_queue_tells_people_the_command(cli, cluster, monkeypatch):

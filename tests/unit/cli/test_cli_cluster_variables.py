@@ -6,8 +6,8 @@ import pytest
 
 from raftkv.client.sansio.endpoints import ClusterView, Peer
 from raftkv_cli.call import Call
-from raftkv_cli.cluster_variables import cluster_variables
-from raftkv_cli.settings import resolve_settings
+from raftkv_cli.connection.settings import resolve_settings
+from raftkv_cli.holds.cluster_variables import cluster_variables
 
 A, B = "127.0.0.1:7001,127.0.0.1:7002", "127.0.0.1:8001"
 THIRD_OF_A = "127.0.0.1:7003"

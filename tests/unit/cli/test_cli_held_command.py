@@ -12,8 +12,8 @@ from typing import Mapping, Sequence
 import pytest
 
 from raftkv_cli.call import Call
+from raftkv_cli.connection.settings import Settings
 from raftkv_cli.main import signals_as_exceptions
-from raftkv_cli.settings import Settings
 from raftkv_cli.supervision import held_command, supervisor
 from raftkv_cli.supervision.leftovers import Leftovers, Rules, Sent
 from raftkv_cli.supervision.supervisor import MARK_VARIABLE, Supervisor

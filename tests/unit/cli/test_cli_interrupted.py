@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from raftkv.errors import NotAcquired, NotHeld
-from raftkv_cli import holding
-from raftkv_cli.connect import open_client
+from raftkv_cli.connection.connect import open_client
+from raftkv_cli.connection.settings import Settings
+from raftkv_cli.holds import holding
 from raftkv_cli.main import main
-from raftkv_cli.settings import Settings
 
 LINES = {
     "lock": ["lock", "name"],

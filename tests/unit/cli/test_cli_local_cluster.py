@@ -15,8 +15,8 @@ import pytest
 from raftkv_cli import parent_death
 from raftkv_cli.call import Call
 from raftkv_cli.commands.dev import choose_layout
+from raftkv_cli.connection.settings import Settings
 from raftkv_cli.local_cluster import Layout, LocalCluster, MemberPlace, consecutive_ports, free_ports, load_layout
-from raftkv_cli.settings import Settings
 from raftkv_cli.signals import SignalInbox
 from raftkv_cli.spec import Failed
 from raftkv_jepsen.machines.waiting import wait_until

@@ -6,7 +6,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from raftkv_cli.local_time import local_time
+from raftkv_cli.parsing.local_time import local_time
 
 MINUTE = 60
 CHANGES = {

@@ -7,8 +7,8 @@ import pytest
 
 from raftkv import errors
 from raftkv_cli.call import Call
+from raftkv_cli.connection.settings import Settings
 from raftkv_cli.main import print_refusal, signals_as_exceptions
-from raftkv_cli.settings import Settings
 from raftkv_cli.verbs import VERBS
 
 

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from raftkv_cli.help import verb_help
 from raftkv_cli.output import write_table
+from raftkv_cli.parsing.help import verb_help
 from raftkv_cli.verbs import VERBS, load_verb
 
 COLUMNS = 80

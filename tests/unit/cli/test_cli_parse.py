@@ -2,9 +2,9 @@
 
 import pytest
 
+from raftkv_cli.connection.settings import checked_endpoints, resolve_settings
 from raftkv_cli.main import main
-from raftkv_cli.parse import GLOBAL_OPTIONS, bind_arguments, parse_args, verb_options
-from raftkv_cli.settings import checked_endpoints, resolve_settings
+from raftkv_cli.parsing.parse import GLOBAL_OPTIONS, bind_arguments, parse_args, verb_options
 from raftkv_cli.spec import Argument, Option, UsageError, Verb, integer_at_least
 from raftkv_cli.verbs import VERBS, load_verb
 

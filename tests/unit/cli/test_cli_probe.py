@@ -7,7 +7,7 @@ import pytest
 
 import raftkv
 from raftkv.errors import ClusterMismatch, PermissionDenied
-from raftkv_cli.probe import probe
+from raftkv_cli.connection.probe import probe
 
 TIMEOUT_SECONDS = 10.0
 

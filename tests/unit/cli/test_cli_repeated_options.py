@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftkv_cli.parse import parse_args, verb_options
+from raftkv_cli.parsing.parse import parse_args, verb_options
 from raftkv_cli.verbs import VERBS, load_verb
 
 LISTS = [

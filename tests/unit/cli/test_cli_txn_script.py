@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftkv_cli.txn_script import Comparison, Operation, ScriptError, parse_script
+from raftkv_cli.parsing.txn_script import Comparison, Operation, ScriptError, parse_script
 
 FULL = """
 # a comment is no line

@@ -9,11 +9,12 @@ from raftkv.client.recipes.lock import Holder
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.debug_log import warn
 from raftkv.errors import NoQuorum, NotAcquired, PermissionDenied, RaftKVError, Unreachable
-from raftkv_cli import console, waiting
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
-from raftkv_cli.probe import ProbeReply
-from raftkv_cli.settings import Settings
+from raftkv_cli.connection import console
+from raftkv_cli.connection.probe import ProbeReply
+from raftkv_cli.connection.settings import Settings
+from raftkv_cli.holds import waiting
 
 
 class Client:

@@ -7,8 +7,8 @@ import pytest
 import raftkv
 from raftkv.client.options import DEFAULT_ENDPOINTS, find_target
 from raftkv.errors import ClusterMismatch, ConfigError
-from raftkv_cli.connect import login
-from raftkv_cli.settings import resolve_settings
+from raftkv_cli.connection.connect import login
+from raftkv_cli.connection.settings import resolve_settings
 
 CA_FILE = __file__  # any file that can be read
 

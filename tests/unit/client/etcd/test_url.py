@@ -10,7 +10,7 @@ from raftkv.client.etcd import retry as failures
 from raftkv.client.etcd.retry import Outcome, classify
 from raftkv.client.etcd.url import parse
 from raftkv.errors import ConfigError, all_codes
-from raftkv_cli.settings import checked_endpoints
+from raftkv_cli.connection.settings import checked_endpoints
 
 
 @pytest.mark.parametrize(

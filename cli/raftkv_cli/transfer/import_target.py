@@ -18,7 +18,7 @@ from raftkv.errors import (
     TooManyOperations,
     ValueTooLarge,
 )
-from raftkv_cli.key_lines import Record
+from raftkv_cli.transfer.key_lines import Record
 
 if TYPE_CHECKING:
     from raftkv import Client

@@ -12,8 +12,8 @@ from typing import Iterable
 from raftkv.client.sansio.endpoints import split_address
 from raftkv.errors import ConfigError
 from raftkv_cli.call import Call
+from raftkv_cli.connection.settings import checked_endpoints
 from raftkv_cli.output import write_message
-from raftkv_cli.settings import checked_endpoints
 
 FILES = ("--cacert", "--cert", "--key")
 INSECURE = "--insecure-skip-tls-verify"

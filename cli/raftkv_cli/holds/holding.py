@@ -8,9 +8,10 @@ from typing import Callable, Mapping, NamedTuple, Protocol
 from raftkv.client.blocking.holding import FencedRecipe
 from raftkv.errors import LockLost, NotHeld, RaftKVError
 from raftkv_cli import exit_codes
-from raftkv_cli.breaking import BREAK
 from raftkv_cli.call import Call
-from raftkv_cli.cluster_variables import cluster_variables
+from raftkv_cli.holds.breaking import BREAK
+from raftkv_cli.holds.cluster_variables import cluster_variables
+from raftkv_cli.holds.waiting import CONFLICT, VERBOSE, WAIT, wait_to_acquire
 from raftkv_cli.output import named_bytes, write_message
 from raftkv_cli.spec import Failed, OneOf, Option, positive_seconds
 from raftkv_cli.stop_signals import StopSignals
@@ -18,7 +19,6 @@ from raftkv_cli.supervision import leftovers
 from raftkv_cli.supervision.held_command import Outcome, hold_until_signal, run_while_held
 from raftkv_cli.supervision.supervisor import NEVER
 from raftkv_cli.supervision.time_limit import TimeLimit
-from raftkv_cli.waiting import CONFLICT, VERBOSE, WAIT, wait_to_acquire
 
 TTL_SECONDS = 10.0
 """The default of --ttl."""

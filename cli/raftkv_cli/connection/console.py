@@ -9,9 +9,9 @@ from typing import Any, Iterator, Sequence
 
 from raftkv.client.recipes.lock import Holder
 from raftkv.client.tls import TlsConnector
-from raftkv_cli.connect import is_etcd
-from raftkv_cli.probe import probe
-from raftkv_cli.settings import Settings
+from raftkv_cli.connection.connect import is_etcd
+from raftkv_cli.connection.probe import probe
+from raftkv_cli.connection.settings import Settings
 
 TIMEOUT_SECONDS = 1.0
 

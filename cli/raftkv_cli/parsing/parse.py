@@ -7,7 +7,7 @@ a map is repeated, the values are merged. For other options the last value wins,
 
 from typing import Any, Iterable, Mapping, NamedTuple, Sequence
 
-from raftkv_cli.settings import DEFAULT_ENDPOINTS
+from raftkv_cli.connection.settings import DEFAULT_ENDPOINTS
 from raftkv_cli.spec import Action, Argument, OneOf, Option, UsageError, Verb, converted, positive_seconds, split_list
 
 OUTPUTS = ("value", "table", "json")
@@ -170,7 +170,7 @@ def find_option(word: str, table: Mapping[str, Option]) -> tuple[Option, str | N
             return find_long_option(word, table)
     option = table.get(name) or table.get(translated_option(name, ""))
     if option is None:
-        from raftkv_cli.habits import SUBMIT_ADVICE
+        from raftkv_cli.parsing.other_tools import SUBMIT_ADVICE
 
         is_advised = name in SUBMIT_ADVICE and "--here" in table
         advice = f"; did you mean {SUBMIT_ADVICE[name]}?" if is_advised else suggestion(name, table)
@@ -190,7 +190,7 @@ def output_format_or_advice(text: str, output: Option) -> object:
 
 def translated_option(name: str, default: str) -> str:
     """Returns raftkv's name for an option of another tool, or `default`."""
-    from raftkv_cli.habits import OPTIONS
+    from raftkv_cli.parsing.other_tools import OPTIONS
 
     return OPTIONS.get(name, default)
 
@@ -224,7 +224,7 @@ def bind_arguments(
         if argument.required and argument.name not in bound:
             raise UsageError(f"{argument.name} is missing: {argument.help}")
     if len(words) > len(arguments):
-        from raftkv_cli.habits import SEVERAL_KEYS_ADVICE
+        from raftkv_cli.parsing.other_tools import SEVERAL_KEYS_ADVICE
 
         advice = (
             "write -- before a command"

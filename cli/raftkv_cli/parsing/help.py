@@ -6,7 +6,7 @@ from textwrap import fill
 from typing import Sequence
 
 from raftkv_cli.output import BOLD, coloured
-from raftkv_cli.parse import GLOBAL_OPTIONS, HELP
+from raftkv_cli.parsing.parse import GLOBAL_OPTIONS, HELP
 from raftkv_cli.spec import Argument, Option, Verb
 from raftkv_cli.verbs import VERBS
 

@@ -11,8 +11,8 @@ from typing import Iterable, Iterator
 
 from raftkv_cli.exit_codes import Failed
 from raftkv_cli.input import read_lines, source
-from raftkv_cli.key_lines import INTERNAL_PREFIXES, Record, parse_line
 from raftkv_cli.progress import ProgressLine
+from raftkv_cli.transfer.key_lines import INTERNAL_PREFIXES, Record, parse_line
 
 CREATE, CHANGE, UNCHANGED, SKIP = "create", "change", "unchanged", "skip"
 

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING, Any, Iterator
 
 from raftkv.errors import Unreachable
 from raftkv.wire import causes
+from raftkv_cli.connection.settings import Settings
 from raftkv_cli.exit_codes import Failed
 from raftkv_cli.output import is_terminal, write_message
-from raftkv_cli.settings import Settings
 
 if TYPE_CHECKING:
     from raftkv import Client
@@ -95,7 +95,7 @@ def login(settings: Settings) -> tuple[str | None, str]:
         return None, ""
     if settings.password is not None:
         return settings.user, settings.password
-    from raftkv_cli.secrets import ask_password
+    from raftkv_cli.connection.secrets import ask_password
 
     return settings.user, ask_password(settings.user)
 

@@ -1,0 +1,1 @@
+"""The files of `export`, `import` and `snapshot save`."""
