@@ -75,7 +75,7 @@ REAL = (
     FAULTS,
     differential("either"),
     differential("streams"),
-    tests("fuzzed connections", "-m", "timed", "tests/integration/test_fuzz_doors.py"),
+    tests("fuzzed connections", "-m", "timed", "tests/integration/test_fuzz_protocols.py"),
     differential("auth"),
     tests("recipes under faults", "-m", "not long", "tests/integration/test_recipes_faults.py"),
     FAULTS,

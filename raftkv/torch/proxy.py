@@ -2,7 +2,7 @@
 
 One listener serves one (run id, round). It belongs on the loopback interface of the workers' host, because the
 protocol has neither a login nor job names. The requests of a connection are executed in order; only a WAIT can be
-cancelled by the next request (CANCEL_WAIT), also while a write before it waits for the cluster (patience.py). The
+cancelled by the next request (CANCEL_WAIT), also while a write before it waits for the cluster (proxy_retries.py). The
 protocol cannot report errors. So when a request fails for good, the proxy closes the connection and logs the cause.
 Most writes have no answer, and the client takes them as done. They are executed even if the client has disconnected.
 
@@ -27,7 +27,7 @@ from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.lock import AsyncLock
 from raftkv.client.recipes.rendezvous.store import FOREVER_S, MANY_KEYS, AsyncStore
 from raftkv.errors import LockLost, QueueEmpty, RaftKVError
-from raftkv.torch.patience import SLOW_S, Patience
+from raftkv.torch.proxy_retries import SLOW_S, ProxyRetries
 from raftkv.torch.url import explained
 
 logger = logging.getLogger(__name__)
@@ -144,7 +144,7 @@ class Proxy:
     """
 
     def __init__(self, store: AsyncStore, host: str = "127.0.0.1", port: int = 0, *, slow_s: float = SLOW_S) -> None:
-        self._store = store._patient(Patience(slow_s))
+        self._store = store._patient(ProxyRetries(slow_s))
         self._host = host
         self.port = port
         self._server: asyncio.Server | None = None

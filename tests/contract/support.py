@@ -15,7 +15,7 @@ from raftkv_jepsen.machines.process import RAFTKV, Process, log_tail, raftkv_env
 from raftkv_jepsen.machines.waiting import holds_for, wait_until
 from tests.forked import fork, in_child, start
 from tests.integration import conftest as process_fixtures
-from tests.integration.harness.offices import MOVE_DEADLINE_S, is_too_slow, move_leader
+from tests.integration.harness.terms import MOVE_DEADLINE_S, is_too_slow, move_leader
 from tests.integration.in_process import raftkv_
 from tests.integration.shell import PROMPT, Shell, descendants, state_of
 from tests.integration.test_auth import ANN, ENVIRONMENT, EVE, ROOT, found, guarded, shared_guarded

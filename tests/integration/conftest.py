@@ -13,8 +13,8 @@ from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import Process, raftkv_environment
 
 from .harness.loop_probe import LoopProbe
-from .harness.offices import LONG_ELECTION_TIMEOUT
 from .harness.relay import relays
+from .harness.terms import LONG_ELECTION_TIMEOUT
 
 GROWTH_MAX_BYTES = 96 * MIB
 ELECTION_TIMEOUT_S = 1.0

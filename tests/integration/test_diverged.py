@@ -22,7 +22,7 @@ from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .harness.offices import move_leader
+from .harness.terms import move_leader
 from .harness.workload import LibraryWorkload
 
 pytestmark = pytest.mark.integration

@@ -9,7 +9,7 @@ from raftkv_jepsen.machines.proxy import LossyProxy
 from raftkv_jepsen.machines.waiting import wait_until
 
 from .harness.ledger import ACKNOWLEDGED, REFUSED, UNKNOWN, check_everywhere
-from .harness.offices import LONG_ELECTION_TIMEOUT
+from .harness.terms import LONG_ELECTION_TIMEOUT
 from .harness.workload import LibraryWorkload, RawWorkload, gap_s
 
 pytestmark = pytest.mark.integration

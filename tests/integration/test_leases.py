@@ -17,7 +17,7 @@ from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import run_raftkv
 from raftkv_jepsen.machines.waiting import holds_for, wait_until
 
-from .harness.offices import LONG_ELECTION_TIMEOUT, leading_term, move_leader
+from .harness.terms import LONG_ELECTION_TIMEOUT, leading_term, move_leader
 from .test_disk import inject
 
 pytestmark = pytest.mark.integration

@@ -20,8 +20,8 @@ from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import SHORT_SEGMENTS, clusters_key
 from .harness.machine_waits import MachineWaits
-from .harness.offices import LONG_ELECTION_TIMEOUT, leading_term, one_transfer
 from .harness.steady_clients import SteadyClients
+from .harness.terms import LONG_ELECTION_TIMEOUT, leading_term, one_transfer
 
 pytestmark = pytest.mark.integration
 

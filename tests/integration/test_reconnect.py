@@ -10,7 +10,7 @@ from raftkv_jepsen.machines.cluster import Place
 from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.proxy import LossyProxy
 
-from .harness.offices import LONG_ELECTION_TIMEOUT, move_leader
+from .harness.terms import LONG_ELECTION_TIMEOUT, move_leader
 
 pytestmark = pytest.mark.integration
 

@@ -15,7 +15,7 @@ from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
 
 from .harness.ledger import UNKNOWN, check_everywhere
-from .harness.offices import is_too_slow, leading_term, one_transfer
+from .harness.terms import is_too_slow, leading_term, one_transfer
 from .harness.workload import LibraryWorkload, gap_s
 
 pytestmark = pytest.mark.integration

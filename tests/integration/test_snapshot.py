@@ -17,7 +17,7 @@ from raftkv_jepsen.machines.waiting import wait_until
 
 from .harness.bulk import put_all
 from .harness.ledger import REFUSED, UNKNOWN, Ledger, check_everywhere
-from .harness.offices import move_leader
+from .harness.terms import move_leader
 from .harness.workload import LibraryWorkload, gap_s
 
 pytestmark = pytest.mark.integration

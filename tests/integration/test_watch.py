@@ -19,7 +19,7 @@ from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
 from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .harness.offices import move_leader
+from .harness.terms import move_leader
 from .harness.workload import LibraryWorkload
 
 pytestmark = pytest.mark.integration

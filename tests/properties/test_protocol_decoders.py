@@ -1,7 +1,7 @@
 """The decoders of the client protocols with arbitrary input: a message is decoded or refused, never another exception.
 
 Valid messages are drawn first and then damaged, so that the search gets beyond the first byte;
-`tests/integration/test_fuzz_doors.py` does the same to whole conversations with real members.
+`tests/integration/test_fuzz_protocols.py` does the same to whole conversations with real members.
 """
 
 import json

@@ -6,7 +6,7 @@ from typing import Callable, Final, Protocol
 from raftkv.client.engine import Renewer
 from raftkv.client.process import fork
 from raftkv.client.process.pickling import refuse_pickle
-from raftkv.client.process.shown import shown
+from raftkv.client.process.reprs import shown
 from raftkv.client.results import GrantedLease, TxnResult, granted_lease
 from raftkv.client.sansio.lease_schedule import Renewal
 from raftkv.client.sansio.requests import draw, draw_lease_id, lease_grant

@@ -7,7 +7,7 @@ fails.
 
 from typing import TYPE_CHECKING, Any, Callable, NoReturn, Self
 
-from raftkv.client.process.shown import shown
+from raftkv.client.process.reprs import shown
 from raftkv.errors import InvalidRequest
 
 

@@ -23,7 +23,7 @@ from raftkv.client.process.private_names import require
 from raftkv.client.recipes.base.outages import PAUSE_S
 from raftkv.client.recipes.base.waiting import CONFIRM_S, Deadline, OutageLog
 from raftkv.errors import Compacted, RaftKVError, RequestTooLarge
-from raftkv.integrations.celery import patience
+from raftkv.integrations.celery import task_retries
 from raftkv.integrations.celery.address import without_password
 from raftkv.integrations.celery.chords import Chords
 from raftkv.integrations.celery.pieces import TOO_LARGE
@@ -100,8 +100,8 @@ class Backend(Chords):
         super().__init__(app, url=url, expires=expires, **options)
         self.kv, prefix = find_backend(url or "", app.conf)
         self._prefix = prefix + b"r/"
-        self._patience = patience.of_results(app.conf)
-        patience.watch_for_shutdown()
+        self._retry_policy = task_retries.of_results(app.conf)
+        task_retries.watch_for_shutdown()
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
@@ -111,7 +111,7 @@ class Backend(Chords):
 
     def exception_safe_to_retry(self, exc: BaseException) -> bool:
         """Tell `result_backend_always_retry` whether to retry. Writing a result again is harmless."""
-        return isinstance(exc, CONNECTION_ERRORS) and not patience.must_give_up()
+        return isinstance(exc, CONNECTION_ERRORS) and not task_retries.must_give_up()
 
     def mark_as_failure(self, task_id: str, exc: BaseException, *args: Any, **options: Any) -> None:
         """Record the failure of a task, unless it is the Reject that a cold shutdown raises during an outage.
@@ -119,7 +119,7 @@ class Backend(Chords):
         Celery 5.6 would record that Reject as a failure. It is raised again here, so that the worker requeues the
         message, as Celery 5.7 does.
         """
-        if isinstance(exc, Reject) and patience.is_stopping():
+        if isinstance(exc, Reject) and task_retries.is_stopping():
             raise exc
         super().mark_as_failure(task_id, exc, *args, **options)
 
@@ -134,7 +134,7 @@ class Backend(Chords):
 
     def _patiently(self, what: str, attempt: Callable[[], T]) -> T:
         """In a task, repeat `attempt` through an outage. Other callers, such as a web request, get the error."""
-        return self._patience.repeat(what, attempt) if patience.is_in_task() else attempt()
+        return self._retry_policy.repeat(what, attempt) if task_retries.is_in_task() else attempt()
 
     def _read_until(self, deadline: Deadline, read: Callable[..., T]) -> T:
         """Repeat `read(timeout=)` through an outage. Raises Celery's TimeoutError at the deadline."""
@@ -145,9 +145,9 @@ class Backend(Chords):
             except RaftKVError as error:
                 # A cluster that has never answered may be a wrong address, and an endless wait would hide that.
                 is_endless = deadline.timeout_s is None
-                if not patience.can_repeat(error) or (is_endless and not self.kv._was_reached):
+                if not task_retries.can_repeat(error) or (is_endless and not self.kv._was_reached):
                     raise
-                if is_endless and patience.is_stopping():
+                if is_endless and task_retries.is_stopping():
                     raise
                 clock.sleep(min(PAUSE_S, deadline.remaining_s))
                 if deadline.has_passed:
@@ -232,8 +232,8 @@ class Backend(Chords):
 
     def _store(self, write: Callable[[], None], state: str) -> None:
         # The main process of a worker stores states, too: for tasks that were revoked, or whose process has exited.
-        if self.kv._was_reached or patience.is_in_task():
-            self._patience.repeat("store the state of a task", write, before_task=state == states.STARTED)
+        if self.kv._was_reached or task_retries.is_in_task():
+            self._retry_policy.repeat("store the state of a task", write, before_task=state == states.STARTED)
         else:
             write()
 

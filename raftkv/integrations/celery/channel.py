@@ -15,7 +15,7 @@ from kombu.transport import virtual
 
 import raftkv
 from raftkv import errors
-from raftkv.integrations.celery import callbacks, messages, patience, room
+from raftkv.integrations.celery import callbacks, full_cluster, messages, task_retries
 from raftkv.integrations.celery.messages import is_transient, pack, unpack
 from raftkv.integrations.celery.options import key_prefix
 from raftkv.integrations.celery.puller import Puller
@@ -186,7 +186,7 @@ class Channel(virtual.Channel):
     def _prefix(self, kind: bytes, *names: str) -> bytes:
         return self._root + b"/".join([kind, *map(part, names), b""])
 
-    @patience.for_messages
+    @task_retries.for_messages
     def _new_queue(self, queue: str, auto_delete: bool = False, exclusive: bool = False, **options: Any) -> None:
         if auto_delete or exclusive:
             self._transient.add(queue)
@@ -223,7 +223,7 @@ class Channel(virtual.Channel):
         self._transient.discard(queue)
         self.connection.queues.discard(queue)
 
-    @patience.for_messages
+    @task_retries.for_messages
     def _queue_bind(self, exchange: str, routing_key: str, pattern: Any, queue: str) -> None:
         if self.typeof(exchange).type == "fanout":
             if queue not in self._exchanges:
@@ -235,10 +235,10 @@ class Channel(virtual.Channel):
         if queue in self._transient:
             self.connection.put_with_lease(key)
         elif kv.get(key) is None:
-            room.put(kv, key)
+            full_cluster.put(kv, key)
         self.connection.tables.pop(exchange, None)
 
-    @patience.for_messages
+    @task_retries.for_messages
     def get_table(self, exchange: str) -> list[tuple[str, Any, str]]:
         """The bindings of an exchange, of all processes."""
         return self._table(exchange, None)
@@ -265,7 +265,7 @@ class Channel(virtual.Channel):
             try:
                 self._table(exchange, BRIEF_S)
             except errors.RaftKVError as error:
-                if not patience.can_repeat(error):
+                if not task_retries.can_repeat(error):
                     raise
                 self.connection.tables[exchange] = monotonic(), known[1]
 

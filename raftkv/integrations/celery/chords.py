@@ -40,7 +40,7 @@ from raftkv.errors import (
     TooManyKeys,
     TooManyLeases,
 )
-from raftkv.integrations.celery import patience, pieces
+from raftkv.integrations.celery import pieces, task_retries
 from raftkv.integrations.celery.callbacks import Once
 from raftkv.integrations.celery.result_leases import commit, put_or_reserve
 
@@ -68,7 +68,7 @@ class Chords(KeyValueStoreBackend):
 
     kv: raftkv.Client
     _prefix: bytes
-    _patience: patience.Patience
+    _retry_policy: task_retries.RetryPolicy
     _last_lease_id = 0
     """The lease of the last chord used. The next part usually has the same lease, which saves a request."""
 
@@ -126,7 +126,7 @@ class Chords(KeyValueStoreBackend):
         A task repeats the step through outages, because the rest of its workflow would be lost otherwise. Any other
         program gets the error, and can try again.
         """
-        if patience.is_in_task():
+        if task_retries.is_in_task():
             self._through_outages(chord, step)
         else:
             chord.with_room(step)
@@ -136,12 +136,12 @@ class Chords(KeyValueStoreBackend):
             try:
                 return chord.with_room(step)
             except Exception as error:
-                # `Patience` repeats only temporary errors, so report a lost lease or lock, or a compaction, as one.
-                if _is_passing(error) and not patience.can_repeat(error):
+                # `RetryPolicy` repeats only temporary errors, so report a lost lease or lock, or a compaction, as one.
+                if _is_passing(error) and not task_retries.can_repeat(error):
                     raise OutcomeUnknown(str(error)) from error
                 raise
 
-        return self._patience.repeat("go on with a chord", attempt)
+        return self._retry_policy.repeat("go on with a chord", attempt)
 
     # Saved groups.
 
@@ -483,5 +483,5 @@ def _is_passing(error: BaseException | None) -> bool:
     while error is not None and not isinstance(error, RaftKVError | ChordError):
         error = error.__cause__
     return isinstance(error, RaftKVError) and (
-        patience.can_repeat(error) or isinstance(error, LeaseNotFound | LockLost | Compacted)
+        task_retries.can_repeat(error) or isinstance(error, LeaseNotFound | LockLost | Compacted)
     )

@@ -9,7 +9,7 @@ from typing import Final
 from raftkv import Delete, KeyValue, WatchCompacted
 from raftkv.client.lanes import LANES_MAX
 from raftkv.errors import NoSpace
-from raftkv.integrations.celery import room
+from raftkv.integrations.celery import full_cluster
 from raftkv.integrations.celery.receiver import OUTAGE_S, Delivery, Receiver, lost_error, part
 
 KEYS_MAX: Final = 100  # the most keys that one request takes or deletes
@@ -189,7 +189,7 @@ class Puller:
         try:
             await self._settle()
         except NoSpace as refusal:
-            await room.wait(refusal)
+            await full_cluster.wait(refusal)
 
     async def _settle(self, *, gives_back: bool = True) -> None:
         """Delete acknowledged messages, and requeue one message (only one, as it may be large).
@@ -211,7 +211,7 @@ class Puller:
                 if deletes:
                     await kv.txn().then(*deletes).commit(timeout=OUTAGE_S)  # they need no space
                 done = []
-                await room.commit(kv, kv.txn().then(*moves))
+                await full_cluster.commit(kv, kv.txn().then(*moves))
                 returned = []
             finally:
                 self._done.extendleft(done)  # for the next attempt
@@ -225,7 +225,7 @@ class Puller:
         except NoSpace as refusal:
             if refusal.may_have_happened:
                 raise lost_error() from refusal  # ending the connection requeues whatever was taken
-            await room.wait(refusal)
+            await full_cluster.wait(refusal)
             return
         for pair in taken:
             delivery = self._delivery(source.queue, pair, source.no_ack)

@@ -35,7 +35,7 @@ from raftkv.client.recipes.base.outages import raise_if_replaced
 from raftkv.client.sansio import requests
 from raftkv.client.sansio.txn import BranchItem
 from raftkv.errors import LeaseNotFound, NoSpace, RaftKVError, WatchCompacted
-from raftkv.integrations.celery import room
+from raftkv.integrations.celery import full_cluster
 
 if TYPE_CHECKING:
     from raftkv import AsyncClient, AsyncGuarded, Client
@@ -118,8 +118,8 @@ class Receiver:
         self._ended = client.start(self._run)
         try:
             self._begun.result()
-        except room.REFUSALS as refusal:
-            raise room.NoRoom(str(refusal)) from refusal
+        except full_cluster.REFUSALS as refusal:
+            raise full_cluster.NoRoom(str(refusal)) from refusal
 
     @property
     def is_inherited(self) -> bool:
@@ -208,7 +208,7 @@ class Receiver:
                 number, name = b"%x" % lease.id, f"{gethostname()}:{getpid()}"
                 self.held_prefix = self.prefix + b"u/" + number + b"/"
                 alive, owner = self.prefix + b"w/" + number, self.prefix + b"o/" + number
-                made = await room.commit(kv, kv.txn().then(Put(alive, name, lease=lease), Put(owner, name)))
+                made = await full_cluster.commit(kv, kv.txn().then(Put(alive, name, lease=lease), Put(owner, name)))
                 self._alive = kv.guarded(alive, made.revision)
                 self.begin(self._renew())
                 self.begin(self._rescue())
@@ -288,7 +288,7 @@ class Receiver:
             except NoSpace as refusal:
                 if held is None or refusal.may_have_happened:
                     raise
-                return await room.take(self.kv, self._alive._guards[0], free, limit, held)
+                return await full_cluster.take(self.kv, self._alive._guards[0], free, limit, held)
         except FencingTokenStale:
             raise lost_error() from None
 
@@ -313,7 +313,7 @@ class Receiver:
         try:
             await self._restore(number)
         except NoSpace as refusal:
-            await room.wait(refusal)
+            await full_cluster.wait(refusal)
             self.begin(self._rescue_one(number))
 
     async def _restore(self, number: bytes) -> None:
@@ -328,7 +328,7 @@ class Receiver:
                 if moves and size > BYTES_MAX:
                     break
                 moves.append(self.move_back(pair, held))
-            await room.commit(self.kv, self.kv.txn().then(*moves or [Delete(owner)]))
+            await full_cluster.commit(self.kv, self.kv.txn().then(*moves or [Delete(owner)]))
 
     def move_back(self, pair: KeyValue, held_prefix: bytes) -> BranchItem:
         """Make a nested transaction that moves a message back to its old place in the queue, if it is still held."""

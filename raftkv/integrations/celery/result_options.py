@@ -5,7 +5,7 @@ from urllib.parse import parse_qsl
 
 from raftkv.integrations.celery.address import Address, find
 from raftkv.integrations.celery.options import _warn_once, check_options
-from raftkv.integrations.celery.patience import Patience
+from raftkv.integrations.celery.task_retries import RetryPolicy
 
 HONOURED: Final = frozenset(["timeout", "client_name", "global_keyprefix", "retry_policy", "result_chord_ordered"])
 """The `result_backend_transport_options` that are honoured."""
@@ -29,7 +29,7 @@ def find_backend(url: str, conf: Any) -> Address:
     """The client and the prefix for an application's results. Raises ConfigError."""
     options = conf.result_backend_transport_options
     check_options("result_backend_transport_options", options, HONOURED)
-    check_options("retry_policy of result_backend_transport_options", options.get("retry_policy"), Patience._fields)
+    check_options("retry_policy of result_backend_transport_options", options.get("retry_policy"), RetryPolicy._fields)
     for names, advice in _WITHOUT_EFFECT.items():
         for name in names.split():
             if conf.value_set_for(name) and conf.get(name) is not None:

@@ -15,7 +15,7 @@ from raftkv import Put
 from raftkv.client.process import fork
 from raftkv.client.recipes.base import reserve
 from raftkv.errors import LeaseNotFound, RaftKVError
-from raftkv.integrations.celery import patience, room
+from raftkv.integrations.celery import full_cluster, task_retries
 from raftkv.integrations.celery.receiver import BYTES_MAX
 
 UNCONFIRMED_MAX: Final = 1_000
@@ -91,7 +91,7 @@ class Sender:
     async def _write(self, kv: raftkv.AsyncClient, writes: list[tuple[Write, "Future[None]"]]) -> None:
         try:
             txn = kv.txn().then(*(Put(*write[:2], lease=write.lease_id) for write, _ in writes))
-            await reserve.commit(kv, txn, ends_work=all(room.is_control(write.key) for write, _ in writes))
+            await reserve.commit(kv, txn, ends_work=all(full_cluster.is_control(write.key) for write, _ in writes))
         except BaseException as error:
             if len(writes) > 1 and isinstance(error, RaftKVError) and not error.may_have_happened:
                 for each in writes:  # perhaps only one of them is refused
@@ -161,7 +161,7 @@ class PublishBatch:
         failed = []
         for write, future in sent:
             error = future.exception()
-            if error is not None and patience.is_in_task() and patience.can_repeat(error):
+            if error is not None and task_retries.is_in_task() and task_retries.can_repeat(error):
                 self.channel.connection.send(write, confirmed=True)
             elif error is not None:
                 failed.append(error)

@@ -11,7 +11,7 @@ from kombu.transport import virtual
 import raftkv
 from raftkv import errors
 from raftkv.errors import LeaseNotFound, RaftKVError
-from raftkv.integrations.celery import hooks, patience, room
+from raftkv.integrations.celery import full_cluster, hooks, task_retries
 from raftkv.integrations.celery.address import LEASE_TTL_S, find_broker, parse, without_password
 from raftkv.integrations.celery.channel import Channel
 from raftkv.integrations.celery.inbox import Inbox
@@ -35,7 +35,7 @@ CONNECTION_ERRORS: Final = (
     errors.ClientClosed,
     errors.LeaseNotFound,
     errors.LockLost,
-    room.NoRoom,
+    full_cluster.NoRoom,
 )
 
 
@@ -74,7 +74,7 @@ class Transport(virtual.Transport):
         super().__init__(client, **options)
         hooks.adopt(client)
         hooks.allow_mingle_and_gossip()
-        patience.watch_for_shutdown()
+        task_retries.watch_for_shutdown()
         check_options("broker_transport_options", client.transport_options)
         # kombu fails over only while it connects. A client that has all members does so in each request.
         url, hosts = parse(self._with_login(client.hostname)), hooks.hosts_of_all_urls(client)
@@ -106,12 +106,12 @@ class Transport(virtual.Transport):
     def establish_connection(self) -> Any:
         timeout_s = self.client.connect_timeout or 0
         try:
-            if self._has_one_cluster and patience.is_in_task():
-                patience.for_messages(self.kv.ping)(timeout=timeout_s or None)
+            if self._has_one_cluster and task_retries.is_in_task():
+                task_retries.for_messages(self.kv.ping)(timeout=timeout_s or None)
             else:  # kombu tries other URLs after an error, until `connect_timeout` has passed, so each one gets a share
                 self._kv_of_url.ping(timeout=timeout_s / max(len(self.client.alt), 1) or None)
         except CONNECTION_ERRORS as error:
-            if patience.is_stopping() and not patience.is_in_task():
+            if task_retries.is_stopping() and not task_retries.is_in_task():
                 # kombu would connect for ever to send a heartbeat, and block the loop that ends the worker.
                 raise OperationalError(f"the worker shuts down, and the cluster is away: {error}") from error
             raise
@@ -131,7 +131,7 @@ class Transport(virtual.Transport):
     def put_with_lease(self, key: bytes) -> None:
         """Write a key that ends with this connection. An idle connection that has lost its lease gets a new lease."""
         try:
-            room.put(self.kv, key, lease_id=self.receiver.lease_id)
+            full_cluster.put(self.kv, key, lease_id=self.receiver.lease_id)
         except LeaseNotFound:
             if self._callbacks or self.receiver.holds_messages:
                 raise
@@ -140,7 +140,7 @@ class Transport(virtual.Transport):
             for channel in self.channels:
                 channel.__dict__.pop("puller", None)
             self.inbox.take_all()  # discard the error which says that the old lease has ended
-            room.put(self.kv, key, lease_id=self.receiver.lease_id)
+            full_cluster.put(self.kv, key, lease_id=self.receiver.lease_id)
 
     def send(self, write: Write, confirmed: bool) -> None:
         """Publish a message.
@@ -151,10 +151,10 @@ class Transport(virtual.Transport):
             sender_of(self.kv).send(write)
             return
         try:
-            if room.is_control(write.key):
-                room.put(self.kv, write.key, write.value, write.lease_id)
-            elif patience.is_in_task():  # like its result, a task's successor may use the reserve
-                patience.for_messages(put_or_reserve)(self.kv, *write)
+            if full_cluster.is_control(write.key):
+                full_cluster.put(self.kv, write.key, write.value, write.lease_id)
+            elif task_retries.is_in_task():  # like its result, a task's successor may use the reserve
+                task_retries.for_messages(put_or_reserve)(self.kv, *write)
             else:
                 self.kv.put(write.key, write.value, lease=write.lease_id)
         except LeaseNotFound:

@@ -21,7 +21,7 @@ from celery.exceptions import TimeoutError as ResultTimeout
 import raftkv
 from raftkv.client.process import clock
 from raftkv.common.limits import Limits
-from raftkv.integrations.celery import address, channel, options, patience, result_leases
+from raftkv.integrations.celery import address, channel, options, result_leases, task_retries
 from raftkv.integrations.celery.pieces import TOO_LARGE
 from raftkv.testing import Cluster
 from raftkv.wire.alarms import NOSPACE
@@ -234,13 +234,13 @@ def test_the_limits_of_the_application_hold(cluster, settings, attempts, error):
 
 def test_a_warm_shutdown_waits_until_the_result_is_stored(cluster, monkeypatch):
     app = new_app()
-    monkeypatch.setattr(patience, "_stopping", bytearray([patience.WARM]))
+    monkeypatch.setattr(task_retries, "_stopping", bytearray([task_retries.WARM]))
     after(300, cluster.reconnect, monkeypatch)
     assert run_task(app, cluster.disconnect).state == "SUCCESS"
 
 
 def test_a_worker_that_shuts_down_does_not_connect_for_ever(cluster, monkeypatch):
-    monkeypatch.setattr(patience, "_stopping", bytearray([patience.WARM]))
+    monkeypatch.setattr(task_retries, "_stopping", bytearray([task_retries.WARM]))
     cluster.disconnect()
     with pytest.raises(OperationalError, match="shuts down"):
         new_app().connection().ensure_connection(max_retries=1, interval_start=0)
@@ -312,8 +312,8 @@ def test_large_arguments_and_errors_are_shortened_so_that_the_state_is_stored(cl
 @pytest.mark.filterwarnings("ignore:Exception raised outside body")  # Celery 5.6 says so of Reject
 def test_a_cold_shutdown_ends_the_wait_and_records_no_failure(cluster, monkeypatch):
     app = new_app()
-    monkeypatch.setattr(patience, "_stopping", bytearray(1))
-    after(100, lambda: patience._on_shutdown("Cold"), monkeypatch)
+    monkeypatch.setattr(task_retries, "_stopping", bytearray(1))
+    after(100, lambda: task_retries._on_shutdown("Cold"), monkeypatch)
     with lasts(100, 160), pytest.raises(Reject) as rejected:
         run_task(app, cluster.disconnect)
     cluster.reconnect()

@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.errors import DeadlineExceeded
 from raftkv.torch import proxy
-from raftkv.torch.patience import Patience
+from raftkv.torch.proxy_retries import ProxyRetries
 from tests.unit.client.recipes.faults import Fault, at_each_request
 from tests.unit.torch.test_proxy import counted, text
 
@@ -50,7 +50,7 @@ class Rank:
         self.is_closed = False
         transport = SimpleNamespace(abort=lambda: setattr(self, "is_closed", True))
         writer = SimpleNamespace(write=self.answers.feed_data, drain=lambda: asyncio.sleep(0), transport=transport)
-        connection = proxy._ProxyConnection(store._patient(Patience()), deque(), self.requests, writer)
+        connection = proxy._ProxyConnection(store._patient(ProxyRetries()), deque(), self.requests, writer)
         self.served = asyncio.create_task(connection.run())
 
     async def expect(self, sent, answer):

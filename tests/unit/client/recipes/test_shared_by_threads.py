@@ -16,7 +16,7 @@ from raftkv.client.recipes.jobs.worker import waiting as job_waiting
 from raftkv.client.recipes.queue import AsyncQueue
 from raftkv.errors import NotAcquired
 from tests.unit.client.recipes.conftest import new_cluster
-from tests.unit.client.recipes.turns import Turns
+from tests.unit.client.recipes.interleaving import Turns
 
 pytestmark = pytest.mark.interpreter
 

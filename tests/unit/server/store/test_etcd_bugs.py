@@ -233,7 +233,7 @@ def check(driver: AuthDriver, command: list[Any], user: str | None = "ann") -> N
 
 
 def test_ghsa_q8m4_xhhv_38mg_calls_without_a_login(guarded: AuthDriver) -> None:
-    """All methods, through every port: tests/integration/test_auth_doors.py."""
+    """All methods, through every port: tests/integration/test_auth_protocols.py."""
     for command in (put(b"open"), ranged(), txn([], [], []), [LEASE_GRANT, 0, 8, 60_000], [COMPACT, 0, 2]):
         with pytest.raises(UserEmpty):
             check(guarded, command, user=None)

@@ -43,7 +43,7 @@ It is a prime, so that such jobs hit its multiples even if they alternate with j
 """
 
 
-class Kind(NamedTuple):
+class QueuedKind(NamedTuple):
     """The queued jobs that ask for the same resources."""
 
     resources: Mapping[str, Any]
@@ -73,7 +73,7 @@ class QueuedKinds:
         self._known: tuple[Revision, Checkpoint] = (0, Checkpoint())
         """The mod revision of the stored checkpoint, and that checkpoint as this client has advanced it since."""
 
-    async def first_of_each(self) -> list[Kind]:
+    async def first_of_each(self) -> list[QueuedKind]:
         """Return each kind of resources with its first queued job, in the order of the queue.
 
         The jobs without resources form a kind too. A job that an older client has queued behind hundreds of jobs
@@ -83,7 +83,7 @@ class QueuedKinds:
 
     async def first_for(
         self, resources: Mapping[str, Any], limit: int, is_wanted: Callable[[KeyValue], bool] = lambda entry: True
-    ) -> tuple[list[KeyValue], list[Kind]]:
+    ) -> tuple[list[KeyValue], list[QueuedKind]]:
         """Return the entries in `q/` of the first jobs that a worker with `resources` can run, and `first_of_each`.
 
         At most `limit` entries are returned, and the list is empty only if there is no such job. `is_wanted` filters
@@ -144,11 +144,11 @@ class QueuedKinds:
         """The resources that the job of an entry needs. None if `learn` has found no job of its kind."""
         return self._demands.get(demand_of(entry))
 
-    def _kinds_among(self, entries: Iterable[KeyValue]) -> list[Kind]:
-        kinds: dict[int, Kind] = {}
+    def _kinds_among(self, entries: Iterable[KeyValue]) -> list[QueuedKind]:
+        kinds: dict[int, QueuedKind] = {}
         for entry in sorted(entries):
             if (resources := self.resources_of(entry)) is not None:
-                kinds.setdefault(demand_of(entry) if resources else 0, Kind(resources, entry))
+                kinds.setdefault(demand_of(entry) if resources else 0, QueuedKind(resources, entry))
         return list(kinds.values())
 
     def _name(self, entry: KeyValue) -> bytes:

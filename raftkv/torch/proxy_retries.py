@@ -18,7 +18,7 @@ SLOW_S: Final = 5.0  # longer than an election
 T = TypeVar("T")
 
 
-class Patience:
+class ProxyRetries:
     """Repeats the requests of one proxy.
 
     Logs one line when a request begins to wait, and one when none waits any more.

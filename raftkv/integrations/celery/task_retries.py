@@ -80,7 +80,7 @@ def can_repeat(error: BaseException) -> bool:
     return isinstance(error, RaftKVError) and (is_temporary(error) or isinstance(error, AnswerDropped))
 
 
-class Patience(NamedTuple):
+class RetryPolicy(NamedTuple):
     """The limits in an outage, named as in a `retry_policy` of Celery. Times are in seconds."""
 
     max_retries: float = NO_LIMIT
@@ -90,7 +90,7 @@ class Patience(NamedTuple):
     interval_max: float = NO_LIMIT
 
     @classmethod
-    def of(cls, policy: Mapping[str, Any]) -> "Patience":
+    def of(cls, policy: Mapping[str, Any]) -> "RetryPolicy":
         """Make the limits from a `retry_policy`."""
         return cls(**{name: policy[name] for name in cls._fields if policy.get(name) is not None})
 
@@ -145,21 +145,21 @@ def for_messages(request: Callable[P, T]) -> Callable[P, T]:
             return request(*args, **options)
         conf = _current_task().app.conf
         is_limited = not conf.task_publish_retry or conf.value_set_for("task_publish_retry_policy")
-        patience = Patience(max_retries=0 if is_limited else NO_LIMIT)
-        return patience.repeat("send a message", partial(request, *args, **options))
+        policy = RetryPolicy(max_retries=0 if is_limited else NO_LIMIT)
+        return policy.repeat("send a message", partial(request, *args, **options))
 
     return call
 
 
-def of_results(conf: Any) -> Patience:
+def of_results(conf: Any) -> RetryPolicy:
     """Make the limits from the settings of the result backend."""
-    patience = Patience.of(conf.result_backend_transport_options.get("retry_policy") or {})
+    policy = RetryPolicy.of(conf.result_backend_transport_options.get("retry_policy") or {})
     limit = conf.result_backend_max_retries
     if conf.result_backend_always_retry:
-        return patience if limit == NO_LIMIT else patience._replace(max_retries=0)  # Celery counts the retries itself
+        return policy if limit == NO_LIMIT else policy._replace(max_retries=0)  # Celery counts the retries itself
     if (
         conf.value_set_for("result_backend_always_retry")
         and "retry_policy" not in conf.result_backend_transport_options
     ):
         limit = 0
-    return patience._replace(max_retries=min(patience.max_retries, limit))
+    return policy._replace(max_retries=min(policy.max_retries, limit))
