@@ -1,4 +1,4 @@
-"""The rules of users and roles, compared with a real etcd without any door of ours in between."""
+"""The rules of users and roles, compared with a real etcd without any protocol of ours in between."""
 
 from collections.abc import Iterator
 

@@ -112,7 +112,7 @@ OTHER_OPERATIONS = {
     and type(number) is int
     and name not in ELSEWHERE | {"PROTOCOL_VERSION", "SESSION_ID_BYTES", "REPORT"}
 }
-NOT_IN_THE_NATIVE_PROTOCOL = {"ALARM", "DOWNGRADE"}  # of the doors of etcd, as commands like any other
+NOT_IN_THE_NATIVE_PROTOCOL = {"ALARM", "DOWNGRADE"}  # of the API of etcd, as commands like any other
 
 
 def all_operations() -> set[int]:
@@ -164,7 +164,7 @@ def code_of(connection: NativeConnection, command: list[Any]) -> str:
 
 
 def test_no_path_leads_past_the_login(guarded: Cluster) -> None:
-    """Everything that the native door takes, on the leader and on a follower, directly and forwarded."""
+    """Everything that the native protocol takes, on the leader and on a follower, directly and forwarded."""
     named = {number: name for name, number in vars(commands).items() if name in NOT_IN_THE_NATIVE_PROTOCOL}
     missing = all_operations() - set(REQUESTS) - set(named)
     assert not missing, f"operations {sorted(missing)} are not tried here"

@@ -1,4 +1,4 @@
-"""The client's verbs on a real etcd, and on raftkv's own etcd door: both clients, the same words as on raftkv."""
+"""The client's verbs on a real etcd, and on raftkv's own etcd API: both clients, the same words as on raftkv."""
 
 import asyncio
 import re
@@ -52,7 +52,7 @@ def one_etcd() -> Iterator[OverEtcd]:
         yield cluster
 
 
-@pytest.fixture(params=["etcd", "raftkv's door"])
+@pytest.fixture(params=["etcd", "raftkv's etcd API"])
 def endpoints(request: pytest.FixtureRequest) -> str:
     """Of a cluster in which each test uses keys of its own."""
     if request.param == "etcd":

@@ -164,7 +164,7 @@ def raftkv(*words: str) -> str:
     return done.stdout
 
 
-def test_hashes_agree_and_the_office_moves(healthy):
+def test_hashes_agree_and_leadership_moves(healthy):
     with members_of(healthy) as members:
         leader, follower, other = with_leader_first(healthy, members)
         leader.grant(7)

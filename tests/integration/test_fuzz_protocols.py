@@ -1,4 +1,4 @@
-"""Damaged conversations through all three doors of a real member: it goes on, as the same leader, without a traceback
+"""Damaged conversations in all three protocols of a real member: it goes on, as the same leader, without a traceback
 and without having grown.
 
 Whole conversations of each protocol are recorded once and then damaged: bytes changed, cut, doubled and moved. The

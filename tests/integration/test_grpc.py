@@ -1,4 +1,4 @@
-"""The gRPC door with grpcio as its client, on real members: what works, what is refused, and what ends."""
+"""The gRPC API with grpcio as its client, on real members: what works, what is refused, and what ends."""
 
 import os
 import queue

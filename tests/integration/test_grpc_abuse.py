@@ -1,4 +1,4 @@
-"""Clients of the gRPC and HTTP doors that mean no good, on a real member: it stays leader, does not grow, and goes on
+"""Clients of the gRPC and HTTP APIs that mean no good, on a real member: it stays leader, does not grow, and goes on
 serving everybody else.
 
 What each frame may cost is in tests/unit/wire/http2/test_flood_guard.py; floods of the usual kinds are in test_grpc.py.

@@ -1,4 +1,4 @@
-"""The gRPC door with clients of other hands: grpc.aio in its own loop, and raw HTTP/2 where a library would hide what
+"""The gRPC API with clients of other hands: grpc.aio in its own loop, and raw HTTP/2 where a library would hide what
 is looked at.
 """
 

@@ -1,4 +1,4 @@
-"""Who leads, with real processes: the preferred member gets the office back, a member with a stalled disk gives it
+"""Who leads, with real processes: the preferred member leads again, a member with a stalled disk gives leadership
 away.
 """
 
@@ -27,7 +27,7 @@ def wait_leader(cluster: Cluster, node: Node, deadline_s: float = 30.0) -> None:
     )
 
 
-def test_the_preferred_member_gets_the_office_back(make_cluster):
+def test_the_preferred_member_leads_again(make_cluster):
     """Killed, followed by another, back and caught up: leadership is transferred to it, and nothing is lost."""
     cluster = make_cluster()
     preferred = cluster["n2"]

@@ -106,8 +106,8 @@ def check_end(cluster: Cluster, watcher: Watcher, promised_s: float, term: int, 
         assert gone_s < due_s + LATE_S
 
 
-def wait_in_office(cluster: Cluster, watcher: Watcher, seconds: float) -> None:
-    """Until one leader was in office for so long, or the lease has ended."""
+def wait_under_one_leader(cluster: Cluster, watcher: Watcher, seconds: float) -> None:
+    """Until one leader has led for so long, or the lease has ended."""
     since_s = time.monotonic()
     term = leading_term(cluster)
 
@@ -165,7 +165,7 @@ def test_a_lease_that_nobody_keeps_dies_although_leaders_do(cluster):
         _, promised_s = grant_with_key(kv, 6.0)
         with Watcher(cluster.endpoints, KEY) as watcher:
             for _ in range(4):
-                wait_in_office(cluster, watcher, 3.6)
+                wait_under_one_leader(cluster, watcher, 3.6)
                 if watcher.gone_by_s is None:
                     leader = cluster.leader()
                     leader.kill()

@@ -284,7 +284,7 @@ def test_both_sides_killed_in_the_middle_of_a_snapshot(make_cluster):
 
 def test_disk_of_the_log_stays_bounded(small):
     """The WAL of every leader shrinks while it leads; several, because what drives compaction has a phase in each
-    office.
+    term.
     """
     with raftkv.Client(small.endpoints) as kv:
         for turn in range(4):

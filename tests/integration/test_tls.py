@@ -421,7 +421,7 @@ def test_a_cluster_that_lives_is_not_recovered_however_it_speaks(town):
     assert code == 0, error
 
 
-def test_the_name_in_a_certificate_is_the_user_at_every_door(town):
+def test_the_name_in_a_certificate_is_the_user_in_every_protocol(town):
     shop = town.shop
     nobody = raftkv.Tls(shop.ca_file, *shop.issue("eve", "client", common_name="eve"))
     ann = raftkv.Tls(shop.ca_file, *shop.issue("ann", "client", common_name="ann"))

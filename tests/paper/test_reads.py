@@ -26,7 +26,7 @@ def test_a_leader_first_commits_an_entry_of_its_own_term() -> None:
     assert reads(solo) == [(7, 3)]
 
 
-def test_a_leader_confirms_its_office_with_a_majority_before_it_answers() -> None:
+def test_a_leader_confirms_its_leadership_with_a_majority_before_it_answers() -> None:
     """6.4, step 3."""
     solo = Solo(size=5)
     solo.lead()
@@ -339,7 +339,7 @@ def test_the_lease_ends_before_timeout_now_and_for_the_whole_term() -> None:
     assert len(of_kind(Heartbeat, solo.drain())) == 2, "reads go on with rounds"
 
 
-def test_a_lease_ends_with_the_office() -> None:
+def test_a_lease_ends_with_the_leadership() -> None:
     """6.4.1."""
     solo = leased(Clock())
     solo.step(solo.heartbeat(5))

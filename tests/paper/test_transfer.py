@@ -174,7 +174,7 @@ def test_a_new_leader_may_hand_over_before_it_knows_its_followers() -> None:
     assert solo.raft.is_transferring
 
 
-def test_a_lost_timeout_now_leaves_the_leader_in_office() -> None:
+def test_a_lost_timeout_now_leaves_the_leader_leading() -> None:
     """3.10."""
     cluster = Cluster(3)
     cluster.elect(1)

@@ -60,7 +60,7 @@ class Connection:
         self.is_open = True
         self.ack_below = 0
         self.register = False
-        self.watch_door: NativeWatches | None = None  # opened by its first request
+        self.native_watches: NativeWatches | None = None  # opened by its first request
         self.caller = machine.world.caller_of(client.place)
         self.unread_bytes = 0  # of events, sent and not taken by the client
         self._is_deaf = False
@@ -78,7 +78,7 @@ class Connection:
         self._to_machine(self._receive, ack_below, register, requests)
 
     def close(self) -> None:
-        if self.watch_door is not None:
+        if self.native_watches is not None:
             self._to_machine(self._on_closed)
         self.is_open = False
 
@@ -91,8 +91,8 @@ class Connection:
                 self._hand_over(callback)
 
     def _on_closed(self, process: "Process") -> None:
-        assert self.watch_door is not None, "it was opened"
-        self.watch_door.close()
+        assert self.native_watches is not None, "it was opened"
+        self.native_watches.close()
 
     def _to_machine(self, callback: Any, *arguments: Any) -> None:
         world = self.machine.world
@@ -248,15 +248,15 @@ class ClientPort:
 
     def _watch(self, connection: Connection, request_id: int, timeout_ms: int, command: Command) -> None:
         """The daemon's own handler, on a transport that is this connection."""
-        if connection.watch_door is None:
-            connection.watch_door = NativeWatches(
+        if connection.native_watches is None:
+            connection.native_watches = NativeWatches(
                 self._process.service,
                 _Transport(connection),  # as much of one as it asks for
                 lambda request_id, answer: connection.send_answers([(request_id, answer)]),
                 self._limits,
             )
-        connection.watch_door.caller = connection.caller
-        connection.watch_door.receive(request_id, timeout_ms, command)
+        connection.native_watches.caller = connection.caller
+        connection.native_watches.receive(request_id, timeout_ms, command)
 
     def _submit(
         self, connection: Connection, writes: list[Request], reads: list[Request], stale: list[Request]

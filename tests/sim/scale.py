@@ -246,7 +246,7 @@ def table(elections: int = 100, seconds: float = 20.0) -> Iterator[str]:
     """Markdown, row by row."""
     yield (
         "| members | round trip | loss | writes/s: paper | simulated | reads/s: paper | simulated | election: "
-        "paper | simulated | worst | repeated: paper | simulated | lost office |"
+        "paper | simulated | worst | repeated: paper | simulated | lost leadership |"
     )
     yield "|---|---|---|---|---|---|---|---|---|---|---|---|---|"
     for place in PLACES:

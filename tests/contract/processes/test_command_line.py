@@ -286,7 +286,7 @@ def test_move_leader(cluster):
         assert (done.returncode, done.stderr) == (OK, b"") or is_too_slow(done.stderr.decode()), done
         return done.returncode == OK
 
-    wait_until(is_moved, "the target to take the office over", deadline_s=MOVE_DEADLINE_S)
+    wait_until(is_moved, "the target to become the leader", deadline_s=MOVE_DEADLINE_S)
     assert cluster.leader() is target
 
 

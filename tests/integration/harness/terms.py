@@ -1,7 +1,7 @@
 """Terms and hand-overs on a machine that may stop any process for most of a second.
 
 Then there is now and then an election that no test has ordered, which is no fault but changes what may be expected of
-times; and whoever is handed the office may let it pass.
+times; and a transfer of leadership may fail.
 """
 
 from contextlib import contextmanager
@@ -26,7 +26,7 @@ may be asked for again.
 def leading_term(cluster: Cluster) -> int:
     """The newest leader's, once there is one.
 
-    Another one than before: all leases have got their time again, from that office on.
+    Another one than before: all leases have got their time again, from its election on.
     """
 
     def newest() -> int:
@@ -68,4 +68,4 @@ def move_leader(kv: raftkv.Client, name: str) -> None:
             return False
         return True
 
-    wait_until(is_moved, f"{name} to take the office over", deadline_s=MOVE_DEADLINE_S)
+    wait_until(is_moved, f"{name} to become the leader", deadline_s=MOVE_DEADLINE_S)

@@ -1,4 +1,4 @@
-"""The door to the core: batches of effects, what needs a save, what status pages see."""
+"""The interface of the core: batches of effects, what needs a save, what status pages see."""
 
 import pytest
 

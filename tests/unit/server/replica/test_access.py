@@ -34,7 +34,7 @@ FAR_MS = 1 << 40
 
 
 class Sink(RecordingSink):
-    """What a door's end of watches is told."""
+    """What a protocol handler receives for its watches."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -1,5 +1,5 @@
 """Membership as use-cases, on three members in one process: records, learners, promotion, hand-over, refusals, lost
-offices.
+leadership.
 """
 
 from collections.abc import Sequence

@@ -14,7 +14,7 @@ from raftkv.errors import (
 from raftkv.wire.etcd.statuses import _NUMBERS, _STATUSES, UNAVAILABLE, UNKNOWN, Status, status_of
 
 # Errors of the client library, of the start, or of sessions. Clients of etcd never get them.
-NEVER_AT_THIS_DOOR = {
+NEVER_IN_THIS_API = {
     *("session_expired", "session_window", "too_many_sessions"),
     *("client_closed", "missing_extra", "config", "data_directory_in_use", "wrong_data_directory"),
     *("incarnation_mismatch", "disk_failure"),
@@ -23,7 +23,7 @@ UNKNOWN_ON_PURPOSE = {"internal", "answer_dropped"}  # No client of etcd repeats
 
 
 def test_every_error_has_a_status_or_a_reason_to_have_none() -> None:
-    named = [*_STATUSES, *_NUMBERS, *NEVER_AT_THIS_DOOR, *UNKNOWN_ON_PURPOSE]
+    named = [*_STATUSES, *_NUMBERS, *NEVER_IN_THIS_API, *UNKNOWN_ON_PURPOSE]
     inherited = {code for code, cls in all_codes().items() if cls.__mro__[1].__dict__.get("code") in _STATUSES}
     assert len(set(named)) == len(named), "one row per code"
     assert set(named) - set(all_codes()) == set(), "codes that do not exist"
