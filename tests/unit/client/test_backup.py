@@ -23,6 +23,7 @@ from raftkv.errors import (
     Unreachable,
 )
 from raftkv.wire.backup import trailer
+from raftkv.wire.causes import OTHER_CLUSTER
 from raftkv.wire.commands import OK
 from raftkv.wire.protocol import BACKUP_CLOSE, BACKUP_OPEN, BACKUP_READ, BACKUP_WAIT
 from raftkv.wire.users import AUTH_STATUS
@@ -199,6 +200,11 @@ async def test_an_async_function_is_awaited_or_refused():
 
 
 def test_endpoints_of_two_clusters_are_named_as_the_cause(fetch):
-    other = Member(errors={AUTH_STATUS: [Unreachable("1 belongs to cluster 'prod' with another id")] * 9})
+    other = Member(
+        errors={
+            AUTH_STATUS: [Unreachable("1 belongs to cluster 'prod' with another id", details={"cause": OTHER_CLUSTER})]
+            * 9
+        }
+    )
     with pytest.raises(ClusterMismatch, match="different clusters"):
         fetch(UNFIT["cut off"](), other)
