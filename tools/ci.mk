@@ -10,7 +10,8 @@ IN_MEMORY := (quick or slow_units or simulations) and not integration and not lo
 
 check: lint test ## before a commit
 
-# What only computes runs beside what mostly waits, with a lower priority.
+# What only computes runs beside what mostly waits, with a lower priority. It can get a few percent of a core for
+# minutes, so nothing with a real process or a deadline belongs there.
 test-rest: ## `test-all` without `test`
 	@$(MAKE) --jobs setup check-style test-packages newest torch promtool
 	@$(MAKE) --jobs test-in-foreground test-in-background
@@ -18,10 +19,10 @@ test-rest: ## `test-all` without `test`
 
 test-in-foreground:
 	@$(MAKE) --jobs --output-sync test-slow-units test-interpreter
-	@$(MAKE) test-released-part
+	@$(MAKE) --jobs --output-sync test-released-part test-differential
 	@$(MAKE) test-processes
 test-in-background:
-	@nice -15 $(MAKE) --jobs=2 --output-sync test-simulator compiled-units check-types docs
+	@nice -10 $(MAKE) --jobs=2 --output-sync test-simulations compiled-units check-types docs
 
 check-style: $(DEV)
 	$(BIN)/ruff check .
@@ -33,8 +34,11 @@ check-types: $(DEV)
 test-slow-units: $(DEV) ## the tests of single modules that are too slow for `test`
 	$(PYTEST) $(PARALLEL) -m "slow_units and not long"
 
-test-simulator: $(DEV) ## the simulator's fixed seeds, slow properties, and random requests to raftkv and etcd
-	$(PYTEST) -m "simulations and not long"
+test-simulator: test-simulations test-differential ## the simulator's fixed seeds, slow properties, and random requests to raftkv and etcd
+test-simulations: $(DEV)
+	$(PYTEST) -m "simulations and not long" --ignore tests/differential
+test-differential: $(DEV)
+	$(PYTEST) -m "simulations and not long" tests/differential
 
 test-processes: $(DEV) test-packages promtool ## real members under faults, earlier releases, and PyTorch
 	$(PYTEST) $(PROCESSES) --no-loadscope-reorder -m "processes and not long and not crowd"

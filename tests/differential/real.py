@@ -22,6 +22,7 @@ from raftkv_jepsen.machines.process import Process
 
 START_SECONDS_MAX = 60.0
 CALL_SECONDS_MAX = 30.0
+WATCH_SECONDS_MAX = 300.0  # A watch lasts for a whole story, which has hundreds of calls.
 VERSION = "3.5.1"
 
 
@@ -141,7 +142,7 @@ class Etcd:
             request_serializer=rpc.WatchRequest.SerializeToString,
             response_deserializer=rpc.WatchResponse.FromString,
         )
-        return EtcdWatch(make(iter([rpc.WatchRequest(create_request=request)]), timeout=CALL_SECONDS_MAX))
+        return EtcdWatch(make(iter([rpc.WatchRequest(create_request=request)]), timeout=WATCH_SECONDS_MAX))
 
 
 class EtcdWatch:
