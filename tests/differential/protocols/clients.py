@@ -19,6 +19,7 @@ from raftkv.wire.etcd import kv_pb2 as kv
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.etcd.pool import POOL
 from raftkv.wire.etcd.statuses import Status
+from tests.differential.real import WATCH_SECONDS_MAX
 
 CALL_SECONDS_MAX = 30.0
 MESSAGE_BYTES_MAX = 2**31 - 1
@@ -127,7 +128,7 @@ class GrpcClient(Client):
         make = self.channel.stream_stream(
             "/etcdserverpb.Watch/Watch", rpc.WatchRequest.SerializeToString, rpc.WatchResponse.FromString
         )
-        stream = make(iter([rpc.WatchRequest(create_request=request)]), timeout=CALL_SECONDS_MAX)
+        stream = make(iter([rpc.WatchRequest(create_request=request)]), timeout=WATCH_SECONDS_MAX)
         return ClientWatch(stream, stream.cancel, request, self.compact_revision)
 
     def close(self) -> None:
