@@ -7,12 +7,13 @@ entry alike, so the limit is checked before proposing. Both branches count, beca
 
 from typing import Sequence
 
-from raftkv.common.limits import show_size
+from raftkv.common.limits import KIB, show_size
 from raftkv.errors import Overloaded, RaftKVError, RequestTooLarge
 from raftkv.server.store.answer_size import answer_bytes_max
-from raftkv.server.store.mvcc.records import value_of
 from raftkv.server.store.store import Store
 from raftkv.wire.commands import IGNORE_VALUE, PUT, Answer, Command, failure, walk
+
+VALUE_BYTES_MIN = 8 * KIB  # A smaller value counts as this much, which bounds the number of keys to look up.
 
 
 def refusals_of_rewrites(store: Store, commands: Sequence[Command]) -> dict[int, Answer]:
@@ -20,17 +21,17 @@ def refusals_of_rewrites(store: Store, commands: Sequence[Command]) -> dict[int,
     settings = store.cluster.settings
     bytes_max = answer_bytes_max(settings)
     refusals: dict[int, Answer] = {}
-    read_bytes = 0
+    checked_bytes = 0
     for position, command in enumerate(commands):
         keys = _rewritten_keys(command)
         if len(keys) * settings.value_bytes_max <= bytes_max:
             continue
         try:
-            # The check blocks the event loop, so it reads about as much for a batch as for one transaction.
-            if read_bytes > bytes_max:
+            # The check blocks the event loop, so it does about as much for a batch as for one transaction.
+            if checked_bytes > bytes_max:
                 raise Overloaded("too many large transactions with ignore_value have arrived at once: try again later")
             size_bytes = _value_bytes(store, keys, bytes_max)
-            read_bytes += size_bytes
+            checked_bytes += size_bytes
             if size_bytes > bytes_max:
                 raise RequestTooLarge(
                     f"the puts with ignore_value would store more than {show_size(bytes_max)} of values again: "
@@ -55,8 +56,7 @@ def _value_bytes(store: Store, keys: set[bytes], bytes_max: int) -> int:
     """The size of the keys' current values. Counting stops above `bytes_max`."""
     total = 0
     for key in sorted(keys):
-        record = store.quota_use.record_of(key)
-        total += 0 if record is None else len(value_of(record))
+        total += max(store.value_bytes(key), VALUE_BYTES_MIN)
         if total > bytes_max:
             break
     return total

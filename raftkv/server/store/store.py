@@ -513,6 +513,10 @@ class Store:
         """Count about `items_max` of the current keys in [start, end). Also returns the key to continue at, or None."""
         return self._mvcc.scan_keys(start, end, items_max)
 
+    def value_bytes(self, key: bytes) -> int:
+        """The size of a key's current value, or 0, without reading the value."""
+        return self._mvcc.value_bytes(key)
+
     def list_records(self, start: bytes, items_max: int) -> tuple[list[bytes], bytes | None]:
         """The records of the next keys from `start` on, and the key to continue at (None at the end)."""
         return self._mvcc.scan(start, None, None, items_max)

@@ -67,6 +67,10 @@ class Keyspace(Protocol):
 
     def get(self, table: int, key: bytes) -> bytes | None: ...
 
+    def size_of(self, table: int, key: bytes) -> int:
+        """The size of what `get` returns, or 0. A large value is not read, unless its key has SHARED_KEY_BYTES."""
+        ...
+
     def is_empty(self, table: int, start: bytes, end: bytes | None) -> bool:
         """Whether the table has no key with start <= key < end. This costs about as much as `get`."""
         ...

@@ -32,7 +32,7 @@ from raftkv.common.limits import Limits
 from raftkv.errors import Corruption, DiskFailure, NoSpace
 from raftkv.server.store.keyspace.keyspace import SHARED_KEY_BYTES, TABLE_NAMES, Item, TableChange, Window
 from raftkv.server.store.keyspace.lmdb_formats import LMDB_0_9, LMDB_1_0, Format, engine_options, format_of
-from raftkv.server.store.keyspace.lmdb_pages import PAGE_SIZES, Trees
+from raftkv.server.store.keyspace.lmdb_pages import PAGE_SIZES, Trees, find_size
 from raftkv.server.store.keyspace.lock_file import prepare_lock_file, release_lock_file, remove_lock_file
 from raftkv.server.store.keyspace.long_keys import change_bucket, find_in_bucket, split_long, unpack_bucket
 from raftkv.server.store.keyspace.page_sums import CanRedo, PageSums, damage, remove_sums
@@ -215,6 +215,14 @@ class LmdbKeyspace:
         if is_slow or self._is_scrubbing or self._is_stalled or self._foreign_writes != self._compared_writes:
             self._check_read(table, key, key, beside=0)
         return find_in_bucket(key[:SHARED_KEY_BYTES], value, key) if is_shared and value is not None else value
+
+    def size_of(self, table: int, key: bytes) -> int:
+        if self._sums is None or len(key) >= SHARED_KEY_BYTES:
+            return len(self.get(table, key) or b"")
+        try:  # py-lmdb touches every page of a value, so the size is taken from the leaf page.
+            return find_size(self._trees[TABLE_NAMES[table]], key, self._sums.read_verified)
+        except OSError as error:
+            raise disk_error(error, self.path) from error
 
     def is_empty(self, table: int, start: bytes, end: bytes | None) -> bool:
         if self.may_be_changed:

@@ -183,16 +183,31 @@ def read_between(
 
 def find_small_value(tree: Tree, key: bytes, read: ReadPage) -> bytes | None:
     """The value of a key. None if the key is missing, or if its value is in overflow pages."""
+    node = _find_node(tree, key, read)
+    if node is None:
+        return None
+    page, offset = node
+    value_bytes, flags, key_bytes = _NODE.unpack_from(page, offset)
+    start = offset + _NODE.size + key_bytes
+    return None if flags & _IN_PAGES_OF_ITS_OWN else bytes(page[start : start + value_bytes])
+
+
+def find_size(tree: Tree, key: bytes, read: ReadPage) -> int:
+    """The size of a key's value, or 0 if the key is missing. No overflow page is read."""
+    node = _find_node(tree, key, read)
+    return 0 if node is None else int(_NODE.unpack_from(*node)[0])
+
+
+def _find_node(tree: Tree, key: bytes, read: ReadPage) -> tuple[bytes | memoryview, int] | None:
+    """The leaf page of a key, and the offset of its node. None if the key is missing."""
     number = tree.root
     for height in range(tree.depth, 0, -1):
         page = read(number)
         offsets = _offsets(page)
         offset = offsets[bisect_right(offsets, key, 1, key=partial(_key, page)) - 1]
-        # `number` is the child's page number in a branch page, and the size of the value in a leaf.
-        number, flags, key_bytes = _NODE.unpack_from(page, offset)
-        if height == 1 and _key(page, offset) == key and not flags & _IN_PAGES_OF_ITS_OWN:
-            start = offset + _NODE.size + key_bytes
-            return bytes(page[start : start + number])
+        if height == 1 and _key(page, offset) == key:
+            return page, offset
+        number = _CHILD.unpack_from(page, offset)[0]
     return None
 
 

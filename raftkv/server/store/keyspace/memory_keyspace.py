@@ -69,6 +69,9 @@ class MemoryKeyspace:
         bucket = records.get(prefix)
         return None if bucket is None else find_in_bucket(prefix, bucket, key)
 
+    def size_of(self, table: int, key: bytes) -> int:
+        return len(self.get(table, key) or b"")
+
     def is_empty(self, table: int, start: bytes, end: bytes | None) -> bool:
         return not self.window(table, start, end, 1, 1).items
 

@@ -186,24 +186,25 @@ class PageSums:
 
         `trees` must be the B-trees of the last commit or of the one before it.
         """
-
-        def verify(number: int, data: bytes | memoryview) -> None:
-            # A commit may replace the page at any moment. The commit fills `_replaced` before it clears the entry in
-            # `_sums`, so reading `_sums` first always finds the checksum. LMDB does not reuse the page while it is
-            # being read.
-            if (crc32(data) or 1) != (self._sums[number] or self._replaced.get(number)):
-                raise self.damage(number)
-
-        def read(number: int) -> bytes:
-            data = self._read(number, 1)
-            verify(number, data)
-            return data
-
+        read = self.read_verified
         read_between(trees[b"\0main"], name, name, read, beside=0)
         # Large values are read in runs, because each system call may wait for the disk, and then for the GIL.
         for run in _runs(read_between(trees[name], start, end, read, beside=beside, values=values)):
             for number, page in zip(run, self._read_run(run), strict=True):
-                verify(number, page)
+                self._verify(number, page)
+
+    def read_verified(self, number: int) -> bytes:
+        """Read a page of the last commit or of the one before it. Raises Corruption."""
+        data = self._read(number, 1)
+        self._verify(number, data)
+        return data
+
+    def _verify(self, number: int, data: bytes | memoryview) -> None:
+        # A commit may replace the page at any moment. The commit fills `_replaced` before it clears the entry in
+        # `_sums`, so reading `_sums` first always finds the checksum. LMDB does not reuse the page while it is being
+        # read.
+        if (crc32(data) or 1) != (self._sums[number] or self._replaced.get(number)):
+            raise self.damage(number)
 
     def damage(self, page: int) -> Corruption:
         """The error for a damaged page."""

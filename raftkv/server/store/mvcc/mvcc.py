@@ -24,6 +24,7 @@ from raftkv.server.store.mvcc.records import (
     DELETE_EVENT,
     GENERATION,
     HEADER,
+    HEADER_BYTES,
     POINTER_BYTES,
     POSITION,
     POSITION_BYTES,
@@ -187,6 +188,12 @@ class Mvcc:
             if record is MISSING:
                 return self.keyspace.get(HEAD, key)
         return record
+
+    def value_bytes(self, key: bytes) -> int:
+        """The size of a key's newest value, or 0. A large value is not read from disk for that."""
+        is_in_memory = key in self.active.head or (self.frozen is not None and key in self.frozen.head)
+        record_bytes = len(self.get(key) or b"") if is_in_memory else self.keyspace.size_of(HEAD, key)
+        return max(0, record_bytes - HEADER_BYTES - len(key))
 
     def put_all(self, commands: Sequence[Command]) -> range:
         """Apply puts that have no lease and no flags, each as a complete command. Returns their revisions.

@@ -26,13 +26,16 @@ ALLOWED = {
 }
 
 
-@pytest.fixture
-def members(monkeypatch):
+@pytest.fixture(params=["in memory", "committed"])
+def members(request, monkeypatch):
     monkeypatch.setitem(SINCE, RESERVED, (0, 0, 0))
     monkeypatch.setattr(large_rewrites, "answer_bytes_max", lambda settings: 1_000)
+    monkeypatch.setattr(large_rewrites, "VALUE_BYTES_MIN", 2)
     members = Teams(has_users=False, size=3)
     for rewrites, value in (LARGE, b"v" * 100), (SMALL, b"v"):
         members.write(ANONYMOUS, *[put(key, value) for _, _, key, *_ in rewrites])
+    if request.param == "committed":
+        members.leader.storage.commit()
     return members
 
 

@@ -360,3 +360,22 @@ def test_a_closed_keyspace_still_reports_its_sizes(tmp_path: Path) -> None:
     keyspace.close()
     keyspace.close()
     assert (keyspace.allocated_bytes(), keyspace.used_bytes()) == sizes
+
+
+def test_the_size_of_a_value_is_found_without_reading_it(tmp_path, monkeypatch):
+    items = {b"k%04d" % number: bytes(number) for number in range(0, 5000, 7)} | {b"large": bytes(MIB)}
+    items |= {key: key for key in KEYS}
+    keyspace = LmdbKeyspace.open(str(tmp_path / "store"), LIMITS)
+    try:
+        assert keyspace.size_of(HEAD, b"large") == 0
+        keyspace.commit([TableChange(HEAD, sorted(items.items()))])
+        keyspace.renew()
+        for key in (*items, b"\0", b"k0001", b"missing"):
+            assert keyspace.size_of(HEAD, key) == len(items.get(key, b""))
+        sizes, pread = [], os.pread
+        monkeypatch.delattr(LmdbKeyspace, "get")
+        monkeypatch.setattr(os, "pread", lambda file, size, offset: sizes.append(size) or pread(file, size, offset))
+        assert keyspace.size_of(HEAD, b"large") == MIB
+        assert 0 < sum(sizes) <= 3 * resource.getpagesize()
+    finally:
+        keyspace.close()
