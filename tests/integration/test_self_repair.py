@@ -86,7 +86,7 @@ HARMS = {
     "nothing": (lambda path: None, b"log up to index"),
     "a temporary file": (lambda path: (path / "store" / "left.tmp").touch(), b"log up to index"),
     "no lock file": (lambda path: (path / "LOCK").unlink(), b"log up to index"),
-    "no checksums": (lambda path: (path / "store" / "store.lmdb-sums").unlink(), b"log up to index"),
+    "no checksums": (lambda path: (path / "store" / "store.lmdb-sums").unlink(), b"cannot be checked"),
     "damaged checksums": (lambda path: damage(path / "store" / "store.lmdb-sums", 0), b"cannot be checked"),
     "a cut store": (lambda path: os.truncate(path / "store" / "store.lmdb", 2 * PAGE_BYTES), b"has lost its store"),
     "no store": (lambda path: shutil.rmtree(path / "store"), b"has lost its store"),

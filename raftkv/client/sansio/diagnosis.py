@@ -5,7 +5,7 @@ it. Findings follow from the causes in the rows (wire/causes.py), and a cause is
 deletes data is advised only while a healthy majority of other members has that data.
 """
 
-from typing import Any, Collection, Mapping, NamedTuple, Sequence
+from typing import Any, Mapping, NamedTuple, Sequence
 
 from raftkv.client.results import Member
 from raftkv.wire import causes
@@ -26,7 +26,7 @@ FREE_SPACE = (
     "Before version 0.3.2, also run `raftkv compact REVISION`"
 )
 KEEP_DATA = "keep all data directories, and remove no member, until a majority of the cluster is healthy"
-UNCHECKED = "has a store that cannot be checked for earlier damage, because its checksums were unusable"
+UNCHECKED = "has a store that cannot be checked for earlier damage, because it had no usable checksums"
 ONE_OF_TWO = (
     "find out which cluster has the current data; stop the members of the other, move their data directories aside, and"
     " start them with --join"
@@ -59,8 +59,8 @@ REPAIRS = {
         " cluster is new and a member cannot be started: start the others with --found-without NAME"
     ),
     "no_connection": (
-        "start the members that are missing; the others must reach each other at their announced addresses "
-        "(advertise_peer), for which their certificates must be valid (docs/tls.md)"
+        "the members must reach each other at their announced addresses (advertise_peer), for which their "
+        "certificates must be valid (docs/tls.md). If one of them does not run, start it"
     ),
 }
 """The repair for each cause that a member can report in its status."""
@@ -156,7 +156,7 @@ def diagnose(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> li
         *_cut_off(answering, members),
         *_lag(answering),
         *(finding for row in answering for finding in _resources(row)),
-        *_damage_found(rows, members),
+        *_damage_found(answering, has_majority),
         *(Finding(NOTICE, row["name"], *found) for row in answering for found in row.get("limit_conflicts", ())),
         *_near_limits(answering),
         *_membership(members, answering, has_majority),
@@ -187,20 +187,24 @@ def _is_majority(ids: set[int], rows: Sequence[Mapping[str, Any]], members: Sequ
     return len(voters & ids) > len(voters) // 2
 
 
-def _has_healthy_majority(
-    rows: Sequence[Mapping[str, Any]], members: Sequence[Member], besides: Collection[int] = ()
-) -> bool:
+def _is_unchecked(row: Mapping[str, Any]) -> bool:
+    return causes.STORE_UNCHECKED in map(causes.cause_of_note, row.get("damage_found") or ())
+
+
+def _has_healthy_majority(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> bool:
     """Whether a majority of the voters answers with intact data and a leader, and nothing suggests a second cluster.
 
-    Only then is it safe to advise deleting the data of another member. The members in `besides` do not count.
+    Only then is it safe to advise deleting the data of another member.
     """
     answering = [row for row in rows if row["role"] != UNREACHABLE]
     has_rival = any(_causes(row) & {"older_data", causes.SECOND_CLUSTER, causes.OTHER_CLUSTER} for row in rows)
     if has_rival or _clusters(answering) or not _has_leader(answering):
         return False
     unhealthy = {"no_leader", "no_quorum", "repairing", "founding"}
-    healthy = {row["id"] for row in answering if not (row.get("lacks") or _causes(row) & unhealthy)}
-    return _is_majority(healthy.difference(besides), rows, members)
+    healthy = {
+        row["id"] for row in answering if not (row.get("lacks") or _is_unchecked(row) or _causes(row) & unhealthy)
+    }
+    return _is_majority(healthy, rows, members)
 
 
 def _hidden_members(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> list[Mapping[str, Any]]:
@@ -213,9 +217,15 @@ def _hidden_members(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]
     sees_leader = any(row["role"] == "leader" for row in answering)
     if not _has_leader(answering) or (sees_leader and _is_majority({row["id"] for row in answering}, rows, members)):
         return []
-    silent = [row for row in rows if row["id"] and _causes(row) & {*SILENT, causes.UNKNOWN_HOST}]
-    # If the other members cannot connect to one either, that is evidence against it.
-    return [row for row in silent if not _links(rows, row["id"]).error]
+    hidden = []
+    for row in rows:
+        links, found = _links(rows, row["id"]), _causes(row)
+        # A refused connection usually means that the process is gone, so that needs evidence that it runs.
+        may_run = found & {*SILENT, causes.UNKNOWN_HOST} or (causes.CONNECTION_REFUSED in found and links.connected_to)
+        # If the other members cannot connect to it either, that is evidence against it.
+        if row["id"] and may_run and not links.error:
+            hidden.append(row)
+    return hidden
 
 
 def _partial_view(hidden: Sequence[Mapping[str, Any]]) -> list[Finding]:
@@ -390,7 +400,8 @@ def _election(answering: Sequence[Mapping[str, Any]]) -> list[Finding]:
     # Members that are waiting to found a cluster report that as an error of their own.
     if _has_leader(answering) or all("founding" in _causes(row) for row in answering):
         return []
-    return [Finding(PROBLEM, "cluster", "has no leader", "wait for the election; if it repeats, check the network")]
+    repair = "repair the problems above, if any, and wait for the election; if it repeats, check the network"
+    return [Finding(PROBLEM, "cluster", "has no leader", repair)]
 
 
 def newest_log(rows: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:
@@ -584,14 +595,12 @@ def _resources(row: Mapping[str, Any]) -> list[Finding]:
     return found
 
 
-def _damage_found(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> list[Finding]:
+def _damage_found(rows: Sequence[Mapping[str, Any]], has_majority: bool) -> list[Finding]:
     """Findings for the damage that members have recorded in their file `damaged/found`."""
-    found, unchecked = [], {}
+    found = []
     for row in rows:
         notes = row.get("damage_found") or []
         damage = [line for line in notes if causes.cause_of_note(line) != causes.STORE_UNCHECKED]
-        if len(damage) < len(notes):
-            unchecked[row["id"]] = row["name"]
         if damage:
             text = f"has found damage in its data, the last at {damage[-1].replace('Z ', 'Z: ', 1)}"
             repair = (
@@ -599,14 +608,14 @@ def _damage_found(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) 
                 "then delete `damaged` in its data directory"
             )
             found.append(Finding(NOTICE, row["name"], text, repair))
-    if _has_healthy_majority(rows, members, besides=unchecked):
+    if has_majority:
         repair = "a healthy majority of other members has the data, so replace it as in docs/members.md"
     else:
         repair = (
             "keep its data directory: no healthy majority of other members is known to have a checked copy. Make a "
             "backup with `raftkv snapshot save DIR`, keep the earlier backups, and check its disk"
         )
-    return [Finding(NOTICE, name, UNCHECKED, repair) for name in unchecked.values()] + found
+    return [Finding(NOTICE, row["name"], UNCHECKED, repair) for row in rows if _is_unchecked(row)] + found
 
 
 def _membership(members: Sequence[Member], answering: Sequence[Mapping[str, Any]], has_majority: bool) -> list[Finding]:

@@ -417,6 +417,16 @@ SITUATIONS = {
         "cannot reach n2 at",
         "",
     ),
+    "a firewall that rejects": (
+        [row(1, leader="n2", peers=peers(2, 3)), row(2, **SILENT), row(3, **SILENT)],
+        "has a leader and a quorum",
+        "",
+    ),
+    "one is down and one is unchecked": (
+        [row(1, "leader"), row(2, **UNCHECKED), row(3, **SILENT)],
+        "does not answer",
+        "restart",
+    ),
     "one published port": (
         [row(1, leader="n2"), row(2, **UNKNOWN_HOST), row(3, **UNKNOWN_HOST)],
         "has a leader and a quorum",

@@ -35,7 +35,7 @@ from raftkv.server.store.keyspace.lmdb_formats import LMDB_0_9, LMDB_1_0, Format
 from raftkv.server.store.keyspace.lmdb_pages import PAGE_SIZES, Trees, find_size
 from raftkv.server.store.keyspace.lock_file import prepare_lock_file, release_lock_file, remove_lock_file
 from raftkv.server.store.keyspace.long_keys import change_bucket, find_in_bucket, split_long, unpack_bucket
-from raftkv.server.store.keyspace.page_sums import CanRedo, PageSums, damage, remove_sums
+from raftkv.server.store.keyspace.page_sums import SUMS_SUFFIX, CanRedo, PageSums, damage, remove_sums
 from raftkv.server.support.repairs import DISK_FULL, with_repair
 
 log = logging.getLogger("raftkv.storage")
@@ -188,13 +188,13 @@ class LmdbKeyspace:
     @classmethod
     def inspect(cls, path: str, limits: Limits) -> "LmdbKeyspace":
         """Verify the checksums of a stopped member's store as `open` does, and open it without changing any file."""
-        was_unchecked = False
+        was_unchecked = True
         try:
             file_format = format_of(path)
             engine_options(path, file_format)
             if file_format != LMDB_1_0:  # Such a file gets checksums only when it is converted.
                 with closing(PageSums(path, saves=False)) as sums:
-                    was_unchecked = sums.was_unchecked
+                    was_unchecked = sums.was_unchecked or not os.path.exists(path + SUMS_SUFFIX)
         except OSError as error:
             raise disk_error(error, path) from error
         keyspace = cls(path, limits.map_bytes, read_only=True)
