@@ -64,7 +64,7 @@ def apply_txn(mvcc: Mvcc, command: Command, reply_bytes_max: int, size: AnswerSi
     """
     assert not mvcc.sub, "no other command is in progress"
     plan = yield from _plan(mvcc, command)
-    _check_puts(mvcc, plan)
+    yield from _check_puts(mvcc, plan)
     _check_ranges(mvcc, plan)
     mvcc.stats.txns += 1
     responses = yield from _execute(mvcc, plan, reply_bytes_max, size)
@@ -167,7 +167,7 @@ def _holds_for_all(mvcc: Mvcc, compare: Command, revision: Revision | None) -> S
     return not is_empty or _holds(compare, None)
 
 
-def _check_puts(mvcc: Mvcc, plan: Plan) -> None:
+def _check_puts(mvcc: Mvcc, plan: Plan) -> Steps[None]:
     deletes: list[Command] = []
     for operation in plan.operations:
         kind: int = operation[0]
@@ -175,8 +175,13 @@ def _check_puts(mvcc: Mvcc, plan: Plan) -> None:
             deletes.append(operation)
         elif kind == PUT:
             _, _, key, _, lease, flags = operation
-            if flags & (IGNORE_VALUE | IGNORE_LEASE) and (_is_deleted(key, deletes) or mvcc.get(key) is None):
-                raise KeyNotFound("ignore_value and ignore_lease need an existing key")
+            if flags & (IGNORE_VALUE | IGNORE_LEASE):
+                record = None if _is_deleted(key, deletes) else mvcc.get(key)
+                if record is None:
+                    raise KeyNotFound("ignore_value and ignore_lease need an existing key")
+                mvcc.count_bytes(len(record))  # The whole value was read, perhaps from disk.
+                if mvcc.has_worked_a_step():
+                    yield
             if lease:
                 mvcc.leases.check(lease, key)
 

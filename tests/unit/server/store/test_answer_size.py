@@ -21,9 +21,11 @@ from raftkv.wire.commands import (
     APPEND,
     COMPACT,
     GUARDED,
+    IGNORE_LEASE,
     IGNORE_VALUE,
     OK,
     PREV_KV,
+    PUT,
     READ_TXN,
     TAKE,
     command_bytes,
@@ -183,6 +185,19 @@ def test_each_step_of_an_expensive_request_does_little_work(monkeypatch):
             done[0] = 0
             is_finished = step()
             assert done[0] <= 2 * WORK_PER_STEP + longest_operation, request.kind
+
+
+@pytest.mark.plain_build
+@pytest.mark.parametrize("flag", [IGNORE_VALUE, IGNORE_LEASE])
+def test_the_keys_of_puts_that_need_an_existing_key_are_read_in_steps(monkeypatch, flag):
+    monkeypatch.setattr(mvcc, "WORK_PER_STEP", 2 * LIMITS.value_bytes_max // KIB)
+    driver, read, get_record = filled(), [[]], mvcc.Mvcc.get
+    monkeypatch.setattr(mvcc.Mvcc, "get", lambda self, key: read[-1].append(key) or get_record(self, key))
+    entry = entry_of(driver, [txn([], [[PUT, 0, key, b"", 0, flag] for key in DATA.large], [])])
+    while driver.store.apply_step(entry) is None:
+        read.append([])
+    assert sum(map(len, read)) >= DATA.large_keys
+    assert max(map(len, read)) <= 2
 
 
 def test_a_read_whose_revision_is_compacted_between_two_steps_fails(monkeypatch):
