@@ -164,7 +164,7 @@ def test_a_consumer_goes_on_when_its_watches_miss_compacted_history(healthy, kv,
     receive_answer, missed = WatchState.receive, set()
 
     def miss_the_first_events(state, answer):
-        wanted, key = state.next_revision, state._command[1]
+        wanted, key = state.next_revision, state._command.key
         batches = receive_answer(state, answer)
         if batches and key not in missed:
             missed.add(key)

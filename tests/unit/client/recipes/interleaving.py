@@ -8,6 +8,7 @@ never suspend.
 import asyncio
 import sys
 import threading
+from types import SimpleNamespace
 from unittest.mock import patch
 
 from raftkv.client.recipes.base import block, outages
@@ -35,10 +36,10 @@ class Turns:
         threads = [threading.Thread(target=self._work, args=(number, work)) for number, work in enumerate(works)]
         self._waiting = {number: threading.Semaphore(0) for number in range(len(threads))}
         self._current = 0
+        runtime = SimpleNamespace(sleep=lambda seconds: self.between(), spawn=lambda coroutine, name: run(coroutine))
         with (
             patch.object(block, "is_blocking", lambda kv: True),
-            patch.object(outages, "pause", lambda kv, seconds: self.between()),
-            patch.object(outages, "start", lambda kv, coroutine, name: run(coroutine)),
+            patch.object(outages, "runtime_of", lambda kv: runtime),
         ):
             for thread in threads:
                 thread.start()
