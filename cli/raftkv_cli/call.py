@@ -46,6 +46,11 @@ class Call:
         """The client. It is opened on first use, which may prompt for a password."""
         return self.opened.enter_context(open_client(self.settings))
 
+    @property
+    def user_name(self) -> str:
+        """The user of the client's login or certificate, or "" if it has neither."""
+        return self.client._user_name
+
     def flag(self, name: str) -> bool:
         return bool(self.options.get(name, False))
 

@@ -57,7 +57,7 @@ def show(call: Call) -> None:
 
 
 def close(call: Call) -> None:
-    name, reason = text_of(call, "RUN"), f"closed by {operator(blocking(call.client)._user_name)}"
+    name, reason = text_of(call, "RUN"), f"closed by {operator(call.user_name)}"
     if "--reason" in call.options:
         reason += f": {readable(os.fsencode(call.text('--reason')))}"
     if not run(close_run(blocking(call.client), name, reason)):

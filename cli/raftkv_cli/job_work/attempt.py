@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Callable, Final, Iterable, Mapping, NamedTuple, Sequence
 
 import raftkv_cli
+from raftkv.client.recipes.jobs import tooling
 from raftkv.client.recipes.jobs.fleet.logs import store_late_lines, store_log
 from raftkv.client.recipes.jobs.fleet.machine import Interruption, Started
 from raftkv.client.recipes.jobs.model.job import CANCELLED, RUNNING, Job
@@ -122,7 +123,7 @@ class Attempt:
             ending = await self._supervised(words)
             # Tell the claim now that the work has ended. The log entries are stored before the report, and an outage
             # can delay them.
-            self._claim._on_work_ended()
+            tooling.note_work_finished(self._claim)
         finally:
             await listing
         await self._report(ending)

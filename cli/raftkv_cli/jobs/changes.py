@@ -1,10 +1,10 @@
 """`raftkv job cancel`, `unblock`, `retry`, `remove`, `prioritize`, `pause` and `resume`."""
 
 from dataclasses import asdict
-from typing import AsyncIterator, Sequence, cast
+from typing import Sequence, cast
 
 from raftkv.client.blocking.jobs import Jobs
-from raftkv.client.recipes.base.adapter import run
+from raftkv.client.recipes.jobs import tooling
 from raftkv.client.recipes.jobs.model.job import Job
 from raftkv.client.recipes.jobs.storage import bulk
 from raftkv.errors import JobNotFound, JobState
@@ -114,13 +114,7 @@ def change_sweep(call: Call, jobs: Jobs, action: bulk.Action) -> Sequence[str]:
     if me not in people:
         raise Failed(f"sweep {name!r} has jobs of {others}, and none of yours: nothing was changed; {for_all}")
     write_message("job", f"sweep {name!r} also has jobs of {others}, which stay as they are; {for_all}")
-
-    async def own_jobs() -> AsyncIterator[Job]:
-        async for job in jobs._async.scan(**given):
-            if submitted_by(job) == me:
-                yield job
-
-    return run(jobs._async._change_chosen(action, own_jobs))
+    return tooling.change_where(jobs, action, lambda job: submitted_by(job) == me, **given)
 
 
 def prioritize(call: Call) -> None:

@@ -10,8 +10,8 @@ from dataclasses import asdict
 
 from raftkv.client.blocking.job_claim import JobClaim
 from raftkv.client.blocking.jobs import Jobs
-from raftkv.client.recipes.base.adapter import run
 from raftkv.client.recipes.base.outages import is_temporary
+from raftkv.client.recipes.jobs import tooling
 from raftkv.errors import FencingTokenStale, JobNotFound, RaftKVError
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
@@ -83,7 +83,7 @@ def work(call: Call) -> int:
     ):
         outcome, report = run_job(call, held, signals)
         if not outcome.stopped_by:
-            jobs._expect_back(held.id, held.token)
+            tooling.expect_worker_back(jobs, held.id, held.token)
         try:
             # The exit code does not show whether this process was asked to stop: a stopped training may exit with 0,
             # and a command that runs `kill 0` exits with 143.
@@ -110,7 +110,7 @@ def work(call: Call) -> int:
 def reporting_jobs(call: Call) -> Jobs:
     """Opens the queue for a report that ends a claim, and notes that the shell worker is expected back."""
     jobs = jobs_of(call)
-    jobs._expect_back(*id_and_token(call))
+    tooling.expect_worker_back(jobs, *id_and_token(call))
     return jobs
 
 
@@ -131,7 +131,7 @@ def run_job(call: Call, held: JobClaim, signals: StopSignals) -> tuple[Outcome, 
             "RAFTKV_JOB_RESULT_FILE": result,
         }
         outcome = run_command(
-            call, held, environment, signals, is_work=True, on_stop=lambda: run(held._async._announce_stop())
+            call, held, environment, signals, is_work=True, on_stop=lambda: tooling.announce_stop(held)
         )
         try:
             with open(result, "rb") as file:  # the cluster refuses more than RESULT_BYTES_MAX

@@ -7,10 +7,10 @@ from time import time
 from typing import Any, Sequence
 
 from raftkv.client.recipes.base.adapter import blocking, run
+from raftkv.client.recipes.jobs import tooling
 from raftkv.client.recipes.jobs.model.job import QUEUED, RUNNING, SUBMITTED, Job, State, machine_of
 from raftkv.client.recipes.jobs.model.options import user_resources
 from raftkv.client.recipes.jobs.queries.machine_search import machines_by_queue
-from raftkv.client.recipes.jobs.queries.short_reasons import short_reasons
 from raftkv.client.recipes.jobs.upkeep.cron import next_run_text
 from raftkv.errors import PermissionDenied
 from raftkv_cli.call import Call
@@ -80,7 +80,7 @@ def list_active(call: Call) -> None:
         listed = (jobs.list(state=state, labels=chosen["labels"], limit=0 if owner else limit) for state in states)
         # A job can change its state between two reads, so it can be listed twice.
         active = {job.id: job for each in listed for job in each if owner in (None, shown_owner(job))}
-        reasons = run(short_reasons(jobs._async._table, [job for job in active.values() if job.state == QUEUED]))
+        reasons = tooling.explain_briefly(jobs, [job for job in active.values() if job.state == QUEUED])
         found += [(readable(queue), job, reasons.get(job.id) or situation(job)) for job in active.values()]
     found.sort(key=lambda one: (ACTIVE_STATES.index(one[1].state), one[0], -one[1].priority, one[1].order))
     found = found[: limit or None]

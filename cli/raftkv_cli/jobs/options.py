@@ -10,7 +10,6 @@ from typing import Any, Mapping
 from raftkv import Client
 from raftkv.client.blocking.jobs import Jobs
 from raftkv.client.options import variable
-from raftkv.client.recipes.base.adapter import blocking
 from raftkv.client.recipes.jobs.model.job import NAME_BYTES_MAX, Job
 from raftkv_cli.call import Call
 from raftkv_cli.holds.holding import TTL_SECONDS
@@ -157,7 +156,7 @@ def pairs(values: Mapping[str, Any]) -> str:
 def own_name(call: Call) -> str:
     """Who runs this command, as `submitted_by` names people: the user of the cluster, or else the local account."""
     try:
-        return blocking(call.client)._user_name or getpass.getuser()
+        return call.user_name or getpass.getuser()
     except (KeyError, OSError, ImportError):  # the uid has no name, as is common in containers
         return ""
 

@@ -10,8 +10,7 @@ from typing import Any, Sequence
 
 from raftkv import NewJob
 from raftkv.client.blocking.jobs import Jobs
-from raftkv.client.recipes.base.adapter import blocking, run
-from raftkv.client.recipes.base.paging import pages
+from raftkv.client.recipes.jobs import tooling
 from raftkv.client.recipes.jobs.model.job import Job
 from raftkv.errors import InvalidRequest, RaftKVError
 from raftkv_cli.call import Call
@@ -131,7 +130,7 @@ def submit(call: Call) -> None:
     ids = sweep.job_ids(name, payloads) if name else numbered
     new = [NewJob(payload, job_id=each, **options) for payload, each in zip(payloads, ids, strict=True)]
     jobs = jobs_of(call)
-    jobs._set_account(own_name(call))
+    tooling.set_account(jobs, own_name(call))
     try:
         found = jobs.submit_all(new)
     except RaftKVError as error:
@@ -170,20 +169,14 @@ def submit(call: Call) -> None:
 
 def warn_of_shared_sweep(call: Call, jobs: Jobs, submitted: Sequence[Job]) -> None:
     """Says so if the sweep has lines that this call has not, or jobs of somebody else."""
-    name, table, ids = call.text("--sweep"), jobs._async._table, {job.id for job in submitted}
+    name, ids = call.text("--sweep"), {job.id for job in submitted}
     people, further = set(), 0
-
-    async def read() -> None:
-        nonlocal further
-        # Labels have no index, but the ids of a sweep begin with its name.
-        async for documents in pages(blocking(call.client), table.job_key(f"{name}.")):
-            for job in filter(None, map(table.job_of, documents)):
-                if job.labels.get("sweep") == name:
-                    people.add(submitted_by(job))
-                    further += job.id not in ids
-
     with suppress(RaftKVError):  # the jobs were submitted all the same
-        run(read())
+        # Labels have no index, but the ids of a sweep begin with its name.
+        for job in tooling.scan_by_id_prefix(jobs, f"{name}."):
+            if job.labels.get("sweep") == name:
+                people.add(submitted_by(job))
+                further += job.id not in ids
     if others := sorted(people - {"", own_name(call)}):
         problem = f"also has jobs of {', '.join(others)}"
     elif further:

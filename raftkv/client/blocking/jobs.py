@@ -422,20 +422,6 @@ class Jobs(WorkQueue):
         """
         return run(self._async.workers())
 
-    def _set_account(self, account: str) -> None:
-        """Name a local account in the history of the jobs that this object submits without a login.
-
-        The command line calls this, so that it can tell people apart in a cluster without users.
-        """
-        run(self._async._set_account(account))
-
-    def _expect_back(self, job_id: str, token: Revision) -> None:
-        """Keep counting the worker of this claim for a short time after its process has exited.
-
-        The command line calls this: its worker is usually a shell loop, which has no process between two jobs.
-        """
-        run(self._async._expect_back(job_id, token))
-
     def reinstate(self, worker: str) -> None:
         """Let a machine that was drained, set aside or suspect claim all jobs again, for example after its repair.
 

@@ -511,20 +511,6 @@ class AsyncJobs(AsyncWorkQueue):
         """
         return await self._workers.list()
 
-    async def _set_account(self, account: str) -> None:
-        """Name a local account in the history of the jobs that this object submits without a login.
-
-        The command line calls this, so that it can tell people apart in a cluster without users.
-        """
-        self._submitter.account = account
-
-    async def _expect_back(self, job_id: str, token: Revision) -> None:
-        """Keep counting the worker of this claim for a short time after its process has exited.
-
-        The command line calls this: its worker is usually a shell loop, which has no process between two jobs.
-        """
-        await self._workers.expect_back(job_id, token)
-
     async def reinstate(self, worker: str) -> None:
         """Let a machine that was drained, set aside or suspect claim all jobs again, for example after its repair.
 

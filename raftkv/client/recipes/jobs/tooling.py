@@ -1,0 +1,84 @@
+"""What the command line needs of a job queue beyond its public interface. Programs must not rely on this module.
+
+The functions that send requests block, and take the queue or the claim of a blocking client.
+"""
+
+from typing import AsyncIterator, Callable, Iterator, Mapping, Protocol, Sequence
+
+from raftkv.client.recipes.base.adapter import iterate, run
+from raftkv.client.recipes.base.paging import pages
+from raftkv.client.recipes.jobs.jobs import AsyncJobs
+from raftkv.client.recipes.jobs.model.job import Job, State
+from raftkv.client.recipes.jobs.queries.short_reasons import short_reasons
+from raftkv.client.recipes.jobs.storage.bulk import Action
+from raftkv.client.recipes.jobs.worker.claim import AsyncJobClaim
+from raftkv.common.units import Revision
+
+
+class BlockingJobs(Protocol):
+    """`Jobs` of the blocking client, which stands above the recipes and cannot be imported here."""
+
+    _async: AsyncJobs
+
+
+class BlockingClaim(Protocol):
+    """`JobClaim` of the blocking client."""
+
+    _async: AsyncJobClaim
+
+
+def set_account(jobs: BlockingJobs, account: str) -> None:
+    """Name a local account in the history of the jobs that `jobs` submits without a login.
+
+    That tells people apart in a cluster without users.
+    """
+    jobs._async._submitter.account = account
+
+
+def scan_by_id_prefix(jobs: BlockingJobs, id_prefix: str) -> Iterator[Job]:
+    """Yield the jobs whose ids begin with `id_prefix`, without reading any other job. Raises RaftKVError."""
+    table = jobs._async._table
+    for documents in iterate(pages(table.kv, table.job_key(id_prefix))):
+        yield from filter(None, map(table.job_of, documents))
+
+
+def explain_briefly(jobs: BlockingJobs, queued: Sequence[Job]) -> dict[str, str]:
+    """Say in a few words why each of these queued jobs waits, by id. Raises RaftKVError."""
+    return run(short_reasons(jobs._async._table, queued))
+
+
+def change_where(
+    jobs: BlockingJobs,
+    action: Action,
+    is_chosen: Callable[[Job], bool],
+    *,
+    state: State | None = None,
+    labels: Mapping[str, str] | None = None,
+    owner: str | None = None,
+) -> Sequence[str]:
+    """Like `change_all`, but skip the jobs for which `is_chosen` is false. Raises RaftKVError."""
+
+    async def chosen() -> AsyncIterator[Job]:
+        async for job in jobs._async.scan(state=state, labels=labels, owner=owner):
+            if is_chosen(job):
+                yield job
+
+    return run(jobs._async._change_chosen(action, chosen))
+
+
+def expect_worker_back(jobs: BlockingJobs, job_id: str, token: Revision) -> None:
+    """Keep counting the worker of this claim for a short time after its process has exited.
+
+    A worker that is a shell loop has no process between two jobs.
+    """
+    run(jobs._async._workers.expect_back(job_id, token))
+
+
+def announce_stop(claim: BlockingClaim) -> None:
+    """Call this before a stopped worker signals its command. A failure of another worker then does not count."""
+    run(claim._async._announce_stop())
+
+
+def note_work_finished(claim: AsyncJobClaim) -> None:
+    """Record the present time as the end of the attempt, however late its report is sent."""
+    claim._on_work_ended()
