@@ -51,6 +51,11 @@ class Listing(NamedTuple):
         return f"nvidia-smi: {' '.join(self.complaints)[:COMPLAINT_LETTERS_MAX]}" if self.complaints else ""
 
     @property
+    def has_failed(self) -> bool:
+        """Whether nvidia-smi has only complained, so that it is unknown which GPUs there are."""
+        return bool(self.complaints) and not self.cards
+
+    @property
     def is_complete(self) -> bool:
         """Whether nothing suggests that a GPU is missing."""
         has_gap = [card.number for card in self.cards] != list(range(len(self.cards)))
@@ -80,6 +85,33 @@ class Listing(NamedTuple):
         return next((card.fault for card in cards if card.fault), "")
 
 
+class Candidates(NamedTuple):
+    """The devices among which a worker chooses."""
+
+    source: str
+    """The variable or the program that names them."""
+    names: Sequence[str]
+    unusable: Mapping[str, str]
+    """The reason for each device that cannot be used, by name."""
+
+
+def _candidates(wanted: int | None, environment: Mapping[str, str], listing: Listing | None) -> Candidates:
+    """Takes the names from a variable, or else from nvidia-smi, or else from `wanted`. Raises UsageError and Failed."""
+    if listing is not None and listing.has_failed and wanted is None:
+        # A GPU machine with a broken driver must not pass for one without GPUs.
+        raise Failed(f"{listing.complaint}: repair it, or say how many GPUs there are, as --resources gpu=0")
+    source, names = visible_devices(environment)
+    if listing is None or listing.has_failed:  # the declared devices cannot be checked
+        if names is None:
+            names = [str(number) for number in range(wanted or 0)]
+        return Candidates(source, names, unusable={})
+    if names is None:
+        # A gap in the numbers stays among the names, so that the missing GPU is reported.
+        count = max((card.number + 1 for card in listing.cards), default=0)
+        names = [str(number) for number in range(count)]
+    return Candidates(source, names, unusable={name: why for name in names if (why := listing.why_unusable(name))})
+
+
 class Gpus:
     """The devices of one worker. `wanted` is their number from --resources, or None. Raises UsageError and Failed.
 
@@ -89,15 +121,7 @@ class Gpus:
     def __init__(self, wanted: int | None, environment: Mapping[str, str], listing: Listing | None) -> None:
         self._environment = environment
         self._first = self._latest = listing or Listing()
-        is_checked = listing is not None and bool(listing.cards or not listing.complaints)
-        if self._first.complaints and not is_checked and wanted is None:
-            # A GPU machine with a broken driver must not pass for one without GPUs.
-            raise Failed(f"{self._first.complaint}: repair it, or say how many GPUs there are, as --resources gpu=0")
-        source, names = visible_devices(environment)
-        if names is None:
-            count = max((card.number + 1 for card in self._first.cards), default=0) if is_checked else wanted or 0
-            names = [str(number) for number in range(count)]
-        unusable = {name: why for name in names if is_checked and (why := self._first.why_unusable(name))}
+        source, names, unusable = _candidates(wanted, environment, listing)
         self._left_out = _described(unusable, "is not offered")
         self.problem = self._problem_with({})
         """What is wrong with the GPUs, or ""."""
