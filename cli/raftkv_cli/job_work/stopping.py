@@ -13,7 +13,7 @@ import signal
 import time
 from contextlib import suppress
 from enum import Enum, auto
-from typing import Final, NamedTuple, Sequence
+from typing import Final, Mapping, NamedTuple, Sequence
 
 from raftkv_cli.supervision.supervisor import (
     NEVER,
@@ -124,37 +124,57 @@ class JobSupervisor(Supervisor):
 
 def plan(processes: Sequence[Process]) -> dict[int, Waiting]:
     """Decides when each process gets SIGTERM, before any has reacted. Parents must come before their children."""
-    commands = {each.pid: read_file(each.pid, "cmdline") for each in processes}
     awaited = {awaited_child(each.pid) for each in processes}
+    handlers = {each.pid for each in processes if each.handles_sigterm and not is_shell(each.pid)}
+    handler_of: dict[int, int] = {}
+    for each in processes:
+        handler_of[each.pid] = each.parent if each.parent in handlers else handler_of.get(each.parent, 0)
+    workers = find_workers(processes, handler_of, awaited)
+
+    planned: dict[int, Waiting] = {}
+    for each in processes:
+        handler = handler_of[each.pid]
+        if not handler:
+            timing = Timing.LAST  # it needs no deadline, because `terminate` signals it at once
+        elif each.pid in workers:
+            timing = Timing.LAST  # its handler may need it while it saves
+        elif runs_under_timeout(each.pid) or is_held_below(each.pid, handler):
+            # timeout(1) and a nested `raftkv lock` pass the signal on to the whole process group of their command.
+            timing = Timing.LAST
+        elif not each.handles_sigterm:
+            timing = Timing.HALFWAY if each.pid in awaited else Timing.LAST
+        elif each.group != each.session:
+            # The kernel sends SIGHUP to a group with a suspended process when the group becomes orphaned. That cannot
+            # happen to the first group of a session.
+            timing = Timing.HALFWAY
+        else:
+            # A handler that does not wait may be a script that needs this helper while it saves.
+            is_waiting = any(part in read_file(handler, "wchan") for part in LAUNCHER_WAITS)
+            timing = Timing.SOON if is_waiting else Timing.PASSED_ON
+        planned[each.pid] = Waiting(each, handler, timing)
+    return planned
+
+
+def find_workers(processes: Sequence[Process], handler_of: Mapping[int, int], awaited: set[int]) -> set[int]:
+    """Returns the pids of the processes that serve a handler, as those of a DataLoader do, and of their descendants.
+
+    `handler_of` has the `Waiting.handler` of each pid. `awaited` has the pids for which a parent is in waitpid(2).
+    """
+    commands = {each.pid: read_file(each.pid, "cmdline") for each in processes}
     spawned = {pid for pid, command in commands.items() if any(part in command for part in WORKER_COMMANDS)}
     forks = {each.pid for each in processes if commands[each.pid] == commands.get(each.parent)}
     copies = spawned | {pid for pid in forks if not is_shell(pid)}
     # A parent that does nothing but wait for such a process is a launcher: its work is done in its children.
     launchers = {each.parent for each in processes if each.pid in copies & awaited}
-    handlers = {each.pid for each in processes if each.handles_sigterm and not is_shell(each.pid)}
     workers: set[int] = set()
-    planned: dict[int, Waiting] = {}
     for each in processes:
-        above = planned[each.parent].handler if each.parent in planned else 0
-        handler = each.parent if each.parent in handlers else above
-        is_worker = each.parent in workers or (each.pid in copies and each.parent not in launchers)
-        if handler and is_worker and not (each.pid in spawned and is_spawned_rank(each, handler)):
-            workers.add(each.pid)
-        # timeout(1) and a nested `raftkv lock` pass the signal on to the whole process group of their command.
-        if not handler or each.pid in workers or runs_under_timeout(each.pid) or is_held_below(each.pid, handler):
-            timing = Timing.LAST
-        elif each.handles_sigterm and each.group != each.session:
-            # The kernel sends SIGHUP to a group with a suspended process when the group becomes orphaned. That cannot
-            # happen to the first group of a session.
-            timing = Timing.HALFWAY
-        elif each.handles_sigterm:
-            # A handler that does not wait may be a script that needs this helper while it saves.
-            is_waiting = any(part in read_file(handler, "wchan") for part in LAUNCHER_WAITS)
-            timing = Timing.SOON if is_waiting else Timing.PASSED_ON
-        else:
-            timing = Timing.HALFWAY if each.pid in awaited else Timing.LAST
-        planned[each.pid] = Waiting(each, handler, timing)
-    return planned
+        handler = handler_of[each.pid]
+        looks_like_worker = each.parent in workers or (each.pid in copies and each.parent not in launchers)
+        if handler and looks_like_worker:
+            is_rank = each.pid in spawned and is_spawned_rank(each, handler)
+            if not is_rank:
+                workers.add(each.pid)
+    return workers
 
 
 def suspend(pids: Sequence[int]) -> None:
