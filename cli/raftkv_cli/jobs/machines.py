@@ -2,7 +2,7 @@
 
 import os
 from contextlib import suppress
-from typing import Any, Final, Iterable, Mapping, Sequence
+from typing import Any, Final, Iterable, Mapping, NamedTuple, Sequence
 
 from raftkv.client.blocking.jobs import Jobs
 from raftkv.client.recipes.base.adapter import blocking, run
@@ -14,7 +14,7 @@ from raftkv.client.recipes.jobs.model.job import NAME_BYTES_MAX, RUNNING, Job, m
 from raftkv.client.recipes.jobs.placement.amounts import numbers_of, without
 from raftkv.client.recipes.jobs.placement.records import MachineRecord, is_silent, read_machines
 from raftkv.client.recipes.jobs.queries.machine_search import QueueMachines, machines_by_queue, machines_of
-from raftkv.client.recipes.jobs.worker.drain import machine_named, suggestion, undrained_among
+from raftkv.client.recipes.jobs.worker.drain import DrainedMachine, machine_named, suggestion, undrained_among
 from raftkv.client.recipes.jobs.worker.registry import Worker
 from raftkv.errors import PermissionDenied
 from raftkv_cli.call import Call
@@ -120,6 +120,60 @@ def unknown(machine: str, named: Sequence[bytes], queues: Mapping[bytes, QueueMa
     return text + (suggestion(machine, known) or (f" (known machines: {some})" if known else ""))
 
 
+class WorkerStatus(NamedTuple):
+    """What `raftkv job workers` knows about one worker and its machine."""
+
+    worker: Worker
+    drain: DrainedMachine | None
+    undrained: Sequence[bytes]
+    """The prefixes of the other queues in which a drained machine may still start jobs."""
+    is_absent: bool
+    is_silent: bool
+    is_busy: bool
+    used: Mapping[str, float] | None
+    problem: str
+
+    @property
+    def state(self) -> str:
+        if self.is_silent:
+            return "not answering"
+        if self.undrained:
+            return "partly drained"
+        if self.drain is not None:
+            return "draining" if self.is_busy else "drained"
+        if self.worker.is_set_aside:
+            return "set aside"
+        return "busy" if self.is_busy else "idle"
+
+    def document(self) -> dict[str, Any]:
+        return self.worker._asdict() | {
+            "drained": self.drain and self.drain._asdict(),
+            "is_absent": self.is_absent,
+            "is_silent": self.is_silent,
+            "used": self.used,
+            "state": self.state.replace(" ", "_"),
+            "problem": self.problem,
+        }
+
+    def row(self, headings: Sequence[str]) -> list[object]:
+        worker, drain, used = self.worker, self.drain, self.used or {}
+        notes = [drain.reason, drain.who and f"by {drain.who}"] if drain else []
+        if self.is_absent:
+            notes.append("no worker")
+        if self.undrained:
+            notes.append(f"also works on {listed(self.undrained)}")
+        cells = {
+            "worker": worker.name,
+            "state": self.state,
+            "failures": worker.failures,
+            "jobs": ",".join(worker.jobs),
+            "resources": ",".join(f"{name}={value}" for name, value in worker.resources.items()),
+            "used": ",".join(f"{name}={amount:g}/{worker.resources.get(name)}" for name, amount in used.items()),
+            "note": ", ".join(filter(None, [*notes, self.problem])),
+        }
+        return [cells[heading] for heading in headings]
+
+
 def workers(call: Call) -> None:
     kv, queue = blocking(call.client), queue_of(call)
     jobs = call.client.jobs(queue)
@@ -130,30 +184,29 @@ def workers(call: Call) -> None:
     # Only machines of `job work` report the resources in use. These include the jobs of their other queues.
     records = {one.name: one for one in run(read_machines(kv, prefix_of(queue))).values()}
     busy = {one.machine for one in found if one.jobs} | {one.machine for one in records.values() if one.is_busy}
-    has_notes = bool(drained) or any(one.problem for one in records.values())
-    documents: list[dict[str, Any]] = []
-    rows = []
+
+    statuses = []
     for worker in found:
-        drain, record, is_absent = drained.get(worker.machine), records.get(worker.name), worker.machine in absent
-        used, problem = (used_of(record), record.problem) if record else (None, "")
-        others = {*map(prefix_of, record.queues)} - {prefix_of(queue)} if record and drain else set()
-        undrained = run(undrained_among(kv, worker.machine, others))
-        if silent := is_silent(worker.name, worker.resources, records):
-            state = "not answering"
-        elif drain is not None:
-            state = "partly drained" if undrained else "draining" if worker.machine in busy else "drained"
-        else:
-            state = "set aside" if worker.is_set_aside else "busy" if worker.machine in busy else "idle"
-        more = {"drained": drain and drain._asdict(), "is_absent": is_absent, "is_silent": silent, "used": used}
-        documents.append(worker._asdict() | more | {"state": state.replace(" ", "_"), "problem": problem})
-        shares = ",".join(f"{name}={amount:g}/{worker.resources.get(name)}" for name, amount in (used or {}).items())
-        has = ",".join(f"{name}={value}" for name, value in worker.resources.items())
-        notes = [drain.reason, drain.who and f"by {drain.who}"] if drain else []
-        notes += ["no worker" * is_absent, f"also works on {listed(undrained)}" if undrained else "", problem]
-        last = [*([shares] if records else []), *([", ".join(filter(None, notes))] if has_notes else [])]
-        rows.append((worker.name, state, worker.failures, ",".join(worker.jobs), has, *last))
-    headings = ("worker", "state", "failures", "jobs", "resources", *["used"] * bool(records), *["note"] * has_notes)
-    call.show(documents, table=(headings, rows))
+        drain, record = drained.get(worker.machine), records.get(worker.name)
+        other_queues = {*map(prefix_of, record.queues)} - {prefix_of(queue)} if record and drain else set()
+        status = WorkerStatus(
+            worker,
+            drain,
+            undrained=run(undrained_among(kv, worker.machine, other_queues)),
+            is_absent=worker.machine in absent,
+            is_silent=is_silent(worker.name, worker.resources, records),
+            is_busy=worker.machine in busy,
+            used=used_of(record) if record else None,
+            problem=record.problem if record else "",
+        )
+        statuses.append(status)
+
+    headings = ["worker", "state", "failures", "jobs", "resources"]
+    if records:
+        headings.append("used")
+    if drained or any(one.problem for one in records.values()):
+        headings.append("note")
+    call.show([each.document() for each in statuses], table=(headings, [each.row(headings) for each in statuses]))
     if not found and is_terminal():
         write_message("job", why_queue_is_doubtful(call))
 
