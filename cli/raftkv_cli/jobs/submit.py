@@ -97,12 +97,13 @@ def payloads_of(call: Call) -> list[str]:
     return [text_of(os.fsencode(words[0] if len(words) == 1 else shlex.join(words)))]
 
 
-def submit(call: Call) -> None:
+def new_jobs(call: Call) -> list[NewJob]:
+    """The jobs that the arguments, the options and the input describe. Raises UsageError and Failed."""
     delay_option = call.at_most_one("--delay", "--after", "--at")
     retry_delay_option = call.at_most_one("--retry-delay", "--pause")
     call.at_most_one("--sweep", "--id")
     call.at_most_one("--sweep", "--lines")
-    payloads, job_id, name = payloads_of(call), call.text("--id"), call.text("--sweep")
+    payloads, job_id, sweep_name = payloads_of(call), call.text("--id"), call.text("--sweep")
     place, variables = place_of(call)
     options: dict[str, Any] = {
         "priority": call.number("--priority"),
@@ -126,45 +127,64 @@ def submit(call: Call) -> None:
         "retry_delay": call.seconds(retry_delay_option),
         **{name.strip("-").replace("-", "_"): call.seconds(name) for name in DURATIONS},
     }
-    numbered = [f"{job_id}.{n}" if job_id and call.flag("--lines") else job_id for n in range(1, len(payloads) + 1)]
-    ids = sweep.job_ids(name, payloads) if name else numbered
-    new = [NewJob(payload, job_id=each, **options) for payload, each in zip(payloads, ids, strict=True)]
-    jobs = jobs_of(call)
+    if sweep_name:
+        ids = sweep.job_ids(sweep_name, payloads)
+    elif job_id and call.flag("--lines"):
+        ids = [f"{job_id}.{number}" for number in range(1, len(payloads) + 1)]
+    else:
+        ids = [job_id] * len(payloads)  # the queue generates an id in place of an empty one
+    return [NewJob(payload, job_id=each, **options) for payload, each in zip(payloads, ids, strict=True)]
+
+
+def submit(call: Call) -> None:
+    new, jobs = new_jobs(call), jobs_of(call)
+    sweep_name = call.text("--sweep")
     tooling.set_account(jobs, own_name(call))
-    try:
-        found = jobs.submit_all(new)
-    except RaftKVError as error:
-        if call.output != "json":  # a script has to know which lines need not be submitted again
-            for submitted in error.details.get("submitted", ()):
-                write_line(submitted)
-        if name and (existing := error.details.get("existing")):
-            advice = "use the same options or another name for the sweep, or cancel and remove its jobs first"
-            if other := somebody_else(call, jobs.show(existing)):
-                advice = f"it is a job of {other}, so use another name for your sweep"
-            raise InvalidRequest(
-                f"the line {shortened(payloads[ids.index(existing)])!r} is in the sweep with other options, as job "
-                f"{existing}: {advice}"
-            ) from None
-        if error.may_have_happened and not (job_id or name) and len(new) > 1:
-            write_message("job", "further lines may have been submitted; with --id, a repetition doubles none")
-        raise
-    if name and (ended := [job.state for job in found if job.has_ended]):
-        again = "" if {*ended} == {"succeeded"} else f"; {run_again(call, '--sweep', name)}"
+    found = submit_or_explain(call, jobs, new)
+
+    # A job that existed already may have ended. A sweep gets one message for all such jobs.
+    if sweep_name and (ended := [job.state for job in found if job.has_ended]):
+        again = "" if {*ended} == {"succeeded"} else f"; {run_again(call, '--sweep', sweep_name)}"
         write_message("job", f"{len(ended)} of the {len(found)} jobs have already ended, and stay so{again}")
     for job in found:
-        if job.has_ended and not name:
+        if job.has_ended and not sweep_name:
             again = "" if job.state == "succeeded" else f"; {run_again(call, job.id)}"
             write_message("job", f"job {job.id} has already ended ({job.state}): nothing was submitted{again}")
         if call.output != "json":
             write_line(job.id)
     if call.output == "json":
-        write_json([asdict(job) for job in found] if call.flag("--lines") or name else asdict(found[0]))
-    if name:
+        is_list = call.flag("--lines") or bool(sweep_name)
+        write_json([asdict(job) for job in found] if is_list else asdict(found[0]))
+
+    # Two people can choose the same name for a sweep, or the same id.
+    if sweep_name:
         warn_of_shared_sweep(call, jobs, found)
-    elif job_id and (foreign := next((job for job in found if somebody_else(call, job)), None)):
+    elif call.text("--id") and (foreign := next((job for job in found if somebody_else(call, job)), None)):
         write_message("job", f"warning: job {foreign.id} was submitted by {submitted_by(foreign)}: use another --id")
     if waiting := next((job for job in found if job.state in ("submitted", "queued")), None):
         warn_if_unrunnable(call, waiting)
+
+
+def submit_or_explain(call: Call, jobs: Jobs, new: Sequence[NewJob]) -> Sequence[Job]:
+    """Submits the jobs. If that fails, says which of them exist and how to go on, and raises RaftKVError."""
+    try:
+        return jobs.submit_all(new)
+    except RaftKVError as error:
+        if call.output != "json":  # a script has to know which lines need not be submitted again
+            for submitted in error.details.get("submitted", ()):
+                write_line(submitted)
+        if call.text("--sweep") and (existing := error.details.get("existing")):
+            advice = "use the same options or another name for the sweep, or cancel and remove its jobs first"
+            if other := somebody_else(call, jobs.show(existing)):
+                advice = f"it is a job of {other}, so use another name for your sweep"
+            line = next(job.payload for job in new if job.job_id == existing)
+            raise InvalidRequest(
+                f"the line {shortened(line)!r} is in the sweep with other options, as job {existing}: {advice}"
+            ) from None
+        has_generated_ids = not (call.text("--id") or call.text("--sweep"))
+        if error.may_have_happened and has_generated_ids and len(new) > 1:
+            write_message("job", "further lines may have been submitted; with --id, a repetition doubles none")
+        raise
 
 
 def warn_of_shared_sweep(call: Call, jobs: Jobs, submitted: Sequence[Job]) -> None:
