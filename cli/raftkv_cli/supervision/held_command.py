@@ -56,6 +56,17 @@ class Outcome(NamedTuple):
     """
 
 
+class Exit(NamedTuple):
+    """How the command's own process has exited, and what the terminal had to do with it."""
+
+    code: int
+    """The exit code, or the negated number of the signal that killed the process."""
+    missed_signal: int
+    """The stop signal that the command's group got, and that this process may not have seen, or 0."""
+    signal_to_pass_on: int
+    """The signal that this process's group would have got if it had kept the terminal, or 0."""
+
+
 def run_while_held(
     command: Sequence[str],
     environment: Mapping[str, str],
@@ -105,35 +116,19 @@ def run_while_held(
             terminal.listen_in(group)
         if os.isatty(0) and not is_piped():
             terminal.give(group)
+
         ended = threading.Event()
-
-        def end_when_lost() -> None:
-            lost.wait()
-            if not ended.is_set():
-                supervisor.end(rules.grace_seconds)
-
-        threading.Thread(target=end_when_lost, daemon=True).start()
+        threading.Thread(target=terminate_when_lost, args=(rules, supervisor, ended, lost), daemon=True).start()
         if time_limit is not None:
             threading.Thread(target=enforce_time_limit, args=(time_limit, supervisor, ended, lost), daemon=True).start()
         try:
-            try:
-                code = wait(child, supervisor, terminal, lambda: lost.is_set() or is_valid(), lost)
-            finally:
-                has_hung_up, has_just_hung_up = terminal.has_hung_up(), terminal.has_just_hung_up()
-                had_terminal = terminal.take_back(group)
-                heard = terminal.stop_listening()
-            # While the command had the terminal, its signals went only to that process group and not to this process.
-            # So infer them from the command's exit code, or from the listener process.
-            is_interrupted = had_terminal and code in (-signal.SIGINT, exit_codes.INTERRUPTED)
-            is_interrupted = is_interrupted and signal.SIGINT not in received
-            is_killed_by_sighup = code in (-signal.SIGHUP, exit_codes.SIGNALLED + signal.SIGHUP)
-            is_hung_up = has_just_hung_up or (has_hung_up and (heard == signal.SIGHUP or is_killed_by_sighup))
-            to_pass_on = signal.SIGINT if is_interrupted else signal.SIGHUP if is_hung_up else 0
-            missed = heard or to_pass_on
+            code, missed, to_pass_on = wait_and_take_terminal(child, supervisor, terminal, is_valid, lost, received)
             if missed and should_count(missed, received):
                 received.append(missed)
                 target.forwarded.append(Sent.now(missed))  # the terminal sent it; the real time is unknown
             stopped_by = received[-1] if received else 0
+
+            # The reason for the command's exit decides how much time its remaining descendants get.
             leftovers = Leftovers(supervisor, rules, target.forwarded, lost)
             if lost.is_set():
                 leftovers.wait()
@@ -150,13 +145,22 @@ def run_while_held(
         if to_pass_on:
             # Pass the terminal's signal on, or a script that waits for this process would continue.
             os.killpg(os.getpgrp(), to_pass_on)
+
     # A signal that arrived after the command's exit also counts, unless the work had already succeeded. A service
     # manager may have signalled the command before this process.
-    if received and (code or rules.leftovers == WAIT):
+    had_succeeded = code == exit_codes.OK and rules.leftovers != WAIT
+    if received and not had_succeeded:
         stopped_by = received[-1]
     if was_lost or (time_limit is not None and time_limit.was_exceeded):
         return Outcome(exit_codes.FAILED, stopped_by)
     return Outcome(code if code >= 0 else exit_codes.SIGNALLED - code, stopped_by)
+
+
+def terminate_when_lost(rules: Rules, supervisor: Supervisor, ended: threading.Event, lost: threading.Event) -> None:
+    """Waits for `lost`, in a thread, and then terminates the command and its descendants."""
+    lost.wait()
+    if not ended.is_set():
+        supervisor.end(rules.grace_seconds)
 
 
 def enforce_time_limit(limit: TimeLimit, supervisor: Supervisor, ended: threading.Event, lost: threading.Event) -> None:
@@ -174,6 +178,36 @@ def enforce_time_limit(limit: TimeLimit, supervisor: Supervisor, ended: threadin
         if not ended.wait(kill_at - lease_clock()):
             limit.was_exceeded = True
             supervisor.end(0.0)
+
+
+def wait_and_take_terminal(
+    child: "subprocess.Popen[bytes]",
+    supervisor: Supervisor,
+    terminal: Terminal,
+    is_valid: Callable[[], bool],
+    lost: threading.Event,
+    received: Sequence[int],
+) -> Exit:
+    """Waits until the command exits, takes the terminal back, and finds out which signal the terminal has sent.
+
+    While the command had the terminal, its signals went only to that process group and not to this process. So they are
+    inferred from the command's exit code, or from the listener process.
+    """
+    try:
+        code = wait(child, supervisor, terminal, lambda: lost.is_set() or is_valid(), lost)
+    finally:
+        # The terminal reports a hang-up only until it is taken back.
+        has_hung_up, has_just_hung_up = terminal.has_hung_up(), terminal.has_just_hung_up()
+        had_terminal = terminal.take_back(child.pid)
+        listener_signal = terminal.stop_listening()
+    got_sigint = code in (-signal.SIGINT, exit_codes.INTERRUPTED)
+    got_sighup = code in (-signal.SIGHUP, exit_codes.SIGNALLED + signal.SIGHUP) or listener_signal == signal.SIGHUP
+    to_pass_on = 0
+    if had_terminal and got_sigint and signal.SIGINT not in received:
+        to_pass_on = signal.SIGINT
+    elif has_just_hung_up or (has_hung_up and got_sighup):
+        to_pass_on = signal.SIGHUP
+    return Exit(code, listener_signal or to_pass_on, to_pass_on)
 
 
 def wait(
