@@ -4,7 +4,7 @@
 could prevent that. So it uses `SignalInbox`, in which a signal only wakes up `wait`.
 """
 
-import _thread
+import _thread  # `threading` has no `interrupt_main`, and cannot start a thread without waiting for it (`send_again`)
 import os
 import select
 import signal

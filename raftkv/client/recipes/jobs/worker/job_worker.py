@@ -66,7 +66,7 @@ class JobWorker:
                 # Start the handler first, so that it need not wait for the write that ends this worker's idle state.
                 if started is not None and not slots.run(started):
                     return await self._give_back(started)
-                # One turn starts the task of the job, and the second turn starts the task of its handler.
+                # One turn of the event loop starts the task of the job, and the second starts the task of its handler.
                 await runtime_of(self.table.kv).let_tasks_run(iterations=2)
                 # The coordinator of the idle workers keeps that role while it has a free slot. This saves the writes
                 # for giving up the role and taking it again.
