@@ -25,6 +25,17 @@ from tests.replay import PROJECT, replay
 
 pytest_plugins = ["tests.suites"]
 
+# A failed assertion in a support module of these folders shows its values, as one in a test does.
+pytest.register_assert_rewrite(
+    "tests.contract",
+    "tests.etcd_clients",
+    "tests.integration",
+    "tests.properties",
+    "tests.pytorch",
+    "tests.unit",
+    "tests.upgrade.leadership",
+)
+
 # Hundreds of processes import raftkv. Without cached bytecode, each of them would compile it again, for seconds.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False

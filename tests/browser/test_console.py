@@ -12,11 +12,11 @@ import raftkv
 from raftkv.client.recipes.rendezvous.torchrun.older import TorchrunRecord
 from raftkv.client.sansio.txn import Put
 from raftkv_jepsen.machines.waiting import wait_until
+from tests.browser.markup import HOSTILE
 
 pytestmark = pytest.mark.browser
 
 PAGES = ("#/", "#/keys", "#/locks", "#/queues", "#/workers", "#/pools", "#/usage", "#/training", "#/celery")
-HOSTILE = ("\"><img src=x onerror='alert(1)'>", "javascript:alert(1)", "<svg onload='alert(1)'>", "${alert(1)}")
 TTL_S = 60.0
 
 

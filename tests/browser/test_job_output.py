@@ -8,8 +8,8 @@ from playwright.sync_api import expect
 
 import raftkv
 from raftkv.client.recipes.jobs.fleet.logs import store_log
-from tests.contract.processes.test_job_work import Site
-from tests.integration.test_console_routes import to_id
+from tests.contract.processes.job_site import Site
+from tests.integration.harness.console import to_id
 
 pytestmark = pytest.mark.browser
 

@@ -10,7 +10,7 @@ from playwright.sync_api import expect
 import raftkv
 from raftkv.client.recipes.base.adapter import run
 from raftkv_jepsen.machines.process import run_raftkv
-from tests.browser.test_console import HOSTILE
+from tests.browser.markup import HOSTILE
 
 pytestmark = pytest.mark.browser
 

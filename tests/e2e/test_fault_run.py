@@ -18,10 +18,10 @@ from raftkv_jepsen.runner import NODES_READY, WAS_INTERRUPTED
 
 from .conftest import IMAGE
 from .harness.compose import ComposeCluster
+from .harness.faults import FAULTS
 
 pytestmark = pytest.mark.e2e
 
-FAULTS = ("kill-leader", "pause", "restart", "partition-leader", "partition-answers", "clock-jump", "crash-point")
 NOT_THERE = {"clock-jump", "crash-point"}
 RUN_S = 600.0
 

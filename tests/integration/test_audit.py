@@ -20,8 +20,8 @@ from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.process import raftkv_environment
 from raftkv_jepsen.machines.waiting import wait_until
 
-from ..unit.common.test_queued_output import fill, read_until
-from .test_auth import ANN, ENVIRONMENT, ROOT, found
+from ..unit.common.pipes import fill, read_until
+from .harness.users import ANN, ENVIRONMENT, ROOT, found
 
 pytestmark = pytest.mark.integration
 

@@ -21,7 +21,7 @@ from raftkv.errors import AuthFailed, InvalidRequest, LeaseExists, PermissionDen
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .test_auth import ANN, ENVIRONMENT, EVE, KEYS, NOTHING, ROOT, THE_ROLE_ROOT, USER, Needs, found
+from .harness.users import ANN, ENVIRONMENT, EVE, KEYS, NOTHING, ROOT, THE_ROLE_ROOT, USER, Needs, found
 
 grpc = pytest.importorskip("grpc", reason="grpcio is not installed: make setup")
 

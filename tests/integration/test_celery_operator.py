@@ -13,9 +13,9 @@ import raftkv
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.waiting import wait_until
 
+from .harness.console import Browser, knows_times, to_id
+from .harness.users import ANN, ENVIRONMENT, ROOT, found
 from .in_process import raftkv_, run_in_process
-from .test_auth import ANN, ENVIRONMENT, ROOT, found
-from .test_console_routes import Browser, knows_times, to_id
 
 pytestmark = pytest.mark.integration
 

@@ -16,10 +16,10 @@ from raftkv.integrations.celery import puller
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM
 from raftkv_jepsen.machines.waiting import wait_until
-from tests.contract.processes.test_shares import settings
+from tests.contract.processes.share_settings import settings
 from tests.integration.celery_pool_tasks import LEASE_TTL_S, make_app
-from tests.integration.test_celery import Worker
-from tests.integration.test_quota import QUOTA
+from tests.integration.harness.celery_worker import Worker
+from tests.integration.harness.quota import QUOTA
 
 pytestmark = pytest.mark.integration
 

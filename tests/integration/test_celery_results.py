@@ -5,7 +5,7 @@ import pytest
 import raftkv
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 
-from .test_auth import ENVIRONMENT, ROOT, found
+from .harness.users import ENVIRONMENT, ROOT, found
 
 celery = pytest.importorskip("celery")
 pytestmark = [pytest.mark.integration, pytest.mark.long]

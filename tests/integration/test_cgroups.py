@@ -1,13 +1,10 @@
 """Members in control groups of their own, as in containers with limits of memory, CPU and processes."""
+# ruff: noqa: F811 (the fixtures are imported)
 
 import contextlib
-import os
-import secrets
-import signal
 import socket
 import subprocess
 import sys
-from pathlib import Path
 
 import msgpack
 import pytest
@@ -16,27 +13,21 @@ import raftkv
 from raftkv.common.limits import MIB
 from raftkv.server.host.control_group import THROTTLED_PERCENT_MAX, read_memory_used
 from raftkv.wire import commands
-from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.process import RAFTKV, Process
 from raftkv_jepsen.machines.waiting import wait_until
-from tests.contract.processes.test_job_work import Site
+from tests.contract.processes.job_site import Site
 
-from .conftest import StartCluster
+from .harness.cgroups import IS_VERSION_2, MEMORY, MEMORY_BYTES, make_group, start_with_memory  # noqa: F401
+from .harness.greeting import GREETING
 from .harness.large_lists import LISTERS, ask_without_reading, fill, list_at_once
-from .test_scarce_resources import GREETING
 
 pytestmark = pytest.mark.integration
 
-ROOT = Path("/sys/fs/cgroup")
-IS_VERSION_2 = (ROOT / "cgroup.controllers").exists()
-MEMORY_BYTES = 160 * MIB
 RESERVE_BYTES = 16 * MIB  # with less, memory is short
 if IS_VERSION_2:
-    MEMORY = {"memory.max": MEMORY_BYTES, "memory.swap.max": 0}
     TENTH_OF_A_CORE = {"cpu.max": "10000 100000"}
     MOUNT = "umount /sys/fs/cgroup; mount -t cgroup2 cgroup /sys/fs/cgroup"
 else:
-    MEMORY = {"memory.limit_in_bytes": MEMORY_BYTES, "memory.swappiness": 0}
     TENTH_OF_A_CORE = {"cpu.cfs_quota_us": 10_000}
     MOUNT = "umount /sys/fs/cgroup/memory; mount -t cgroup -o memory cgroup /sys/fs/cgroup/memory"
 
@@ -61,51 +52,6 @@ with raftkv.Client(sys.argv[1], timeout=10) as kv:
         assert kv.get("small") == b"1"
         time.sleep(0.02)
 """
-
-
-class Group:
-    """A new control group below the root, like that of a container. Existing groups are never written to."""
-
-    def __init__(self, controller: str) -> None:
-        name = f"raftkv-test-{secrets.token_hex(4)}"
-        self.folder = ROOT / name if IS_VERSION_2 else ROOT / controller / name
-        self.folder.mkdir()
-
-    @property
-    def launcher(self) -> tuple[str, ...]:
-        """Starts a command in this group."""
-        return ("sh", "-ec", 'echo $$ > "$0"; exec "$@"', str(self.folder / "cgroup.procs"))
-
-    def remove(self) -> None:
-        """With the processes that are still in it."""
-
-        def is_removed() -> bool:
-            for pid in (self.folder / "cgroup.procs").read_text().split():
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(int(pid), signal.SIGKILL)
-            with contextlib.suppress(OSError):  # busy until the last process has ended
-                self.folder.rmdir()
-            return not self.folder.exists()
-
-        wait_until(is_removed, f"{self.folder} to be removed")
-
-
-@pytest.fixture
-def make_group(make_cluster):
-    """Makes groups that are removed after the test. Depends on `make_cluster`, so that members end with their group."""
-    with contextlib.ExitStack() as stack:
-
-        def make(controller: str, limits: dict[str, int | str]) -> Group:
-            try:
-                group = Group(controller)
-                stack.callback(group.remove)
-                for file, value in limits.items():
-                    (group.folder / file).write_text(str(value))
-            except OSError as error:
-                pytest.skip(f"needs root and control groups that can be made: {error}")
-            return group
-
-        yield make
 
 
 def test_a_container_that_is_short_of_memory(make_cluster, make_group):
@@ -136,13 +82,6 @@ def test_a_container_that_is_short_of_memory(make_cluster, make_group):
         hog.communicate()
     wait_until(lambda: (leader.status() or {}).get("errors") == [], "the shortage to end", seen=leader.status)
     cluster.wait_applied_equal()
-
-
-def start_with_memory(make_cluster: StartCluster, make_group, *, size: int, limit_bytes: int) -> Cluster:
-    cluster = make_cluster(size=size)
-    for node in cluster.nodes:
-        node.launcher = make_group("memory", MEMORY | {next(iter(MEMORY)): limit_bytes}).launcher
-    return cluster.start()
 
 
 def test_more_clients_than_memory(make_cluster, make_group):

@@ -19,11 +19,11 @@ from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SmallDisk
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
 
+from .harness.figures import figure
 from .harness.ledger import check_everywhere
+from .harness.watchers import Watcher, history, put
 from .harness.workload import LibraryWorkload, gap_s
 from .in_process import run_in_process
-from .test_snapshot import figure
-from .test_watch import Watcher, history, put
 
 pytestmark = pytest.mark.integration
 

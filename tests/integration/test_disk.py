@@ -11,40 +11,18 @@ from raftkv.errors import DeadlineExceeded, LeadershipLost, NoSpace, RaftKVError
 from raftkv.server.store.keyspace.keyspace import HEAD, TableChange
 from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
 from raftkv.wire import commands
-from raftkv_jepsen.machines.cluster import Cluster
-from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SmallDisk, SyncFault
+from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SmallDisk
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
 
 from .harness.bulk import put_all
+from .harness.disks import SMALL_DISK_BYTES, SMALL_SEGMENTS, inject, put_on_small_disk
 from .harness.ledger import UNKNOWN, check_everywhere
 from .harness.workload import LibraryWorkload
 
 pytestmark = pytest.mark.integration
 
-SMALL_DISK_BYTES = 48 * 1024 * 1024
-SMALL_SEGMENTS = {"RAFTKV_LIMITS_WAL_SEGMENT_BYTES": str(2 * 1024 * 1024), "RAFTKV_LIMITS_COMMIT_INTERVAL_MS": "100"}
 VALUE = b"v" * 32 * 1024
-
-
-def put_on_small_disk(
-    cluster: Cluster, node: Node, size_bytes: int = SMALL_DISK_BYTES, file_system: str = "tmpfs"
-) -> SmallDisk:
-    """Moves the data directory of a node that is not started onto a small disk."""
-    try:
-        disk = SmallDisk(cluster.directory / f"{node.name}-disk", size_bytes, file_system)
-    except DiskFaultUnavailable as error:
-        pytest.skip(f"no small disk: {error}")
-    cluster.at_close(disk.unmount)
-    node.data_directory = disk.path / "data"
-    return disk
-
-
-def inject(node: Node, injection: str, cluster: Cluster) -> SyncFault:
-    try:
-        return SyncFault(node.daemon, injection, cluster.directory)
-    except DiskFaultUnavailable as error:
-        pytest.skip(f"no sync fault: {error}")
 
 
 def put_until_refused(node: Node) -> RaftKVError:

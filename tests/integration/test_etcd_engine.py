@@ -37,8 +37,8 @@ from tests.etcd_clients.servers import EtcdCluster, EtcdOptions
 
 from .conftest import StartCluster
 from .harness.overetcd import OverEtcd
+from .harness.users import ENVIRONMENT
 from .in_process import raftkv_
-from .test_auth import ENVIRONMENT
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(binary() is None, reason="etcd is not installed")]
 

@@ -13,7 +13,7 @@ from tests.differential.real import binary
 
 from .harness.faults import LeaderKilled, LeaderStopped, kill_and_pause_leaders
 from .harness.overetcd import OverEtcd
-from .test_recipes_faults import TURNS, run_patiently, run_workloads
+from .harness.recipe_workloads import TURNS, run_patiently, run_workloads
 
 pytestmark = [
     pytest.mark.integration,

@@ -30,8 +30,8 @@ from raftkv.wire.protocol import WAIT, WATCH_CREATE
 from raftkv.wire.watching import UNTIL_CHANGED, WATCH_PREV_KV
 from tests.expensive_requests import GUARD, Data, one_of_each
 
+from .harness.cgroups import make_group, start_with_memory  # noqa: F401 (a fixture)
 from .harness.loop_probe import LoopProbe
-from .test_cgroups import make_group, start_with_memory  # noqa: F401 (a fixture)
 
 pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.expensive]
 

@@ -20,7 +20,7 @@ from raftkv.wire.http2.grpc import prefixed
 from raftkv.wire.protocol import hello_options
 
 from .harness.loop_probe import LoopProbe
-from .test_grpc_abuse import GREETING, body, head
+from .harness.raw_http2 import GREETING, body, head
 
 pytestmark = pytest.mark.integration
 

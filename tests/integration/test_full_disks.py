@@ -19,7 +19,7 @@ from raftkv_jepsen.machines.process import RAFTKV, raftkv_environment, run_raftk
 from raftkv_jepsen.machines.waiting import holds_for, wait_until
 from tests.runbook import block
 
-from .test_disk import SMALL_SEGMENTS, put_on_small_disk
+from .harness.disks import SMALL_SEGMENTS, put_on_small_disk
 
 pytestmark = pytest.mark.integration
 

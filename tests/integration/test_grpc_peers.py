@@ -14,8 +14,8 @@ from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.http2 import frames
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .test_grpc import Channel, Stream, refused
-from .test_grpc_abuse import GREETING, attackers, ends_with
+from .harness.grpc_client import Channel, Stream, refused
+from .harness.raw_http2 import GREETING, attackers, ends_with
 
 pytestmark = pytest.mark.integration
 

@@ -15,7 +15,7 @@ from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .test_grpc import Channel, Stream
+from .harness.grpc_client import Channel, Stream
 
 pytestmark = pytest.mark.integration
 

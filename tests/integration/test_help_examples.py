@@ -14,7 +14,7 @@ from raftkv_cli.verbs import VERBS, load_verb
 from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .test_auth import ENVIRONMENT
+from .harness.users import ENVIRONMENT
 
 pytestmark = pytest.mark.integration
 

@@ -6,7 +6,7 @@ import os
 import pytest
 
 from raftkv_cli.job_work.state import Held, Record
-from tests.contract.processes.test_job_work import site  # noqa: F401
+from tests.contract.processes.job_site import site  # noqa: F401
 
 pytestmark = pytest.mark.integration
 

@@ -12,7 +12,7 @@ from raftkv_jepsen.machines.process import run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.runbook import section
 
-from .test_one_configuration import PROJECT, lose_disk, wait_not_ready, with_settings_of
+from .harness.deployments import PROJECT, lose_disk, wait_not_ready, with_settings_of
 
 pytestmark = pytest.mark.integration
 

@@ -17,8 +17,8 @@ from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import run_raftkv
 from raftkv_jepsen.machines.waiting import holds_for, wait_until
 
+from .harness.disks import inject
 from .harness.terms import LONG_ELECTION_TIMEOUT, leading_term, move_leader
-from .test_disk import inject
 
 pytestmark = pytest.mark.integration
 

@@ -36,7 +36,7 @@ from raftkv_jepsen.machines.native import ConnectionEnded
 from raftkv_jepsen.machines.waiting import wait_until
 
 from .harness.loop_probe import LoopProbe
-from .test_grpc_abuse import GREETING, body, head, put
+from .harness.raw_http2 import GREETING, body, head, put
 
 pytestmark = pytest.mark.integration
 

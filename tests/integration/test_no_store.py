@@ -16,11 +16,11 @@ from raftkv.wire import commands, protocol
 from raftkv_jepsen.machines.cluster import SMALL_LOG
 from raftkv_jepsen.machines.waiting import wait_until
 
+from .harness.damage import damage
 from .harness.relay import grpc_target
+from .harness.store_files import MAGIC_AT, fill, store_of
+from .harness.users import ENVIRONMENT, REQUESTS, ROOT, all_operations, found
 from .in_process import run_in_process
-from .test_auth import ENVIRONMENT, REQUESTS, ROOT, all_operations, found
-from .test_refusal import damage
-from .test_self_repair import MAGIC_AT, fill, store_of
 
 pytestmark = pytest.mark.integration
 

@@ -11,11 +11,9 @@ import raftkv
 from raftkv.errors import NoSpace
 from raftkv_jepsen.machines.process import run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
+from tests.integration.harness.quota import MIB, QUOTA
 
 pytestmark = pytest.mark.integration
-
-MIB = 1024 * 1024
-QUOTA = {"RAFTKV_LIMITS_QUOTA_BYTES": str(8 * MIB), "RAFTKV_LIMITS_COMMIT_INTERVAL_MS": "50"}
 
 
 def fill(kv: raftkv.Client, value: bytes) -> None:

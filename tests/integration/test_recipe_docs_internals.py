@@ -3,7 +3,7 @@
 import pytest
 
 from raftkv.client.blocking.base_client import Recipes
-from tests.contract.processes.test_recipe_docs import SNIPPETS
+from tests.contract.processes.recipe_snippets import SNIPPETS
 
 pytestmark = pytest.mark.integration
 

@@ -14,7 +14,7 @@ from raftkv.client.blocking.base_client import Recipes
 from raftkv.errors import RaftKVError
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 
-from .test_auth import ENVIRONMENT, ROOT, found
+from .harness.users import ENVIRONMENT, ROOT, found
 
 pytestmark = pytest.mark.integration
 

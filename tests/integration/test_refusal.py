@@ -1,7 +1,6 @@
 """Data directories that must not be used: each is refused with one line that says what to do, and exit code 1."""
 
 import shutil
-from pathlib import Path
 
 import pytest
 
@@ -10,49 +9,14 @@ from raftkv_jepsen.machines.cluster import SMALL_LOG
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import Process, raftkv_environment, run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
+from tests.integration.harness.damage import EXIT_DEADLINE_S, damage, find_in_log, last_words
 
 pytestmark = pytest.mark.integration
-
-EXIT_DEADLINE_S = 15.0
-
-
-def last_words(process: Process) -> str:
-    """The one line that the refused process ends with. Checks that it refused properly."""
-    assert process.wait_exit(EXIT_DEADLINE_S) == 1, process.log_text()
-    text = process.log_text()
-    assert "Traceback" not in text, text
-    lines = text.strip().splitlines()
-    assert lines, "it ended without a word"
-    return lines[-1]
 
 
 def start_as(node: Node, **overrides: str) -> Process:
     """Starts a daemon like `node` with other flags."""
     return Process(node.arguments(**overrides), node.log_path, environment=raftkv_environment(node.environment))
-
-
-def find_in_log(data_directory: Path, needle: bytes) -> tuple[Path, int]:
-    """The segment and offset where the WAL holds `needle`; the store has its own files and its own copy."""
-    for path in sorted((data_directory / "wal").rglob("*")):
-        if path.is_file() and (offset := path.read_bytes().find(needle)) >= 0:
-            return path, offset
-    raise AssertionError(f"{needle!r} is not in the log under {data_directory}")
-
-
-def damage(path: Path, offset: int) -> None:
-    """More than the flipped bit that a member flips back."""
-    with path.open("r+b") as file:
-        file.seek(offset + 3)
-        file.write(b"rotten")
-
-
-def flip_bit(path: Path, offset: int) -> None:
-    """Damages one byte."""
-    with path.open("r+b") as file:
-        file.seek(offset)
-        byte = file.read(1)[0]
-        file.seek(offset)
-        file.write(bytes([byte ^ 1]))
 
 
 @pytest.fixture

@@ -14,8 +14,8 @@ from raftkv.errors import LockLost
 from raftkv.torch import Lighthouse
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 
+from .harness.users import ENVIRONMENT, ROOT, found
 from .in_process import run_in_process
-from .test_auth import ENVIRONMENT, ROOT, found
 
 pytestmark = pytest.mark.integration
 

@@ -8,22 +8,20 @@ import socket
 import subprocess
 import sys
 
-import msgpack
 import pytest
 
 import raftkv
 from raftkv.errors import Unreachable
-from raftkv.wire.protocol import HELLO, PREFACE, hello_options
 from raftkv_jepsen.machines.cluster import SMALL_LOG
 from raftkv_jepsen.machines.process import run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
 
 from .harness.bulk import put_all
+from .harness.greeting import GREETING
 
 pytestmark = pytest.mark.integration
 
 OPEN_FILES = 320
-GREETING = PREFACE + msgpack.packb([1, 0, [HELLO, hello_options(cluster_name=None, session=None, client="idle")]])
 
 
 def test_more_clients_than_open_files(make_cluster):

@@ -10,18 +10,18 @@ import pytest
 
 import raftkv
 from raftkv.errors import RaftKVError
-from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
+from raftkv_jepsen.machines.cluster import SMALL_LOG
 from raftkv_jepsen.machines.native import ConnectionEnded
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
 from raftkv_jepsen.nemesis.damage import place_in_store
 
-from .test_refusal import damage, find_in_log, flip_bit, last_words
+from .harness.damage import damage, find_in_log, flip_bit, last_words
+from .harness.store_files import MAGIC_AT, fill, store_of
 
 pytestmark = pytest.mark.integration
 
-MAGIC_AT = 16  # of LMDB's first page, behind the page's header
 PAGE_BYTES = 4096
 FLAGS_AT = 10  # in the header of a page
 
@@ -32,22 +32,9 @@ def cluster(make_cluster):
     return make_cluster(environment=SMALL_LOG).start()
 
 
-def store_of(node: Node):
-    return node.data_directory / "store" / "store.lmdb"
-
-
 def data_of(node: Node):
     files = [store_of(node), *node.data_directory.glob("wal/*.wal"), node.data_directory / "wal" / "vote"]
     return {file.name: crc32(file.read_bytes()) for file in files}
-
-
-def fill(cluster: Cluster) -> None:
-    with cluster.leader().connect() as connection:
-        for number in range(300):
-            connection.put(b"key/%d" % (number % 100), b"value-%d-" % number * 50)
-    cluster.wait_applied_equal()
-    for node in cluster.nodes:
-        node.wait_compacted()
 
 
 def test_doctor_remembers_a_store_that_cannot_be_checked(make_cluster):

@@ -16,6 +16,7 @@ from raftkv_jepsen.machines.proxy import LossyProxy
 from raftkv_jepsen.machines.waiting import wait_until
 
 from .harness.bulk import put_all
+from .harness.figures import figure
 from .harness.ledger import REFUSED, UNKNOWN, Ledger, check_everywhere
 from .harness.terms import move_leader
 from .harness.workload import LibraryWorkload, gap_s
@@ -95,13 +96,6 @@ class Late:
     def wait_installed(self) -> None:
         wait_until(lambda: came_back_by_snapshot(self.follower), "the snapshot to be installed", deadline_s=40)
         self.follower.wait_ready()
-
-
-def figure(node: Node, name: str) -> int:
-    """One number without labels out of /metrics."""
-    found = re.search(rf"^{name} (\S+)$", node.http_get("/metrics")[1], flags=re.MULTILINE)
-    assert found, f"{name} is not in /metrics"
-    return int(float(found[1]))
 
 
 @pytest.fixture

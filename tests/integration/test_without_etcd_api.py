@@ -7,9 +7,9 @@ import pytest
 import raftkv
 from raftkv_jepsen.machines.process import raftkv_environment
 from raftkv_jepsen.machines.waiting import wait_until
-from tests.contract.processes.test_job_upkeep import LATE_S, done, leave_work
+from tests.contract.processes.untended_jobs import LATE_S, done, leave_work
 
-from .test_console_routes import Browser
+from .harness.console import Browser
 
 pytestmark = pytest.mark.integration
 

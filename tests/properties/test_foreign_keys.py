@@ -15,7 +15,7 @@ from raftkv.client.recipes.rendezvous.runs import close_run
 from raftkv.errors import NotAcquired
 from raftkv.server import upkeep
 from tests.unit.client.recipes.conftest import new_cluster
-from tests.unit.server.test_upkeep import leader, quiet, write_as_last_release
+from tests.unit.server.upkeep_rig import leader, quiet, write_as_last_release
 
 SEEDS = [*range(8), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(8, 100))]
 ROUNDS = 5

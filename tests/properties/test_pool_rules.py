@@ -13,8 +13,8 @@ from raftkv.server.store.steps import at_once
 from raftkv.wire.commands import LEASE_GRANT, LEASE_REVOKE
 from raftkv.wire.pools import POOL_ASK, POOL_QUEUE, POOL_RELEASE, POOL_SET, POOL_SET_MACHINES, POOL_TICK, POOL_WHY
 from raftkv.wire.versions import TEAMS_FORMAT
+from tests.properties.pool_pair import LEASES, Pair
 from tests.properties.pool_rules import Rules
-from tests.properties.test_pools import LEASES, Pair
 from tests.unit.server.store.stores import UPGRADE_FORMAT
 
 MACHINES = ("m1", "m2", "m3", "m4", "m5")

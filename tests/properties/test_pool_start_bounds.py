@@ -17,8 +17,8 @@ from raftkv.wire.pools import (
     POOL_TICK,
     POOL_WHY,
 )
+from tests.unit.server.store.pool_bench import Bench
 from tests.unit.server.store.stores import UPGRADE_FORMAT
-from tests.unit.server.store.test_pools import Bench
 
 TENANTS = ("a", "b", "c")
 

@@ -21,8 +21,8 @@ from raftkv.server.raft import messages as raft
 from raftkv.server.transport.frames import FrameReader, PeerMessage, encode_frame
 from raftkv.wire.commands import OK
 from raftkv.wire.protocol import ACK, HELLO, PREFACE, STATUS, hello_options
-from tests.unit.client.sansio.test_protocol import GREETING
-from tests.unit.server.protocols.native.test_connection import SESSION, NativeClient, put
+from tests.unit.client.sansio.greeting import GREETING
+from tests.unit.server.protocols.native.native_client import SESSION, NativeClient, put
 
 FRAMES: list[list[PeerMessage]] = [
     [raft.Heartbeat(3, 1, 2, 5, 9)],

@@ -1,4 +1,5 @@
 """torchrun on a real etcd cluster: `--rdzv-backend=raftkv --rdzv-endpoint=etcd://...`."""
+# ruff: noqa: F811 (the fixtures are imported)
 
 import os
 import re
@@ -9,7 +10,7 @@ import pytest
 
 from raftkv_jepsen.machines.process import RAFTKV
 from tests.differential.real import binary
-from tests.etcd_clients import test_tls
+from tests.etcd_clients.tls_servers import guarded  # noqa: F401
 from tests.integration.harness.overetcd import OverEtcd
 
 from .conftest import finish, output_of
@@ -22,8 +23,6 @@ TORCHRUN = (
 )
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(binary() is None, reason="etcd is not installed")]
-
-guarded = test_tls.guarded
 
 
 @pytest.fixture

@@ -13,8 +13,8 @@ from raftkv.client.recipes.rendezvous.runs import show_run
 from raftkv_jepsen.machines.process import RAFTKV
 from raftkv_jepsen.machines.waiting import wait_until
 
+from .agents import agent, fails, shell, states, wait_for  # noqa: F401
 from .conftest import SCRIPTS, output_of
-from .test_torchrun import agent, fails, shell, states, wait_for  # noqa: F401
 
 # ruff: noqa: F811 (fixtures)
 

@@ -1,4 +1,5 @@
 """torchrun with the raftkv backend: the same command again, nodes that join and leave."""
+# ruff: noqa: F811 (the fixtures are imported)
 
 import os
 import re
@@ -9,42 +10,11 @@ from unittest import mock
 import pytest
 
 import raftkv
-from raftkv.client.recipes.base.adapter import blocking, run
-from raftkv.client.recipes.rendezvous.runs import show_run
 from raftkv_jepsen.machines.process import RAFTKV
 from raftkv_jepsen.machines.waiting import wait_until
 
+from .agents import agent, fails, shell, states, wait_for  # noqa: F401
 from .conftest import finish, output_of
-from .hosts import STEPS
-
-
-@pytest.fixture
-def agent(fork, shared_cluster):
-    """Starts one torchrun with one worker. `address` is that of its host."""
-
-    def start(run_id, *words, nodes="1", conf="", options=(), address="127.0.0.1", endpoints="", **environment):
-        return fork(
-            *("torchrun", "--rdzv-backend=raftkv"),
-            *(f"--rdzv-endpoint={endpoints or shared_cluster.endpoints}", f"--nnodes={nodes}", "--nproc-per-node=1"),
-            *([f"--rdzv-id={run_id}"] if run_id else []),
-            *([f"--rdzv-conf={conf}"] if conf else []),
-            *("--monitor-interval=0.2", f"--local-addr={address}", *options),
-            *("--run-path", "--start-method=fork", STEPS, *words),
-            **environment,
-        )
-
-    return start
-
-
-def wait_for(agent, text, deadline_s=90):
-    wait_until(lambda: text in output_of(agent) or agent.poll() is not None, text, deadline_s=deadline_s)
-    assert text in output_of(agent), output_of(agent)[-4000:]
-
-
-def fails(agent, deadline_s=120):
-    """What it has said, once it has ended with an error."""
-    assert agent.wait(deadline_s) == 1, output_of(agent)[-4000:]
-    return output_of(agent)
 
 
 def test_the_same_command_runs_again_at_once_after_an_interrupt(agent, end):
@@ -123,11 +93,6 @@ def test_a_run_of_two_nodes_starts_after_its_agents_were_killed(agent, end):
         assert "has finished" in finish(one)
 
 
-def states(cluster, run_id):
-    with raftkv.Client(cluster.endpoints) as kv:
-        return [one.state for shown in run(show_run(blocking(kv), run_id)) for one in shown.participants]
-
-
 def test_a_node_that_dies_while_ranks_are_assigned_uses_no_restart(agent, end, shared_cluster):
     """The handler of rank 1 has joined, and its agent is gone before it says how many workers it has."""
     from torch.distributed.elastic.rendezvous import RendezvousParameters
@@ -161,20 +126,6 @@ def test_a_failure_without_restarts_ends_the_job_on_all_nodes(agent, end, shared
     healthy, failing = agent("fails", end, nodes="2"), agent("fails", end, nodes="2", options=["missing.py"])
     assert "missing.py" in fails(failing)
     assert "run 'fails' has failed: workers failed on 127.0.0.1" in fails(healthy)
-
-
-@pytest.fixture
-def shell(fork, shared_cluster, tmp_path):
-    """Starts one torchrun whose worker is a line of the shell."""
-
-    def start(run_id, line, nodes, conf="ttl=30", endpoints=""):
-        return fork(
-            *("torchrun", "--rdzv-backend=raftkv", f"--rdzv-endpoint={endpoints or shared_cluster.endpoints}"),
-            *(f"--rdzv-id={run_id}", f"--rdzv-conf={conf}", f"--nnodes={nodes}", "--max-restarts=1"),
-            *("--local-addr=127.0.0.1", "--no-python", "sh", "-c", f"cd {tmp_path}; {line}"),
-        )
-
-    return start
 
 
 def test_a_node_that_has_finished_starts_again_when_workers_of_another_fail(shell, shared_cluster, tmp_path):

@@ -12,7 +12,7 @@ import pytest
 from raftkv_cli.main import GLOBAL_OPTIONS, HELP, make_plan, parse_args, with_verb
 from raftkv_jepsen.nemesis.catalogue import KINDS
 from tests import runbook
-from tests.e2e.test_fault_run import FAULTS
+from tests.e2e.harness.faults import FAULTS
 
 PROJECT = Path(__file__).resolve().parents[2]
 RUNBOOK_TESTS = ("e2e/test_runbooks.py", "e2e/test_kubernetes_runbooks.py", "systemd/test_runbooks.py")

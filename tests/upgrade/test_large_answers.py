@@ -11,8 +11,8 @@ from raftkv.errors import AnswerDropped
 from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import installed
+from .leadership import move_leader
 from .old_version import RELEASE_0_5_0
-from .test_upgrade import move_leader
 from .version import DEADLINE_S
 
 pytestmark = pytest.mark.integration

@@ -12,8 +12,8 @@ from tests.differential.real import Etcd
 from tests.etcd_clients.etcdctl import Etcdctl
 
 from .conftest import installed
+from .leadership import move_leader
 from .old_version import RELEASE_0_3_0
-from .test_upgrade import move_leader
 from .version import DEADLINE_S
 
 pytestmark = pytest.mark.integration

@@ -10,13 +10,12 @@ from pathlib import Path
 
 import pytest
 
-import raftkv
-from raftkv.errors import TransferRefused
 from raftkv_jepsen.machines.cluster import SMALL_LOG
 from raftkv_jepsen.machines.process import Process
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.compatibility.states import wait_equal
 
+from .leadership import connect, move_leader
 from .version import DEADLINE_S
 
 pytestmark = pytest.mark.integration
@@ -81,25 +80,6 @@ class Loads:
     def close(self):
         for process in self.processes.values():
             process.kill()
-
-
-def connect(cluster):
-    user, password = cluster.nodes[0].login or (None, "")
-    return raftkv.Client(cluster.endpoints, timeout=20, user=user, password=password)
-
-
-def move_leader(cluster, node):
-    """Repeats a refused transfer: on a busy machine, a member may be too slow to take over."""
-
-    def is_moved():
-        with connect(cluster) as kv:
-            try:
-                kv.move_leader(node.name)
-            except TransferRefused:
-                return False
-        return cluster.current_leader() is node
-
-    wait_until(is_moved, f"{node.name} to lead", deadline_s=DEADLINE_S, seen=cluster.statuses)
 
 
 def wait_agreed(cluster):

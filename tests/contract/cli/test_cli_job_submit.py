@@ -1,27 +1,12 @@
 """What `job submit` takes from the submitter, and what it warns of."""
+# ruff: noqa: F811 (the fixtures are imported)
 
 import os
 import subprocess
 
 import pytest
 
-from raftkv.errors import NotAcquired
-
-
-@pytest.fixture
-def with_workers(cluster):
-    """Registers a worker with each of the given resources."""
-    queues = []
-
-    def add(*resources, queue="jobs"):
-        for has in resources:
-            queues.append(cluster.kv.jobs(queue, worker=f"m{len(queues)}:1", resources=has))
-            with pytest.raises(NotAcquired):
-                queues[-1].claim(0)
-
-    yield add
-    for jobs in queues:
-        jobs.close()
+from tests.contract.cli.workers import with_workers  # noqa: F401
 
 
 def test_here_copies_the_directory_the_path_and_the_environment_and_nothing_else(cli, cluster, tmp_path, monkeypatch):

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from raftkv.errors import NoSpace
+from tests.contract.cli.exit_codes import FAILED, NOT_DONE, NOT_FOUND, OK, USAGE
 from tests.contract.support import RecordingCluster as Cluster
 
-OK, FAILED, USAGE, NOT_FOUND, NOT_DONE = 0, 1, 2, 3, 4
 TARGET = ("endpoints", "cluster_name", "timeout")
 
 

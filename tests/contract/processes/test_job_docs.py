@@ -7,7 +7,7 @@ import sys
 import pytest
 
 import raftkv
-from tests.contract.processes.test_job_work import Site
+from tests.contract.processes.job_site import Site
 from tests.contract.snippets import PROJECT, run, snippets
 from tests.contract.support import ANN, ENVIRONMENT, RAFTKV, ROOT, Process, raftkv_environment
 

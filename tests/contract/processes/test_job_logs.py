@@ -10,7 +10,7 @@ import sys
 import pytest
 
 import raftkv
-from tests.contract.processes.test_job_work import Site
+from tests.contract.processes.job_site import Site
 from tests.contract.snippets import PROJECT
 from tests.contract.support import (
     ANN,

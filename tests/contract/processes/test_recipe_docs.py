@@ -3,22 +3,11 @@
 import pytest
 
 import raftkv
+from tests.contract.processes.recipe_snippets import SNIPPETS
 from tests.contract.snippets import run, snippets
 from tests.contract.support import idle_leases
 
 pytestmark = pytest.mark.integration
-
-SNIPPETS = {
-    f"{page} {number}": code
-    for page in ("recipes", "jobs", "pools")
-    for number, code in enumerate(snippets(f"docs/{page}.md"))
-    if not code.startswith("kv = raftkv.Client()")
-}
-SNIPPETS |= {
-    f"reference/jobs {number}": code
-    for number, code in enumerate(snippets("docs/reference/jobs.md"))
-    if code.startswith("with kv.jobs(")  # the others are parts of a program
-}
 
 
 async def test_the_snippet_of_sweeps(healthy, monkeypatch):

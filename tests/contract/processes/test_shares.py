@@ -14,7 +14,8 @@ from itertools import count
 import pytest
 
 import raftkv
-from tests.contract.support import ENVIRONMENT, ROOT, found
+from tests.contract.processes.share_settings import settings
+from tests.contract.support import ROOT, found
 
 pytestmark = pytest.mark.integration
 
@@ -23,10 +24,6 @@ QUOTA_BYTES = 128 * 2**20
 """Of the store. The flooding user overwrites HISTORY_BYTES again and again."""
 HISTORY_BYTES = 64 * 1024
 LIMITS = {"quota_bytes": QUOTA_BYTES, "leases_max": 1000, "pool_requests_max": 200, "watchers_max": 300}
-
-
-def settings(**limits: int) -> dict[str, str]:
-    return {**ENVIRONMENT, **{f"RAFTKV_LIMITS_{name.upper()}": str(value) for name, value in limits.items()}}
 
 
 def add_teams(cluster, *names: str) -> raftkv.Client:

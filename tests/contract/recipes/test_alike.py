@@ -1,4 +1,5 @@
 """Like things have the same members, and ordinary Python on them is right or raises."""
+# ruff: noqa: F811 (the fixtures are imported)
 
 import copy
 import pickle
@@ -9,12 +10,7 @@ import pytest
 import raftkv
 from raftkv import Put, Value
 from raftkv.errors import InvalidRequest, LockLost, NotHeld
-
-
-@pytest.fixture
-def kv(raftkv_cluster):
-    with raftkv.Client() as client:
-        yield client
+from tests.contract.recipes.clients import kv  # noqa: F401
 
 
 def grant(kv):

@@ -7,22 +7,9 @@ import pytest
 
 import raftkv
 from raftkv.errors import InvalidRequest
+from tests.contract.recipes.arguments import MADE
 from tests.contract.support import client_of, have_same_options, login_of
 
-MADE = {
-    "lock": ("l",),
-    "semaphore": ("s", 2),
-    "election": ("e",),
-    "barrier": ("b",),
-    "double_barrier": ("b", 2),
-    "queue": ("q",),
-    "counter": ("c",),
-    "group": ("g",),
-    "follow": ("f",),
-    "pool": ("p",),
-    "jobs": ("j",),
-    "rendezvous": ("r", 1),
-}
 BOTH = pytest.mark.parametrize("cls", [raftkv.Client, raftkv.AsyncClient])
 
 

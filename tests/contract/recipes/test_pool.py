@@ -1,19 +1,13 @@
 """Requests that wait for a pool: their order and reasons, their ids, and machines."""
+# ruff: noqa: F811 (the fixtures are imported)
 
 import asyncio
 
 import pytest
 
 from raftkv.errors import DemandTooLarge, InvalidRequest, LockLost, NotAcquired, PoolRequestExists
+from tests.contract.recipes.pools import GPU, pool  # noqa: F401
 from tests.contract.support import queued
-
-GPU = {"gpu": 1}
-
-
-@pytest.fixture
-async def pool(kv):
-    await kv.pool("ours").create(GPU)
-    return kv.pool("ours")
 
 
 async def test_a_cancelled_request_leaves_the_queue(pool):

@@ -8,7 +8,7 @@ import pytest
 
 import raftkv
 from raftkv.errors import ConfigError, InvalidRequest
-from tests.contract.recipes.test_pickling import MADE
+from tests.contract.recipes.arguments import MADE
 
 SECONDS = {"timeout", "ttl", "reconnect_timeout", "patience", "run_limit", "after", "every", "pause", "keep"}
 SECONDS |= {"max_wait", "max_run", "grace", "notice", "delay", "retry_delay"}

@@ -7,7 +7,7 @@ import signal
 import pytest
 
 from raftkv_cli.commands import dev
-from tests.unit.cli.test_cli_local_cluster import StandIns
+from tests.unit.cli.stand_ins import StandIns
 
 
 @pytest.fixture(autouse=True)

@@ -7,7 +7,7 @@ from raftkv.client.recipes.jobs.model.job import Job
 from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
 from raftkv_cli.job_work.causes import advice_on_missing_file
 from raftkv_cli.job_work.supervisor import Ending
-from tests.contract.cli.test_cli_job_submit import with_workers  # noqa: F401
+from tests.contract.cli.workers import with_workers  # noqa: F401
 
 A100 = {"cpu": 64, "mem_gb": 512, "gpu": 4, "gpu_model": "a100", **RUNS_COMMANDS}
 

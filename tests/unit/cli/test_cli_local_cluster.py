@@ -16,36 +16,14 @@ from raftkv_cli import parent_death
 from raftkv_cli.call import Call
 from raftkv_cli.commands.dev import choose_layout
 from raftkv_cli.connection.settings import Settings
-from raftkv_cli.local_cluster import Layout, LocalCluster, MemberPlace, consecutive_ports, free_ports, load_layout
+from raftkv_cli.local_cluster import Layout, LocalCluster, consecutive_ports, free_ports, load_layout
 from raftkv_cli.signals import SignalInbox
 from raftkv_cli.spec import Failed
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.integration.shell import state_of
+from tests.unit.cli.stand_ins import STAND_IN, StandIns
 
 DEADLINE_SECONDS = 20.0
-
-STAND_IN = """
-import socket, sys
-from raftkv.server.transport.listening import inherited_socket
-host, port = sys.argv[1].split(":")
-server = inherited_socket() or socket.create_server((host, int(port)))
-server.setblocking(True)
-print("stand-in listens", flush=True)
-while True:
-    connection, _ = server.accept()
-    connection.recv(4096)
-    connection.sendall(b"HTTP/1.1 200 OK\\r\\n\\r\\nok")
-    connection.close()
-"""
-
-
-class StandIns(LocalCluster):
-    """A cluster whose members are stand-ins."""
-
-    script = STAND_IN
-
-    def serve_command(self, place: MemberPlace) -> list[str]:
-        return [sys.executable, "-c", self.script, place.client]
 
 
 def call(**options: object) -> Call:

@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.client.recipes.pool import PoolRequest
 from raftkv.errors import PermissionDenied
-from tests.contract.cli.test_cli_verbs import OK
+from tests.contract.cli.exit_codes import OK
 
 
 def test_status_points_people_to_the_doctor(cli, cluster, monkeypatch):

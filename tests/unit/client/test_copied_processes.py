@@ -14,7 +14,7 @@ from raftkv.client.sansio import session as sessions
 from raftkv.errors import InvalidRequest, NotHeld, SessionWindow
 from raftkv_jepsen.clients.copies import restore_snapshot
 from tests.forked import in_child, start
-from tests.unit.client.test_watch import told
+from tests.unit.client.watch_events import told
 
 
 def unreported_fork():

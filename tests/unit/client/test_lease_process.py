@@ -22,8 +22,8 @@ from raftkv.client.process.lease_table import LeaseTable
 from raftkv.client.sansio.lease_schedule import Renewal, RenewalSchedule
 from raftkv.errors import ConfigError
 from raftkv_jepsen.machines.waiting import wait_until
-from tests.unit.client.test_leases import renewals
-from tests.unit.client.test_tls_clients import forge, lone, serve  # noqa: F401
+from tests.unit.client.lease_renewals import renewals
+from tests.unit.client.tls_servers import forge, lone, serve  # noqa: F401
 
 pytestmark = pytest.mark.slow
 

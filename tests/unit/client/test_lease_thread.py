@@ -14,7 +14,7 @@ from raftkv.client.sansio.stalls import Stalls
 from raftkv.errors import NotLeader, RaftKVError
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.unit.client.conftest import Threaded, eventually
-from tests.unit.client.test_leases import renewals
+from tests.unit.client.lease_renewals import renewals
 
 DEADLINE_S = 30.0
 LOOPS = pytest.mark.parametrize("loop_factory", [asyncio.new_event_loop, uvloop.new_event_loop])

@@ -28,7 +28,7 @@ from raftkv.wire.commands import LEASE_GRANT, LEASE_REVOKE, OK
 from raftkv.wire.protocol import FORWARD, KEEP_ALIVE
 from tests.forked import in_child
 from tests.unit.client.conftest import HOUR_S, Threaded, eventually
-from tests.unit.client.fakeserver import FakeCluster
+from tests.unit.client.lease_renewals import renewals
 
 # The verbs.
 
@@ -134,12 +134,6 @@ async def test_a_kept_lease_is_renewed_until_its_block_ends(cluster, first, ofte
         assert lease.valid_for == 0.0
         assert await kv.get("k") is None
     assert first.requests[-2][0] == LEASE_REVOKE
-
-
-def renewals(cluster: FakeCluster) -> int:
-    """By whatever way they came: a client that lost patience with the leader asks another member to forward."""
-    commands = [request for member in cluster.members for request in member.requests]
-    return sum(KEEP_ALIVE in (command[0], command[-1][0] if command[0] == FORWARD else 0) for command in commands)
 
 
 @pytest.mark.slow

@@ -10,15 +10,11 @@ import pytest
 
 import raftkv
 from raftkv.errors import ClientClosed, Compacted, InvalidRequest, RaftKVError, ShuttingDown
-from raftkv.wire.commands import Answer, failure
+from raftkv.wire.commands import failure
 from raftkv.wire.protocol import WAIT, WATCH_CREATE, WATCH_EVENTS
 from tests.unit.client.conftest import eventually
 from tests.unit.client.fakeserver import FakeCluster, FakeMember
-
-
-def told(revision: int, *keys: bytes, more: bool = False) -> Answer:
-    kvs = [[0, [key, revision, revision, 1, 0, b"v%d" % revision], None] for key in keys]
-    return [0, WATCH_EVENTS, revision, more, kvs]
+from tests.unit.client.watch_events import told
 
 
 async def watched_by(cluster: FakeCluster, count: int = 1) -> FakeMember:

@@ -14,24 +14,9 @@ import pytest
 from raftkv.common import queued_output
 from raftkv.common.queued_output import ORDINARY, QueuedOutput
 from raftkv.server.support.logs import QueueingHandler, TextFormatter
+from tests.unit.common.pipes import fill, read_until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="it fills pipes as Linux has them")
-
-
-def fill(writer):
-    os.set_blocking(writer, False)
-    for size in (4096, 1):
-        with suppress(BlockingIOError):
-            while True:
-                os.write(writer, b"\0" * size)
-    os.set_blocking(writer, True)
-
-
-def read_until(reader, text):
-    found = ""
-    while text not in found:
-        found += os.read(reader, 1 << 20).decode().replace("\0", "")
-    return found
 
 
 def wait_until(condition):

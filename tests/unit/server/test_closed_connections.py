@@ -18,7 +18,7 @@ from raftkv.server.protocols.native.connection import NativeConnection
 from raftkv.server.protocols.native.watch import NativeWatches
 from raftkv.wire.etcd import rpc_pb2
 from raftkv.wire.http2.connection import Connection
-from tests.unit.server.test_lost_directory import server, until
+from tests.unit.server.running_server import server, until
 
 __all__ = ["server"]
 

@@ -7,7 +7,7 @@ import pytest
 from raftkv.errors import ShuttingDown
 from raftkv.server.api.event_waiter import EventWaiter, WatchInterrupted
 from raftkv.wire.identity import MEMBER
-from tests.unit.server.test_lost_directory import server
+from tests.unit.server.running_server import server
 
 __all__ = ["server"]
 

@@ -8,44 +8,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.client.recipes.base.idle_workers import MARK
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
 from raftkv.client.recipes.jobs.storage import delays
-from raftkv.client.recipes.jobs.storage.keys import INDEXED
 from raftkv.client.recipes.jobs.storage.leases import grant_for
 from raftkv.client.recipes.queue import AsyncQueue
-from raftkv.errors import Overloaded
 from raftkv.server import upkeep
 from raftkv.server.upkeep import JobUpkeep, jobs_of
-from raftkv.wire.commands import GET, error_of
-from raftkv.wire.identity import MEMBER_USER
-from raftkv.wire.protocol import MEMBERS
 from tests.unit.client.recipes.conftest import new_cluster
-
-
-class FakeApi:
-    """As much of a LocalApi as the upkeep uses. The next `refusals` requests are refused."""
-
-    def __init__(self, cluster):
-        store = cluster.store
-        self.view = SimpleNamespace(leases=store.leases, has_key=self.has_key, knows_leader=True)
-        self.view.members = lambda: cluster.answer([MEMBERS])[1]
-        self.requests = self.refusals = 0
-        self._cluster = cluster
-
-    async def has_key(self, key):
-        return self._cluster.store.read([GET, 0, key])[2] is not None
-
-    async def execute(self, command, caller, timeout_ms):
-        assert caller.user == MEMBER_USER, "it needs no login"
-        self.requests += 1
-        if self.refusals:
-            self.refusals -= 1
-            raise Overloaded
-        answer = self._cluster.answer(command)
-        if answer[0]:
-            raise error_of(answer)
-        return answer
+from tests.unit.server.upkeep_rig import FakeApi, leader, quiet, write_as_last_release
 
 
 @pytest.fixture
@@ -54,16 +24,6 @@ def cluster(monkeypatch):
     monkeypatch.setattr(upkeep, "RETRY_S", 0.0)
     monkeypatch.setattr(upkeep, "PAUSE_S", 0.0)
     return cluster
-
-
-def write_as_last_release(cluster):
-    """Clients up to version 0.3.0 write no mark, and leave the entries of indexes empty."""
-    answer = cluster.answer
-
-    def unmarked(part):
-        return [*map(unmarked, part)] if isinstance(part, list) else b"" if part in (MARK, INDEXED) else part
-
-    cluster.answer = lambda command: answer(unmarked(command))
 
 
 @pytest.fixture(params=["marked", "of the last release"])
@@ -77,23 +37,11 @@ def jobs(cluster, either_client):
     return AsyncJobs(cluster.connect(), "team/c/train", worker="w")
 
 
-def leader(cluster):
-    return JobUpkeep(FakeApi(cluster), lambda: True)
-
-
 async def until(condition, *members):
     async with asyncio.timeout(10):
         while not await condition():
             for member in members:
                 member.tick()
-            await asyncio.sleep(0.001)
-
-
-async def quiet(member):
-    """Let it do all that it has to."""
-    for _ in range(3):
-        member.tick()
-        while member._task is not None:
             await asyncio.sleep(0.001)
 
 

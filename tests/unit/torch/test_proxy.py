@@ -24,6 +24,7 @@ from raftkv.torch.proxy import (
     Proxy,
     _SharedCall,
 )
+from tests.unit.torch.proxy_encoding import counted, many, text
 
 
 class DictStore:
@@ -55,18 +56,6 @@ class DictStore:
 
     async def _wait_until_open(self, key: bytes, deadline: Any) -> bool:
         return True
-
-
-def text(value: bytes) -> bytes:
-    return struct.pack("<Q", len(value)) + value
-
-
-def many(values: Sequence[bytes]) -> bytes:
-    return b"".join(map(text, values))
-
-
-def counted(keys: Sequence[bytes]) -> bytes:
-    return struct.pack("<Q", len(keys)) + many(keys)
 
 
 KEYS = [b"", b"/a", *(b"/%d" % number for number in range(40)), b"k" * 8192]

@@ -1,17 +1,14 @@
 """A drained machine finishes its jobs and starts no more, until it is reinstated."""
+# ruff: noqa: F811 (the fixtures are imported)
 
 import asyncio
 
 import pytest
 
 from raftkv.errors import FencingTokenStale, InvalidRequest, JobState, NotAcquired
-from tests.contract.recipes.jobs.test_workers import enter, fail_and_succeed
+from tests.contract.recipes.jobs.drain_workers import worker  # noqa: F401
+from tests.contract.recipes.jobs.workers import enter, fail_and_succeed
 from tests.contract.support import set_full
-
-
-@pytest.fixture
-def worker(cluster):
-    return lambda name, **options: cluster.connect().jobs("jobs", worker=name, ttl=300, **options)
 
 
 async def test_a_drained_machine_finishes_its_job_and_starts_no_other(jobs, worker):

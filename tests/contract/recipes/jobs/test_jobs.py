@@ -16,6 +16,7 @@ from raftkv.errors import (
     LockLost,
     NotAcquired,
 )
+from tests.contract.recipes.jobs.queue_tools import count_requests, work_off
 from tests.contract.support import new_cluster, until
 
 FIELDS_OF_0_1 = {
@@ -79,13 +80,6 @@ async def test_a_job_for_more_workers_than_there_are_delays_nobody(jobs):
     assert (await jobs.claim(5)).id == "small"
 
 
-def count_requests(cluster, monkeypatch):
-    """Returns the list to which each request is added."""
-    requests, answer = [], cluster.answer
-    monkeypatch.setattr(cluster, "answer", lambda command: requests.append(command) or answer(command))
-    return requests
-
-
 async def claim_together(cluster, monkeypatch, workers, rounds):
     """Let new workers claim and complete jobs at the same time.
 
@@ -144,15 +138,6 @@ async def test_tasks_that_share_an_object_get_different_jobs(jobs):
 
     done = chain.from_iterable(await asyncio.gather(*(work() for _ in range(10))))
     assert sorted(map(int, done)) == list(range(40))
-
-
-async def work_off(jobs, count):
-    """Claim and complete so many jobs. Returns their ids."""
-    done = []
-    for _ in range(count):
-        async with await jobs.claim(0) as claim:
-            done.append(claim.id)
-    return done
 
 
 async def test_the_order_is_kept_by_a_worker_with_several_jobs_at_once(jobs):

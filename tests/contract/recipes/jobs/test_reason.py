@@ -6,7 +6,7 @@ import pytest
 
 from raftkv import AsyncJobs
 from raftkv.errors import JobNotFound, NotAcquired
-from tests.contract.recipes.jobs.test_workers import fail_and_succeed
+from tests.contract.recipes.jobs.workers import fail_and_succeed
 
 
 @pytest.fixture

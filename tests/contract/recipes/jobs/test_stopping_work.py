@@ -1,4 +1,5 @@
 """`jobs.work(handler)` beside the rest of a program: how it is stopped, signals, forks, and kinds of handlers."""
+# ruff: noqa: F811 (the fixtures are imported)
 
 import asyncio
 import os
@@ -11,17 +12,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import raftkv
+from tests.contract.recipes.jobs.stopping import DEADLINE_S, LONG, jobs, outcome  # noqa: F401
 
 pytestmark = pytest.mark.interpreter
-
-LONG = {"ttl": 1e6}
-DEADLINE_S = 60
-
-
-@pytest.fixture
-def jobs(raftkv_cluster):
-    with raftkv.Client() as kv:
-        yield kv.jobs("x", **LONG)
 
 
 @pytest.fixture
@@ -31,10 +24,6 @@ def program_handler():
     former = signal.signal(signal.SIGTERM, lambda number, _: received.append(number))
     yield received
     signal.signal(signal.SIGTERM, former)
-
-
-def outcome(job):
-    return job.state, job.attempt
 
 
 @pytest.mark.parametrize("how", ["event", "close"])

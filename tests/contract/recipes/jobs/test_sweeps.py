@@ -1,4 +1,5 @@
 """A sweep as one thing: its summary, the wait for it, the jobs that need it, and its end after too many failures."""
+# ruff: noqa: F811 (the fixtures are imported)
 
 import asyncio
 from dataclasses import replace
@@ -7,41 +8,8 @@ import pytest
 
 from raftkv import JobSummary, NewJob
 from raftkv.errors import InvalidRequest, JobNotFound, JobState, NotAcquired
+from tests.contract.recipes.jobs.sweeps import FOLLOWING, RUN, do, other, own_keys, state, sweep, waiting  # noqa: F401
 from tests.contract.support import compact, settle
-
-RUN = {"run": "7"}
-
-
-@pytest.fixture
-def other(cluster):
-    return cluster.connect().jobs("jobs", worker="other")
-
-
-async def sweep(jobs, count, **options):
-    options = {"labels": RUN, "attempts": 1, **options}
-    return await jobs.submit_all(NewJob("x", job_id=f"s{number}", **options) for number in range(count))
-
-
-async def do(jobs, ends):
-    """Do the next jobs: + succeeds and - fails."""
-    for end in ends:
-        claim = await jobs.claim(0)
-        await (claim.complete() if end == "+" else claim.fail("no"))
-
-
-async def state(jobs, job_id="last"):
-    return (await jobs.show(job_id)).state
-
-
-async def own_keys(kv):
-    keys = [each.key for prefix in ("jobs/raftkv.", "jobs/w/") for each in (await kv.range(prefix=prefix)).kvs]
-    return [key for key in keys if not key.startswith(b"jobs/raftkv.failing/")]  # these belong to workers
-
-
-async def waiting(jobs, **options):
-    task = asyncio.create_task(jobs.wait_all(labels=RUN, **options))
-    await settle()
-    return task
 
 
 async def test_the_summary_counts_the_jobs_with_the_labels(jobs):
@@ -197,9 +165,6 @@ async def test_a_job_needs_5000_others(jobs, other):
     assert (await jobs.claim(0)).id == "last"
     with pytest.raises(NotAcquired):
         await jobs.claim(0)
-
-
-FOLLOWING = [{"follows_labels": RUN}, {"follows": ["s0", "s1"]}]
 
 
 @pytest.mark.parametrize("following", FOLLOWING)

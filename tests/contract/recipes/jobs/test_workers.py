@@ -1,4 +1,5 @@
 """Workers differ: some have what a job needs, some fail job after job."""
+# ruff: noqa: F811 (the fixtures are imported)
 
 import asyncio
 from contextlib import suppress
@@ -7,32 +8,8 @@ import pytest
 
 from raftkv import AsyncJobs
 from raftkv.errors import FencingTokenStale, InvalidRequest, NotAcquired
+from tests.contract.recipes.jobs.workers import enter, fail_and_succeed, worker  # noqa: F401
 from tests.contract.support import lose_lease
-
-
-@pytest.fixture
-def worker(cluster):
-    """Makes workers by name."""
-
-    def make(name="", **resources):
-        return AsyncJobs(cluster.connect(), "jobs", worker=name, resources=resources)
-
-    return make
-
-
-async def enter(*workers):
-    """Let them look for work once, so that the others know them."""
-    for jobs in workers:
-        with pytest.raises(NotAcquired):
-            await jobs.claim(0)
-
-
-async def fail_and_succeed(broken, good, times=1, **options):
-    """Jobs fail on one machine, and then succeed on another one."""
-    for _ in range(times):
-        await good.submit("x", priority=9, **options)
-        await (await broken.claim(0)).fail("boom")
-        await (await good.claim(0)).complete()
 
 
 async def test_the_next_attempt_is_made_on_another_machine(worker):

@@ -5,7 +5,7 @@ import pytest
 
 from raftkv.client.sansio import requests
 from raftkv.errors import FencingTokenStale, NotAcquired
-from tests.contract.recipes.test_alike import kv  # noqa: F401
+from tests.contract.recipes.clients import kv  # noqa: F401
 
 
 def test_a_delayed_item_is_never_free_before_its_time(raftkv_cluster, kv):

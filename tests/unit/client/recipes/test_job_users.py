@@ -7,12 +7,7 @@ import pytest
 from raftkv.client.recipes.jobs.model.job import DOCUMENT_BYTES_MAX, NO_WORKER, Job
 from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.tls import Tls, TlsConnector
-
-
-def jobs_of(cluster, **options):
-    kv = cluster.connect()
-    kv._options = kv._options._replace(**options)  # the cluster in memory has no logins
-    return kv.jobs("jobs", worker="w")
+from tests.unit.client.recipes.user_queues import jobs_of
 
 
 async def test_each_entry_has_the_user_who_wrote_it(cluster):

@@ -1,7 +1,7 @@
 """More on the subject of test_pickling.py of tests/contract: the tests that need internals."""
 
 from raftkv.client.blocking.base_client import Recipes
-from tests.contract.recipes.test_pickling import MADE
+from tests.contract.recipes.arguments import MADE
 
 
 def test_every_recipe_is_tested():

@@ -4,7 +4,7 @@
 import pytest
 
 from raftkv.errors import LockLost
-from tests.contract.recipes.test_pool import pool  # noqa: F401
+from tests.contract.recipes.pools import pool  # noqa: F401
 from tests.unit.client.recipes.conftest import lose_lease
 
 

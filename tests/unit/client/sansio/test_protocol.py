@@ -10,18 +10,7 @@ from raftkv.client.sansio.session import ClientSession
 from raftkv.errors import ClusterMismatch, KeyTooLarge, NoQuorum, ProtocolError, RequestTooLarge, ValueTooLarge
 from raftkv.wire.commands import FAILED, OK, failure
 from raftkv.wire.protocol import ACK, FORWARD, HELLO, PREFACE
-
-GREETING = {
-    "protocol": 1,
-    "version": "0.1.0",
-    "cluster_id": 7,
-    "cluster_name": "prod",
-    "member_id": 1,
-    "member_name": "n1",
-    "leader": {"id": 1, "name": "n1", "address": "a:1"},
-    "members": [{"id": 1, "name": "n1", "address": "a:1"}, "odd"],
-    "limits": {"key_bytes_max": 10, "value_bytes_max": 100, "request_bytes_max": 150, "session_ttl_ms": 5000},
-}
+from tests.unit.client.sansio.greeting import GREETING
 
 
 def new(cluster_name: str | None = None, session: ClientSession | None = None) -> ClientProtocol:

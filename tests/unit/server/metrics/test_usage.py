@@ -16,7 +16,7 @@ from raftkv.server.store.mvcc.records import HEADER_BYTES
 from raftkv.server.store.store import Store
 from raftkv.wire import builders, users
 from raftkv.wire.commands import LEASE_GRANT, LIMITS_SET, PUT, encode_batch
-from tests.unit.server.metrics.test_metrics import scrape, server  # noqa: F401
+from tests.unit.server.metrics.scraping import scrape, server  # noqa: F401
 
 
 def count(pairs):

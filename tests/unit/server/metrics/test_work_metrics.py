@@ -8,7 +8,7 @@ import raftkv
 from raftkv.client.recipes.jobs.queries import gauges
 from raftkv.server.metrics import metrics, work_metrics
 from raftkv.testing import raftkv_cluster  # noqa: F401
-from tests.unit.server.metrics.test_metrics import scrape, server  # noqa: F401
+from tests.unit.server.metrics.scraping import scrape, server  # noqa: F401
 
 
 def endpoint_of(server):  # noqa: F811

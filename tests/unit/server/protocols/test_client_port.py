@@ -32,7 +32,7 @@ from raftkv.wire.alarms import CORRUPT, NOSPACE
 from raftkv.wire.commands import OK, failure
 from raftkv.wire.identity import ANONYMOUS, Caller
 from raftkv.wire.protocol import CHANGE_MEMBERS, MEMBERS, STATUS
-from tests.unit.server.transport.test_tls import Authority
+from tests.unit.server.transport.authority import Authority
 
 Run = Callable[[Coroutine[Any, Any, None]], None]
 

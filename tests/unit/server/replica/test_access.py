@@ -26,22 +26,9 @@ from raftkv.wire.users import (
 )
 from raftkv.wire.watching import UNTIL_CHANGED, UNTIL_EXISTS
 from tests.unit.hashes import HASH
+from tests.unit.server.replica.access_rig import FAR_MS, Sink
 from tests.unit.server.replica.minicluster import Member, MiniCluster
 from tests.unit.server.replica.response_sinks import ResponseRecorder
-from tests.unit.server.store.watching import RecordingSink
-
-FAR_MS = 1 << 40
-
-
-class Sink(RecordingSink):
-    """What a protocol handler receives for its watches."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.created: dict[int, Any] = {}
-
-    def on_created(self, tag: int, watcher: Any, revision: int) -> None:
-        self.created[tag] = watcher
 
 
 class SecuredCluster:

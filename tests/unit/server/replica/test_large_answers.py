@@ -12,7 +12,7 @@ from raftkv.wire.commands import LEASE_GRANT, RANGE, READ_TXN, TXN
 from raftkv.wire.pools import CREATE, POOL_QUEUE, POOL_REQUEST, POOL_SET, POOLS
 from tests.unit.server.replica.fakes import Bench, range_group, with_big_value, with_long_range
 from tests.unit.server.replica.response_sinks import ResponseRecorder, get_group
-from tests.unit.server.store.test_steps import entry_of
+from tests.unit.server.store.entries import entry_of
 
 
 def run(bench: Bench, turns: int = 200) -> None:

@@ -7,7 +7,7 @@ from raftkv.wire.builders import put, txn
 from raftkv.wire.commands import GUARDED, IGNORE_VALUE, PUT, RESERVED
 from raftkv.wire.identity import ANONYMOUS
 from raftkv.wire.versions import SINCE
-from tests.unit.server.replica.test_shares import Teams
+from tests.unit.server.replica.teams import Teams
 
 LARGE = [[PUT, 0, b"large/%d" % number, b"", 0, IGNORE_VALUE] for number in range(11)]
 SMALL = [[PUT, 0, b"small/%d" % number, b"", 0, IGNORE_VALUE] for number in range(128)]

@@ -19,7 +19,7 @@ from raftkv.wire.commands import (
 )
 from raftkv.wire.identity import ANONYMOUS
 from raftkv.wire.versions import SINCE
-from tests.unit.server.replica.test_shares import Teams
+from tests.unit.server.replica.teams import Teams
 
 KEYS = 200
 REFUSED = "request_too_large"

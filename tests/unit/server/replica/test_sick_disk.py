@@ -13,7 +13,7 @@ from raftkv.wire.identity import MEMBER
 from tests.unit.server.replica.fakes import Bench
 from tests.unit.server.replica.minicluster import MiniCluster
 from tests.unit.server.replica.response_sinks import ResponseRecorder, get_group
-from tests.unit.server.replica.test_watch_service import NO_ROOM, Sink, watch, write
+from tests.unit.server.replica.watching import NO_ROOM, Sink, watch, write
 
 
 def read(cluster, member):

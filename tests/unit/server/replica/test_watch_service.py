@@ -1,38 +1,13 @@
 """Watches on a cluster: on every member, behind a barrier, and sent away by a member that is cut off."""
 
-from types import SimpleNamespace
-from typing import Any
-
 from raftkv.common.limits import Limits
 from raftkv.errors import RaftKVError
 from raftkv.server.replica.watch_service import Waiter
 from raftkv.wire.commands import Answer
-from raftkv.wire.protocol import WAIT, WATCH_CREATE
+from raftkv.wire.protocol import WAIT
 from raftkv.wire.watching import UNTIL_EXISTS
-from tests.unit.server.replica.minicluster import Member, MiniCluster
-from tests.unit.server.replica.response_sinks import ResponseRecorder, put_group
-from tests.unit.server.store.watching import RecordingSink
-
-NO_ROOM = SimpleNamespace(overlay_bytes_max=-1, overlay_records_max=-1)
-"""Limits with which a store applies nothing."""
-
-
-class Sink(RecordingSink):
-    def __init__(self) -> None:
-        super().__init__()
-        self.created: dict[int, int] = {}
-
-    def on_created(self, tag: int, watcher: Any, revision: int) -> None:
-        self.created[tag] = revision
-
-
-def watch(member: Member, sink: Sink, tag: int = 1, start: int = 0) -> None:
-    member.service.watch_service.open([WATCH_CREATE, b"\0", b"\0", start, 0], sink, tag, 1_000_000)
-
-
-def write(cluster: MiniCluster, leader: Member, *keys: str) -> None:
-    leader.service.submit_writes(put_group(ResponseRecorder(), *keys))
-    cluster.settle()
+from tests.unit.server.replica.minicluster import MiniCluster
+from tests.unit.server.replica.watching import NO_ROOM, Sink, watch, write
 
 
 def test_watches_on_all_members_get_the_same_events():

@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.errors import ConfigError, Corruption
 from raftkv.server.store.backup import BackupWriter, extract, inspect
-from tests.unit.server.store.test_snapshot import made_snapshot
+from tests.unit.server.store.snapshots import made_snapshot
 
 
 @pytest.fixture

@@ -11,18 +11,8 @@ from raftkv.server.store.mvcc.event_pages import unpack_page
 from raftkv.server.store.mvcc.records import revision_of
 from raftkv.server.store.store import Store
 from raftkv.wire.commands import COMPACT
+from tests.unit.server.store.compacting import remove_all
 from tests.unit.server.store.stores import LIMITS, TWINS, Driver, delete, get, keyspace_of, put, ranged, txn
-
-
-def remove_all(driver: Driver) -> int:
-    """Run the compaction to its end. Returns the number of commits."""
-    commits = 0
-    while driver.store.compaction.has_work or driver.store.compaction.has_changes:
-        driver.store.compaction.step()
-        if driver.store.compaction.wants_commit:
-            driver.commit()
-            commits += 1
-    return commits
 
 
 def revisions_kept(keyspace: Keyspace) -> list[int]:

@@ -27,9 +27,9 @@ from raftkv.wire.users import (
     WRITE,
 )
 from tests.unit.hashes import HASH
+from tests.unit.server.store.auth_driver import AuthDriver
 from tests.unit.server.store.stores import LIMITS, Driver, delete, keyspace_of, put, ranged, txn
-from tests.unit.server.store.test_auth import AuthDriver
-from tests.unit.server.store.test_watches import Bench
+from tests.unit.server.store.watch_bench import Bench
 from tests.unit.server.store.watching import RecordingSink
 
 

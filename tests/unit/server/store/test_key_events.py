@@ -6,8 +6,8 @@ import pytest
 
 from raftkv.server.store.mvcc.records import value_of
 from raftkv.wire.commands import COMPACT
+from tests.unit.server.store.compacting import remove_all
 from tests.unit.server.store.stores import TWINS, Driver, delete, keyspace_of, put
-from tests.unit.server.store.test_compaction import remove_all
 
 LONG = b"long" * 200
 """Shares a record with other keys."""

@@ -9,7 +9,7 @@ from raftkv.server.console.pools import explain_wait
 from raftkv.server.store.pools import latest
 from raftkv.wire.pools import CREATE, POOL_SET, POOL_SET_MACHINES, POOL_WHY
 from raftkv_cli.commands.pool import explanation
-from tests.unit.server.store.test_pool_teams import Teams
+from tests.unit.server.store.pool_teams import Teams
 
 HOUR_MS = 3_600_000
 CONDITION = (

@@ -25,8 +25,8 @@ from raftkv.wire.pools import (
     grant_key,
     request_key,
 )
+from tests.unit.server.store.pool_bench import Bench
 from tests.unit.server.store.stores import LIMITS
-from tests.unit.server.store.test_pools import Bench
 
 MACHINES = {"small": {"mem": 64, "merge": 1}, "large": {"mem": 512, "merge": 2}}
 

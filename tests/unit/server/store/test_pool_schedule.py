@@ -1,11 +1,10 @@
 """The pool scheduler: the order of requests, what backfill allows, and the reasons for waiting."""
 
-from typing import Any, Sequence
+from typing import Sequence
 
 import pytest
 
 from raftkv.server.store.pools.model import HOUR_MS, Pool, Request, eligible_ms, weight_milli
-from raftkv.server.store.pools.requests import Requests
 from raftkv.server.store.pools.schedule import (
     BEHIND,
     BELOW_THRESHOLD,
@@ -14,29 +13,10 @@ from raftkv.server.store.pools.schedule import (
     OVER_QUOTA,
     TOO_LARGE,
     Reason,
-    choose_grants,
     explain,
 )
-from raftkv.server.store.steps import at_once
 from raftkv.wire.versions import FIRST_FORMAT, TEAMS_FORMAT
-
-
-def request(name: str, demand: dict[str, Any], order: int = 0, **fields: Any) -> Request:
-    """`demand` of one pool may be given as {"gpu": 2}."""
-    if demand and not isinstance(next(iter(demand.values())), dict):
-        demand = {"p": demand}
-    made = Request(name, 7, demand, "", "", 0, 0, 0, 0, 0, order)
-    for field, value in fields.items():
-        setattr(made, field, value)
-    return made
-
-
-def running(name: str, demand: dict[str, Any], **fields: Any) -> Request:
-    return request(name, demand, token=5, **fields)
-
-
-def grants_of(*arguments: Any) -> list[Request]:
-    return at_once(choose_grants(*arguments))
+from tests.unit.server.store.pool_requests import arranged, grants_of, request, running
 
 
 def granted(pools: dict[str, Pool], *requests: Request, now_ms: int = 0) -> list[str]:
@@ -51,13 +31,6 @@ def reasons(pools: dict[str, Pool], requests: Sequence[Request], now_ms: int) ->
     made.advance(now_ms)
     decision = explain(made, list(made.lines.values()), now_ms, TEAMS_FORMAT)
     return {one.id: decision.reason(one) for one in requests if one.waits}
-
-
-def arranged(pools: dict[str, Pool], requests: Sequence[Request]) -> Requests:
-    made = Requests(pools)
-    for one in sorted(requests, key=lambda one: one.order):
-        made.set(one)
-    return made
 
 
 def next_deadline_ms(pools: dict[str, Pool], requests: list[Request], now_ms: int) -> int | None:

@@ -24,8 +24,8 @@ from raftkv.wire.pools import (
     request_key,
 )
 from raftkv.wire.protocol import WATCH_CREATE
+from tests.unit.server.store.pool_bench import DEMAND, Bench
 from tests.unit.server.store.stores import UPGRADE_FORMAT, delete, put, ranged
-from tests.unit.server.store.test_pools import DEMAND, Bench
 from tests.unit.server.store.watching import RecordingSink
 
 WAITING = 20

@@ -15,27 +15,10 @@ from raftkv.server.store.pools.reads import read_pools
 from raftkv.server.store.pools.requests import Requests
 from raftkv.server.store.pools.schedule import BEHIND_OWN, OVER_QUOTA
 from raftkv.server.store.steps import at_once
-from raftkv.wire.pools import POOL_QUEUE, POOL_REQUEST, POOL_SET, POOL_TICK, POOL_WHY, POOLS
+from raftkv.wire.pools import POOL_QUEUE, POOL_SET, POOL_WHY, POOLS
 from raftkv.wire.versions import FIRST_FORMAT, TEAMS_FORMAT
-from tests.unit.server.store.stores import UPGRADE_FORMAT
-from tests.unit.server.store.test_pool_schedule import arranged, grants_of, request, running
-from tests.unit.server.store.test_pools import Bench
-
-
-class Teams(Bench):
-    def __init__(self, **settings: Any) -> None:
-        super().__init__()
-        self.done(UPGRADE_FORMAT)
-        pools = self.store._state.pools
-        at_once(pools.set_pool("gpus", replace(pools.pools["gpus"], **settings)))
-        self.done([POOL_TICK, 0])
-
-    def want(self, name: str, tenant: str, gpus: int = 1, **options: Any) -> int:
-        token: int = self.done([POOL_REQUEST, 0, name, 1, {"gpus": {"gpu": gpus}}, {"tenant": tenant, **options}])[0]
-        return token
-
-    def end(self, name: str) -> None:
-        assert self.release(name, self.token(name))[0] == 0
+from tests.unit.server.store.pool_requests import arranged, grants_of, request, running
+from tests.unit.server.store.pool_teams import Teams
 
 
 def test_an_urgent_request_holds_back_the_sweep_of_its_tenant_and_nobody_else() -> None:

@@ -5,31 +5,14 @@ from pathlib import Path
 import pytest
 
 from raftkv.errors import Corruption, DiskFailure
-from raftkv.server.raft.configurations import encode_configuration
-from raftkv.server.raft.messages import ENTRY_CONFIGURATION, Configuration, SnapshotMeta
+from raftkv.server.raft.messages import SnapshotMeta
 from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.snapshot import SnapshotFile, SnapshotFileReader, SnapshotReceiver, install, write
 from raftkv.server.store.store import Store
 from tests.memory_snapshots import SnapshotBytesReader, SnapshotBytesReceiver, dump_memory
-from tests.unit.server.store.stores import LIMITS, SESSION, TWINS, Driver, keyspace_of, meta_of, put, ranged
-
-CONFIGURATION = encode_configuration(Configuration(frozenset({1})))
-
-
-def store_path(directory: Path) -> str:
-    return str(directory / "store.mdb")
-
-
-def made_snapshot(directory: Path) -> tuple[SnapshotFile, Driver]:
-    """A snapshot at index 3, of a store that has gone on since."""
-    driver = Driver(keyspace_of("lmdb", directory))
-    driver.apply(put(b"a", b"1"), put(b"b" * 700, b"2"))
-    driver.apply(put(b"a", b"3", seq=1), session=SESSION)
-    driver.apply_entry(ENTRY_CONFIGURATION, CONFIGURATION)
-    driver.commit()
-    driver.apply(put(b"a", b"too late"))
-    return write(store_path(directory), str(directory / "snapshot")), driver
+from tests.unit.server.store.snapshots import CONFIGURATION, made_snapshot, store_path
+from tests.unit.server.store.stores import LIMITS, TWINS, Driver, keyspace_of, meta_of, put, ranged
 
 
 def receive(directory: Path, made: SnapshotFile, meta: SnapshotMeta | None = None) -> SnapshotReceiver:

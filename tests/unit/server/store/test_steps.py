@@ -5,7 +5,6 @@ from typing import Any
 
 import pytest
 
-from raftkv.server.raft.messages import ENTRY_COMMANDS, Entry
 from raftkv.server.store.store import Store
 from raftkv.server.store.watch.delivery import WatchHub
 from raftkv.wire.commands import (
@@ -17,9 +16,9 @@ from raftkv.wire.commands import (
     LEASE_REVOKE,
     PREV_KV,
     Answer,
-    encode_batch,
 )
 from raftkv.wire.watching import UNTIL_DELETED
+from tests.unit.server.store.entries import entry_of
 from tests.unit.server.store.stores import LIMITS, SESSION, TWINS, delete, keyspace_of, put, ranged, txn
 from tests.unit.server.store.watching import RecordingSink
 
@@ -38,11 +37,6 @@ LARGE: dict[str, list[list[Any]]] = {
     "expired leases": [[EXPIRE_LEASES, 0, 1, [7, 8]]],
     "writes of a session": [put(b"a", seq=1), delete(b"k", b"l", seq=2), put(b"b", seq=3), delete(b"k", b"l", seq=2)],
 }
-
-
-def entry_of(store: Store, commands: list[Any], session: bytes | None = None) -> Entry:
-    data = encode_batch(5, [[session, True, 1, None, 0, commands]])
-    return Entry(store.applied_index + 1, 1, ENTRY_COMMANDS, data)
 
 
 def filled(store: Store) -> Store:

@@ -27,7 +27,7 @@ from tests.unit.server.wal.logs import (
     save,
     segment_paths,
 )
-from tests.unit.server.wal.test_recovery import frame_offsets
+from tests.unit.server.wal.offsets import frame_offsets
 
 THREE, ALONE = Configuration(frozenset({7, 8, 9})), Configuration(frozenset({7}))
 LAST, TERM, VOTE = 40, 3, 8

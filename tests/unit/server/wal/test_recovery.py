@@ -26,14 +26,7 @@ from tests.unit.server.wal.logs import (
     save,
     segment_paths,
 )
-
-
-def frame_offsets(data: bytes) -> list[int]:
-    """Where the frames of an undamaged segment start, and last where they end."""
-    offsets = [0]
-    while (found := frame.decode(memoryview(data), offsets[-1])) is not None:
-        offsets.append(found.end)
-    return offsets
+from tests.unit.server.wal.offsets import frame_offsets
 
 
 def log_of_three(sector_bytes: int = 512) -> tuple[FakeDisk, str, list[int]]:

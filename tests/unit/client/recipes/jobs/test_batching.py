@@ -12,7 +12,7 @@ from raftkv.client.recipes.jobs.worker.read_ahead import Partition
 from raftkv.wire.commands import RANGE, TXN
 from tests.unit.client.recipes.conftest import new_cluster
 from tests.unit.client.recipes.faults import FAULTS, TTL_S, at_each_request
-from tests.unit.client.recipes.jobs.test_reporting import intercept
+from tests.unit.client.recipes.jobs.outages import intercept
 
 OPTIONS = {"timeout": 0, "signals": False}
 OPERATIONS_PER_JOB = 10

@@ -4,8 +4,8 @@
 import pytest
 
 from raftkv.wire.commands import TXN
-from tests.contract.recipes.jobs.test_drain import worker  # noqa: F401
-from tests.unit.client.recipes.jobs.test_reporting import intercept
+from tests.contract.recipes.jobs.drain_workers import worker  # noqa: F401
+from tests.unit.client.recipes.jobs.outages import intercept
 
 
 @pytest.mark.parametrize("concurrency", [1, 4])

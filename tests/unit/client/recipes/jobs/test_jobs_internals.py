@@ -13,7 +13,7 @@ from raftkv.errors import (
     InvalidRequest,
 )
 from raftkv.wire.commands import READ_TXN, TXN
-from tests.contract.recipes.jobs.test_jobs import count_requests, work_off
+from tests.contract.recipes.jobs.queue_tools import count_requests, work_off
 
 
 async def test_one_job_after_the_other_takes_a_read_and_two_writes_each(jobs, cluster, monkeypatch):

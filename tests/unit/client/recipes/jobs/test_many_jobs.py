@@ -10,6 +10,7 @@ from raftkv.errors import InvalidRequest, JobNotFound, JobState, NoSpace, NotAcq
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM, INCREMENT, READ_TXN, TXN
 from tests.unit.client.recipes.conftest import new_cluster, until
+from tests.unit.client.recipes.jobs.cluster_steps import compact, settle
 
 
 class Requests:
@@ -39,17 +40,6 @@ def requests(monkeypatch, kv):
 @pytest.fixture
 def other(cluster):
     return cluster.connect().jobs("jobs", worker="other")
-
-
-async def settle():
-    for _ in range(100):
-        await asyncio.sleep(0)
-
-
-async def compact(kv):
-    for _ in range(2):
-        await kv.put("other", "x")
-    await kv.compact((await kv.get_kv("other")).mod_revision)
 
 
 async def test_a_submit_is_one_write_while_nobody_else_submits(jobs, other, requests):

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from tests.contract.recipes.jobs.test_stopping_work import DEADLINE_S, LONG, jobs, outcome  # noqa: F401
+from tests.contract.recipes.jobs.stopping import DEADLINE_S, LONG, jobs, outcome  # noqa: F401
 
 pytestmark = pytest.mark.interpreter
 

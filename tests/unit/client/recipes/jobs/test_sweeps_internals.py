@@ -10,7 +10,7 @@ from raftkv.client.recipes.jobs.storage import label_waits
 from raftkv.errors import Unreachable
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM
-from tests.contract.recipes.jobs.test_sweeps import FOLLOWING, RUN, do, other, own_keys, state, sweep, waiting  # noqa: F401
+from tests.contract.recipes.jobs.sweeps import FOLLOWING, RUN, do, other, own_keys, state, sweep, waiting  # noqa: F401
 
 
 class Requests:

@@ -4,7 +4,7 @@
 import asyncio
 
 from raftkv.client.recipes.jobs.model.resources import DEMAND, has_all
-from tests.contract.recipes.jobs.test_workers import worker  # noqa: F401
+from tests.contract.recipes.jobs.workers import worker  # noqa: F401
 
 
 def test_what_a_worker_must_have():

@@ -6,7 +6,7 @@ from raftkv.common.limits import Limits
 from raftkv.wire.commands import GUARDED, LEASE_GRANT, LEASE_REVOKE, LEASE_TTL, LEASES, PUT, WITH_KEYS
 from raftkv.wire.protocol import ACK, FORWARD, KEEP_ALIVE
 from tests.unit.conftest import Run
-from tests.unit.server.protocols.native.test_connection import NativeClient, in_loop
+from tests.unit.server.protocols.native.native_client import NativeClient, in_loop
 
 TTL_MS = 10_000
 

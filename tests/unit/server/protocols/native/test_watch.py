@@ -10,7 +10,7 @@ from raftkv.wire.commands import COMPACT, DELETE_RANGE, PUT, TXN
 from raftkv.wire.protocol import WAIT, WAIT_VALUES, WATCH_CANCEL, WATCH_CREATE, WATCH_EVENTS, WATCH_PROGRESS
 from raftkv.wire.watching import UNTIL_EXISTS, WATCH_PREV_KV, WATCH_PROGRESS_NOTIFY
 from tests.unit.conftest import Run
-from tests.unit.server.protocols.native.test_connection import NativeClient, in_loop
+from tests.unit.server.protocols.native.native_client import NativeClient, in_loop
 
 
 def watching_line(limits: Limits | None = None) -> NativeClient:

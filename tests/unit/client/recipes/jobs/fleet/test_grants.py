@@ -12,8 +12,8 @@ from raftkv.client.recipes.jobs.queries.pool_requests import jobs_by_request
 from raftkv.client.recipes.jobs.queries.short_reasons import short_reasons
 from raftkv.client.recipes.jobs.storage.table import JobTable
 
+from .machines import GPUS, job, with_machines
 from .simulated import in_virtual_time, live
-from .test_machine import GPUS, job, with_machines
 
 
 async def pool_of(site, capacity=None, **settings):

@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from raftkv import InvalidRequest, NewJob, PoolNotFound
+from raftkv import InvalidRequest, PoolNotFound
 from raftkv.client.recipes.jobs.fleet.left_room import KEPT_S
 from raftkv.client.recipes.jobs.fleet.machine import Machine
 from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
@@ -15,20 +15,8 @@ from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM
 from tests.unit.client.recipes.faults import FAULTS, TTL_S, at_each_request
 
+from .machines import GPUS, job, with_machines
 from .simulated import Site, in_virtual_time, use_virtual_ports
-
-GPUS = {"cpu": 16, "gpu": 8}
-
-
-def job(job_id, seconds=1000, **options):
-    resources = {name: options.pop(name) for name in ("gpu", "cpu", "model") if name in options}
-    return NewJob(str(seconds), job_id=job_id, resources=resources, **options)
-
-
-async def with_machines(site, *names, resources=GPUS, **options):
-    for name in names:
-        site.add(name, resources, **options)
-    await asyncio.sleep(1)
 
 
 @in_virtual_time

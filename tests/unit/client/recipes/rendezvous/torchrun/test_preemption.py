@@ -10,7 +10,7 @@ from raftkv.client.recipes.rendezvous.runs import close_run
 from raftkv.client.recipes.rendezvous.torchrun.node import Node, State, unpack_node
 
 from .hosts import Job
-from .test_runs import running, scenario, states
+from .scenarios import running, scenario, states
 
 SAVES_S = (0, 1, 25, 60, 120)
 

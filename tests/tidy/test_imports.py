@@ -1,0 +1,31 @@
+"""No test imports another test's file. Shared fixtures and helpers belong in a support module or a conftest.py."""
+
+import ast
+
+import pytest
+
+from tests.suites import TESTS
+
+# This file imports the recipes' tests themselves, to run them against etcd.
+RUNS_OTHER_TESTS = TESTS / "integration" / "test_etcd_engine_recipes.py"
+
+
+def imported_names(source):
+    """Each part of each dotted name in the import statements of this code."""
+    for node in ast.walk(ast.parse(source)):
+        match node:
+            case ast.ImportFrom(module=str(name)) | ast.alias(name=name):
+                yield from name.split(".")
+
+
+@pytest.mark.slow
+def test_no_file_imports_a_test_file():
+    test_modules = {path.stem for path in TESTS.rglob("test_*.py")}
+    assert len(test_modules) > 100
+    importers = {path for path in TESTS.rglob("*.py") if test_modules.intersection(imported_names(path.read_text()))}
+    assert importers == {RUNS_OTHER_TESTS}
+
+
+@pytest.mark.parametrize("source", ["import tests.test_a", "from . import test_a", "def f(): from .test_a import b"])
+def test_each_form_of_import_is_found(source):
+    assert "test_a" in imported_names(source)
