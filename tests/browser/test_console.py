@@ -48,7 +48,7 @@ def detail(page):
     return page.get_by_role("region", name="Details")
 
 
-def test_who_leads(cluster, kv, open_page):
+def test_the_overview_shows_the_leader(cluster, kv, open_page):
     page = open_page(cluster.nodes[0])
 
     def is_shown():
@@ -61,7 +61,7 @@ def test_who_leads(cluster, kv, open_page):
     expect(page.get_by_role("img", name=re.compile("^Writes per second: n1 "))).to_be_visible()
 
 
-def test_what_uses_the_space_and_who_writes(cluster, kv, open_page):
+def test_the_overview_shows_space_by_prefix_and_writers(cluster, kv, open_page):
     for _ in range(3):
         kv.put("<b>large/state", bytes(300_000))
     page = open_page(cluster.nodes[0])
@@ -70,7 +70,7 @@ def test_what_uses_the_space_and_who_writes(cluster, kv, open_page):
     kv.delete("<b>large/state")
 
 
-def test_who_holds_a_lock(cluster, kv, open_page):
+def test_the_locks_page_shows_holders_and_waiters(cluster, kv, open_page):
     page = open_page(cluster.nodes[1], "#/locks")
     expect(row(page, "merge")).to_contain_text("ci-7")
     page.get_by_role("link", name="merge").click()

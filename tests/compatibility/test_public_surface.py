@@ -85,7 +85,7 @@ def current(part):
 
 
 @pytest.mark.parametrize("path", RECORDINGS, ids=lambda path: path.stem)
-def test_nothing_of_a_release_is_gone(path):
+def test_the_public_surface_of_each_release_is_kept(path):
     old, new = recorded(path), current("rest")
     problems = uncorrected(LibraryComparison(old["library"], new["library"]).problems())
     for section in sorted(old.keys() - {"release", "library", "served"}):
@@ -435,7 +435,7 @@ def test_an_addition_is_allowed(library_of, before, now):
 
 
 @pytest.mark.parametrize(("problem", "change"), REFUSED.items(), ids=REFUSED)
-def test_what_breaks_a_program_is_named(library_of, problem, change):
+def test_the_comparison_names_a_breaking_change(library_of, problem, change):
     old, new = library_of(EXAMPLE), library_of(changed(*change))
     assert problem in LibraryComparison(old, new).problems()
 

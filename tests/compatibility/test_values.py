@@ -58,7 +58,7 @@ def test_a_pickle_of_a_release_loads_and_behaves_as_it_did(release, name):
 
 
 @pytest.mark.integration
-def test_what_the_calls_return_behaves_as_in_each_release():
+def test_returned_values_behave_as_in_each_release():
     returned = values()
     for release, recording in RECORDINGS.items():
         changed = {name: changed_operations(release, name, returned[name]) for name in recording}

@@ -195,7 +195,7 @@ def test_parts_of_a_transaction_are_dropped(etcd: Etcd, monkeypatch: pytest.Monk
 # Intended differences that a request can show. Those that matter to users are in docs/reference/etcd-compat.md.
 
 
-def test_what_raftkv_refuses_and_etcd_does_not(etcd: Etcd) -> None:
+def test_requests_that_only_raftkv_refuses_change_nothing(etcd: Etcd) -> None:
     too_large = Status(3, "etcdserver: request is too large")
     etcd.reset()
     twin = Twin(etcd.revision, etcd.compact_revision)

@@ -88,7 +88,7 @@ def test_auth_needs_root_first(ctl: Etcdctl) -> None:
     assert ctl("auth", "disable") == "Authentication Disabled\n"
 
 
-def test_what_a_user_may(root: Etcdctl, alice: Etcdctl) -> None:
+def test_a_user_has_only_the_permissions_of_its_roles(root: Etcdctl, alice: Etcdctl) -> None:
     denied = "etcdserver: permission denied"
     assert root("put", "data/k", "v") == "OK\n"
     assert alice("get", "data/k") == "data/k\nv\n"
@@ -109,7 +109,9 @@ def test_what_a_user_may(root: Etcdctl, alice: Etcdctl) -> None:
     assert root("get", "", "--prefix", "--keys-only").split() == ["data/k", "data/mine/a", "data/mine/k"]
 
 
-def test_what_only_root_may(kind: str, guarded: Servers, root: Etcdctl, tmp_path: Path) -> None:
+def test_administration_is_denied_to_users_other_than_root(
+    kind: str, guarded: Servers, root: Etcdctl, tmp_path: Path
+) -> None:
     """The permission is checked first: neither the state nor another mistake shows.
 
     Later versions of etcd do so, too.
@@ -144,7 +146,7 @@ def test_watches_are_guarded_too(root: Etcdctl, alice: Etcdctl) -> None:
         watch.until("etcdserver: permission denied")
 
 
-def test_who_is_refused(guarded: Servers, root: Etcdctl) -> None:
+def test_bad_logins_and_the_removal_of_root_are_refused(guarded: Servers, root: Etcdctl) -> None:
     nobody = Etcdctl(guarded.endpoints)
     assert "etcdserver: user name is empty" in nobody.refused("get", "data/k")
     wrong = Etcdctl(guarded.endpoints, "--user=root:wrong")

@@ -56,7 +56,7 @@ def test_from_the_past(ctl: Etcdctl, key: str) -> None:
         assert {event["kv"]["key"] for event in answer["Events"]} == {ctl.json("get", f"{key}a")["kvs"][0]["key"]}
 
 
-def test_what_was_compacted(ctl: Etcdctl, key: str) -> None:
+def test_a_watch_from_a_compacted_revision_fails(ctl: Etcdctl, key: str) -> None:
     revision = ctl.json("put", key, "1")["header"]["revision"]
     ctl("put", key, "2")
     ctl("put", key, "3")

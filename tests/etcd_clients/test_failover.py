@@ -201,7 +201,7 @@ def test_the_leader_stands_still(make: Any, writers: list[Any]) -> None:
 
 
 @pytest.mark.long
-def test_what_stays_outlives_the_leader(make: Any) -> None:
+def test_a_watch_a_lock_and_a_lease_outlive_the_leader(make: Any) -> None:
     """A watch, a lock and a lease of etcdctl, which know all addresses, wherever each was connected; for longer than
     the lock's lease lasts.
     """

@@ -33,7 +33,7 @@ def test_etcdctl(guarded: Guarded) -> None:
     assert member["clientURLs"] == [f"https://{guarded.servers.endpoints}"], "clients learn of others by these"
 
 
-def test_who_has_no_certificate(guarded: Guarded, tmp_path: Path) -> None:
+def test_a_client_without_a_trusted_certificate_is_refused(guarded: Guarded, tmp_path: Path) -> None:
     quick = ("--command-timeout=1s", "--dial-timeout=1s")
     plain = Etcdctl(guarded.servers.endpoints, *quick)
     assert plain.run("get", "k").returncode != 0, "TLS is not a choice"

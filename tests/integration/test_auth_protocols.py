@@ -224,7 +224,7 @@ def check_who_may(cluster: Cluster, needs: Needs, refusal: Callable[..., str]) -
 
 
 @pytest.mark.parametrize("path", sorted(PROCEDURES))
-def test_who_may_call_a_method(guarded, root, leased, peer_url, path):
+def test_each_grpc_method_requires_its_permission(guarded, root, leased, peer_url, path):
     check_who_may(guarded, row_of(path)[0], partial(grpc_refusal, path, peer_url))
     if path.endswith("AuthDisable"):
         root.auth_enable()
@@ -232,7 +232,7 @@ def test_who_may_call_a_method(guarded, root, leased, peer_url, path):
 
 
 @pytest.mark.parametrize("path", sorted(GATEWAY))
-def test_who_may_call_the_gateway(guarded, root, leased, peer_url, path):
+def test_each_gateway_route_requires_its_permission(guarded, root, leased, peer_url, path):
     needs = row_of(GATEWAY[path].path)[0]
     check_who_may(guarded, needs, partial(gateway_refusal, path, peer_url))
     if path == "/auth/disable":
@@ -241,7 +241,7 @@ def test_who_may_call_the_gateway(guarded, root, leased, peer_url, path):
 
 
 @pytest.mark.parametrize("path", PAGES_ROWS)
-def test_who_may_read_a_page(guarded, root, path):
+def test_each_page_requires_its_permission(guarded, root, path):
     def status(login: tuple[str, str] | None, method: str = "GET") -> int:
         headers = {"Content-Type": "application/json"}
         if login is not None:

@@ -157,7 +157,7 @@ def refusal(cluster: Cluster, command: str, words: list[str], login: tuple[str, 
 
 
 @pytest.mark.parametrize("command", ROWS)
-def test_who_may(guarded, command, tmp_path):
+def test_each_verb_requires_its_permission(guarded, command, tmp_path):
     needs, line = ROWS[command]
     script = tmp_path / "txn"
     script.write_text("version(a/1) > 0\n\nput a/1 v\n")

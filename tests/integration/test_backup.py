@@ -164,7 +164,7 @@ def test_a_saved_member_becomes_a_new_cluster(cluster, tmp_path):
     cluster.wait_applied_equal()
 
 
-def test_nothing_of_an_earlier_cluster_is_valid_after_a_restore(make_cluster, tmp_path):
+def test_a_restore_reuses_no_lease_or_token_of_an_earlier_cluster(make_cluster, tmp_path):
     """The same file is restored twice, and the data of the first restore is gone by then."""
     cluster = make_cluster(size=1).start()
     (node,), file = cluster.nodes, str(tmp_path / "backup.rkv")
@@ -254,7 +254,7 @@ def test_a_backup_through_a_pipe(healthy, tmp_path):
     assert snapshot("status", str(file)).returncode == 0
 
 
-def test_what_is_damaged_or_in_the_way_is_refused_in_one_line(healthy, tmp_path, closed_address):
+def test_a_damaged_backup_or_an_existing_target_is_refused_in_one_line(healthy, tmp_path, closed_address):
     file = tmp_path / "backup.rkv"
     endpoint = healthy.nodes[0].client_endpoint
     assert snapshot("save", str(file), "--endpoints", endpoint).returncode == 0

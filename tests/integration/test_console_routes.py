@@ -51,7 +51,7 @@ def browser(healthy):
     return browser
 
 
-def test_who_holds_a_lock_since_when_and_who_waits(healthy, kv, browser):
+def test_the_lock_route_shows_the_holder_its_start_and_the_waiters(healthy, kv, browser):
     for node in healthy.nodes:
         wait_until(lambda node=node: knows_times(kv, node), "the member to know times")
     began = time.time()
@@ -173,7 +173,7 @@ def test_a_machine_with_its_queues_is_drained_and_reinstated(kv, browser):
         assert browser.ask(f"/api/v1/workers/{to_id('rack-3')}", {"action": "drain"})[0] == 404
 
 
-async def test_what_a_machine_uses_and_a_queue_of_it_that_has_had_no_job(kv, browser):
+async def test_a_machine_shows_its_used_resources_and_a_queue_without_jobs(kv, browser):
     has_started, may_end = asyncio.Event(), asyncio.Event()
 
     async def run_job(started):

@@ -274,7 +274,7 @@ async def test_a_stream_that_grpc_cancels_is_opened_again(one_etcd, monkeypatch,
         await kv.lease_revoke(lease.id)
 
 
-def test_what_etcd_has_not_is_refused(kv: raftkv.Client) -> None:
+def test_features_that_etcd_lacks_raise_unsupported(kv: raftkv.Client) -> None:
     kv.put("safe", "")
     refused: list[Any] = [
         lambda: kv.pool("gpu").create({"machines": 3}),
@@ -304,7 +304,7 @@ def test_the_cluster(one_etcd: OverEtcd) -> None:
             next(watch)
 
 
-def test_nobody_is_there(closed_address: str) -> None:
+def test_calls_to_a_closed_port_raise_unreachable(closed_address: str) -> None:
     with raftkv.Client(f"etcd://{closed_address}", timeout=0.5) as kv:
         for call in (lambda: kv.get("k"), lambda: kv.put("k", "v"), lambda: kv.watch("k").started()):
             with pytest.raises(Unreachable) as error:
@@ -419,7 +419,7 @@ def test_logins_outlive_restarts_and_a_late_start_of_authentication() -> None:
         asyncio.run(watch_without_a_call_before())
 
 
-def test_who_may_only_write_revokes_a_lease(make_cluster: StartCluster) -> None:
+def test_a_user_with_only_write_permission_revokes_a_lease(make_cluster: StartCluster) -> None:
     """Current releases of etcd, and raftkv, show the keys of a lease only to those who may read them."""
     cluster = make_cluster(size=1, environment=ENVIRONMENT).start()
     with raftkv.Client(cluster.endpoints, timeout=20) as root:

@@ -91,7 +91,7 @@ def is_listed(name: str, listed: list[str]) -> bool:
     return any(name == one or (one.endswith("*") and name.startswith(one[:-1])) for one in listed)
 
 
-def test_what_etcd_has_is_there_or_listed(real, ours, project):
+def test_each_etcd_metric_is_exported_or_listed_as_left_out(real, ours, project):
     listed, here, there = left_out(project), families(ours), families(real)
     missing = [name for name in there if name not in here and not is_listed(name, listed)]
     assert not missing, f"not shown, and not listed in docs/reference/etcd-compat.md: {missing}"
@@ -111,7 +111,7 @@ NOT_IN_3_5_1 = (
 """Only with `--metrics extensive`, with peers, or in later versions."""
 
 
-def test_what_has_etcds_name_has_its_type_its_labels_and_its_bounds(real, ours):
+def test_a_metric_with_etcds_name_has_its_type_labels_and_bounds(real, ours):
     there = families(real)
     for name, family in families(ours).items():
         if name.startswith(OURS) or name in NEWER:

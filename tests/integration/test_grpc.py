@@ -67,7 +67,7 @@ def test_large_messages_both_ways_and_their_bound(channels):
     assert channel.put(b"after").header.revision > 0
 
 
-def test_what_is_refused_and_how(channels):
+def test_invalid_calls_are_refused_with_their_grpc_status(channels):
     channel = channels[0]
     assert refused(lambda: channel.put(b"")) == (
         grpc.StatusCode.INVALID_ARGUMENT,

@@ -237,7 +237,7 @@ async def test_a_leader_that_wakes_up_ends_no_lease_that_its_successor_keeps(clu
         assert not kept_by_client.lost.is_set()
 
 
-def test_nothing_ends_while_there_is_no_majority(cluster):
+def test_no_lease_expires_while_there_is_no_majority(cluster):
     with raftkv.Client(cluster.endpoints, timeout=10) as kv:
         lease_id, _ = grant_with_key(kv)
         cluster.wait_applied_equal()
@@ -348,7 +348,7 @@ def test_thousands_of_leases_end_together(cluster):
     assert len(digests) == 1
 
 
-def test_watchers_hear_the_end_of_leases_as_deletes_and_waiters_are_answered(cluster):
+def test_watchers_see_the_end_of_leases_as_deletes_and_waiters_are_answered(cluster):
     """Also across the death of the leader that granted them; each lease ends at one revision, its keys in order."""
     with raftkv.Client(cluster.endpoints, timeout=10) as kv, kv.watch(prefix="end/", only="delete") as watch:
         leases = []

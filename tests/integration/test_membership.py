@@ -188,7 +188,7 @@ def test_a_member_moves_to_another_address_by_restarting_there(healthy, closed_a
     cluster.wait_applied_equal()
 
 
-def test_one_that_was_away_while_all_others_were_replaced_finds_the_new_ones(cluster):
+def test_a_member_that_was_down_while_all_peers_were_replaced_catches_up(cluster):
     """It knows none of them: they come to it, and are let in because they belong to the same cluster."""
     away = cluster.followers()[0]
     away.kill()
@@ -248,7 +248,7 @@ def test_changes_that_are_asked_for_at_once_are_done_one_after_the_other(healthy
         wait_members(clients[0], "n1", "n2", "n3")
 
 
-def test_one_that_nobody_answers_waits_and_ends_when_it_is_told_to(make_cluster, closed_address):
+def test_an_unanswered_joining_member_waits_and_exits_at_sigterm(make_cluster, closed_address):
     cluster = make_cluster()
     node = cluster.add_node("n4", join=closed_address)
     node.start()

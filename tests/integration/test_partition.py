@@ -265,7 +265,7 @@ def test_flapping_link_of_a_follower(network, separated):
     check_everywhere(separated, ledger)
 
 
-def test_nobody_serves_when_all_cables_are_cut_and_all_do_when_mended(network, separated):
+def test_isolated_members_refuse_requests_until_the_partition_heals(network, separated):
     """Three lonely members refuse; one heal later there is a leader and nothing is lost."""
     with separated.leader().connect() as connection:
         connection.put(b"kept", b"1")

@@ -102,7 +102,7 @@ def test_compare_set(kv, before, expected, desired, answer, after):
 
 
 @pytest.mark.quick
-def test_who_waits_is_woken_by_every_kind_of_write(store):
+def test_a_waiter_is_woken_by_every_kind_of_write(store):
     writes = {
         "set": lambda: store.set("set", "x"),
         "add": lambda: store.add("add", 1),
@@ -131,7 +131,7 @@ def test_who_waits_is_woken_by_every_kind_of_write(store):
 
 
 @pytest.mark.parametrize("order", [1, -1], ids=["in order", "the last one first"])
-def test_who_waits_for_many_needs_them_all_queues_included(store, order):
+def test_a_wait_for_many_keys_needs_them_all_queues_included(store, order):
     names = [f"n{number:03d}" for number in range(70)]
     queues = set(names[::9])
     woken = threading.Event()
@@ -237,7 +237,7 @@ def test_a_round_sees_nothing_of_another_and_ends_with_its_last_participant(kv, 
             kv.rendezvous(*bad)
 
 
-def test_who_was_in_a_life_that_is_over_changes_nothing_in_the_next(kv, healthy):
+def test_a_participant_of_an_ended_rendezvous_cannot_write_to_its_successor(kv, healthy):
     """Found by an hour of faults: the next life has the same name and a lease of the same id, and the old participant
     went on in it with its old rank.
     """

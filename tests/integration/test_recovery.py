@@ -163,7 +163,7 @@ def test_the_only_member_goes_on_without_its_damaged_log(make_cluster):
         kv.put("after", "it")
 
 
-def test_it_asks_first_and_leaves_the_old_cluster_behind(cluster):
+def test_recover_asks_for_confirmation_and_creates_a_separate_cluster(cluster):
     """Without the right answer nothing is changed; with it, neither members nor clients of the old cluster mistake the
     new one for it.
     """
@@ -237,7 +237,7 @@ def test_a_cluster_that_lives_is_left_alone(cluster):
     cluster.wait_applied_equal()
 
 
-def test_what_is_no_data_directory_is_refused_in_one_line(tmp_path):
+def test_recover_refuses_a_missing_data_directory_in_one_line(tmp_path):
     done = recover(tmp_path / "n9", "--yes")
     assert done.returncode == 2
     assert "there is no data directory" in done.stderr

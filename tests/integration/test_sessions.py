@@ -125,7 +125,7 @@ def test_sequence_below_the_window_is_refused(cluster):
         assert connection.get(COUNTER) == b"2"
 
 
-def test_what_was_given_up_and_comes_late_is_refused(cluster):
+def test_an_abandoned_write_that_arrives_late_is_refused(cluster):
     """Its client went on over another connection, with its next write; the one that it gave up has stayed in the first
     one's way.
     """

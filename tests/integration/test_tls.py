@@ -176,7 +176,7 @@ def test_clients_and_command_line_through_the_death_of_a_leader(shared_town):
     assert town.run("get", "a")[1] == "1\n"
 
 
-def test_who_is_kept_out_and_told_why(shared_town, make_cluster):
+def test_a_client_with_wrong_tls_settings_is_refused_with_the_reason(shared_town, make_cluster):
     town = shared_town
     shop = town.shop
     expired = datetime.datetime.now(datetime.UTC) - datetime.timedelta(days=1)
@@ -219,7 +219,7 @@ def test_who_is_kept_out_and_told_why(shared_town, make_cluster):
         kv.put("a", "still serving")
 
 
-def test_who_offers_both_kinds_of_http_gets_the_pages(shared_town):
+def test_a_client_that_offers_http1_and_http2_gets_the_pages(shared_town):
     """curl, browsers and Prometheus offer HTTP/2 first; gRPC offers nothing else."""
     town = shared_town
     assert town.tls.ca_file and town.tls.cert_file

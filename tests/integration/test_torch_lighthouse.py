@@ -154,7 +154,7 @@ def test_a_lighthouse_that_leads_no_more_cannot_form_a_quorum(host, healthy, req
         assert kv.get_kv(prefix + QUORUM).version == before + 5, "one quorum for each step"
 
 
-def test_nobody_waits_for_a_killed_lighthouse_once_its_host_has_another(host, healthy, request):
+def test_a_quorum_does_not_wait_for_a_killed_lighthouse_that_was_replaced(host, healthy, request):
     options = {"min_replicas": 2, "heartbeat_timeout_ms": 2 * TIMEOUT_S * 1000}
     words = [text for name, value in options.items() for text in (f"--{name.replace('_', '-')}", str(value))]
     command = [*RAFTKV, "torch-lighthouse", "--endpoints", healthy.endpoints, "--job", request.node.name, *words]

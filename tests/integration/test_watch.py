@@ -206,7 +206,7 @@ def test_a_thousand_watches_and_a_thousand_waits(healthy):
     asyncio.run(main())
 
 
-def test_what_was_compacted_meanwhile_is_said_also_by_a_member_that_was_away(cluster):
+def test_a_member_that_missed_a_compaction_reports_it_to_a_watch(cluster):
     away = cluster.followers()[0]
     old = put(cluster.endpoints, "k", "1")
     away.kill()

@@ -24,9 +24,7 @@ def pid_of_task(kv, name, run):
     return int(wait_until(lambda: kv.get(f"{name}/pid"), "the task to begin", run.log))
 
 
-def test_it_waits_without_a_slot_and_keeps_its_place_when_triggerers_and_the_leader_end(
-    airflow, cluster, kv, pool, name
-):
+def test_a_deferred_task_keeps_its_place_when_triggerers_and_the_leader_fail(airflow, cluster, kv, pool, name):
     with pool.acquire({"gpu": 1}, ttl=60):
         run = airflow.trigger("hold", name, ttl=300)
         run.wait("deferred")

@@ -38,7 +38,7 @@ def test_a_member_that_may_lack_entries_does_not_vote() -> None:
         assert [answer.granted for answer in answers] == [False]
 
 
-def test_it_does_not_start_elections_either() -> None:
+def test_a_damaged_member_starts_no_election() -> None:
     """3.6.1, and 3.10: not even when the leader asks for it."""
     solo = damaged([1, 1], lacks_before=3)
     assert solo.tick(5 * TIMEOUT) == []
@@ -48,7 +48,7 @@ def test_it_does_not_start_elections_either() -> None:
 
 
 @pytest.mark.parametrize(("terms", "votes"), [([2, 2], False), ([2, 3], True), ([5], True)])
-def test_it_votes_again_with_an_entry_of_a_term_in_which_it_never_took_part(terms: list[int], votes: bool) -> None:
+def test_a_damaged_member_votes_again_with_an_entry_of_a_term_it_took_no_part_in(terms: list[int], votes: bool) -> None:
     """3.6.3: the leader of that term was elected without it, so by members that hold every committed entry."""
     solo = damaged([1, 1], lacks_before=3)
     solo.step(solo.append((2, 1), terms, term=5))
@@ -179,7 +179,7 @@ def test_a_member_stops_at_a_leader_that_lacks_what_it_has_committed(previous, t
         solo.step(solo.append(previous, terms, term=3))
 
 
-def test_it_acknowledges_only_the_committed_entries_that_it_has_compared():
+def test_a_follower_acknowledges_only_committed_entries_that_it_has_compared():
     """3.5: otherwise that leader would never send the entry that differs."""
     solo = Solo(terms=[1, 1, 1, 1], commit=4)
     (answer,) = of_kind(AppendEntriesResponse, solo.step(solo.append((2, 1), [], term=3)))

@@ -35,7 +35,7 @@ def test_members_take_turns_a_heartbeat_apart_around_the_ring_of_ids(leader: int
         assert first_tick(solo) == before * HEARTBEAT
 
 
-def test_who_voted_for_the_first_one_does_not_take_its_turn() -> None:
+def test_a_follower_that_voted_after_a_reset_waits_a_full_election_timeout() -> None:
     """Our addition to 3.4: with the vote begins an ordinary timeout."""
     solo = Solo(fast_failover=True)
     solo.step(solo.heartbeat(1))
@@ -46,7 +46,7 @@ def test_who_voted_for_the_first_one_does_not_take_its_turn() -> None:
     assert first_tick(solo) == TIMEOUT
 
 
-def test_who_asked_before_the_reset_was_seen_is_answered_with_it() -> None:
+def test_a_pre_vote_just_before_the_reset_is_granted_at_the_reset() -> None:
     """Our addition to 4.2.3: the first in turn saw the reset a moment sooner; its pre-vote is answered, so that its
     turn is not lost.
     """
@@ -89,7 +89,7 @@ def test_a_turn_that_goes_well_is_given_its_time() -> None:
     assert first_tick(solo) == 2 * HEARTBEAT
 
 
-def test_who_asked_long_before_the_reset_had_its_answer() -> None:
+def test_a_reset_does_not_answer_an_old_pre_vote_or_a_vote_request() -> None:
     """Our addition to 4.2.3: silence. So has a vote that was asked for without asking before."""
     for request in ({"pre_vote": True}, {}):
         solo = Solo(fast_failover=True)
@@ -100,7 +100,7 @@ def test_who_asked_long_before_the_reset_had_its_answer() -> None:
         assert not of_kind(RequestVoteResponse, solo.drain())
 
 
-def test_it_frees_the_vote_for_others() -> None:
+def test_a_follower_grants_pre_votes_after_a_reset_from_the_leader() -> None:
     """Our addition to 4.2.3: earlier contact with a failed leader keeps no member from voting."""
     solo = Solo(fast_failover=True)
     solo.step(solo.heartbeat(1))

@@ -158,7 +158,7 @@ def test_figure_4_6_a_leader_that_removes_itself_may_be_the_only_one_who_can_win
     assert cluster[1].term == term, "now its removal is committed, and it knows: it never runs again"
 
 
-def test_who_was_removed_by_a_committed_entry_does_not_run_after_a_restart_either() -> None:
+def test_a_member_whose_removal_is_committed_raises_no_term_after_a_restart() -> None:
     """4.2.2, 4.2.3."""
     cluster = Cluster(3)
     cluster.elect(1)

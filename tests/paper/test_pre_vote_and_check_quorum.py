@@ -128,7 +128,7 @@ def test_a_quorum_of_answers_keeps_the_leader() -> None:
     assert solo.raft.is_leader
 
 
-def test_what_a_cut_off_leader_hears_from_candidates_is_no_answer() -> None:
+def test_check_quorum_does_not_count_pre_votes_as_contact() -> None:
     """6.2: a leader that can receive but not send must not count the requests of others as contact."""
     solo = Solo()
     solo.lead()

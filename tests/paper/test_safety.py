@@ -189,7 +189,7 @@ def test_a_candidates_crash_costs_its_term_and_nothing_else() -> None:
     assert list(cluster.leaders) == [2]
 
 
-def test_what_was_applied_durably_is_not_applied_again() -> None:
+def test_durably_applied_entries_are_not_applied_again() -> None:
     """3.8: the state machine keeps its own last applied index, and the log does not give it older entries after a
     restart.
     """

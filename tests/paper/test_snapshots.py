@@ -307,7 +307,7 @@ def test_compaction_stops_behind_a_follower_that_catches_up_from_a_snapshot() ->
     )
 
 
-def test_one_that_catches_up_is_not_waited_for_without_end() -> None:
+def test_a_follower_that_catches_up_delays_compaction_only_within_limits() -> None:
     """5.1: a silent one is forgotten after a while, and a log that grows too far is compacted."""
     solo = leader_of_one_that_catches_up(replace(CHUNKY, snapshot_resume_ms_max=2 * TIMEOUT * 25))
     pass_time(solo, TIMEOUT, 2)
@@ -321,7 +321,7 @@ def test_one_that_catches_up_is_not_waited_for_without_end() -> None:
     assert solo.raft.log.start_index == 12
 
 
-def test_one_that_got_the_whole_state_is_not_waited_for() -> None:
+def test_a_follower_with_a_snapshot_of_the_last_entry_delays_no_compaction() -> None:
     """5.1: a snapshot up to the last entry leaves nothing to catch up with."""
     solo = leader_of_a_late_follower()
     solo.step(solo.accept(2, 10))

@@ -121,7 +121,7 @@ def test_json_of_any_shape(method: Method, value: Any) -> None:
 
 
 @given(st.data())
-def test_what_was_read_is_written_and_read_again(data: st.DataObject) -> None:
+def test_a_request_survives_a_round_trip_through_json(data: st.DataObject) -> None:
     """The gateway's two halves, with protobuf's own JSON as the third opinion."""
     method = data.draw(methods)
     request = drawn_request(method, data.draw)

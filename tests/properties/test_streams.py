@@ -91,7 +91,7 @@ def test_a_byte_missing_anywhere_between_peers() -> None:
         assert messages in BEGINNINGS[:-1], f"byte {position}"
 
 
-def test_nothing_after_a_refused_frame_is_read() -> None:
+def test_a_corrupt_frame_between_valid_ones_is_a_protocol_error() -> None:
     reader = FrameReader(1 << 16)
     broken = bytearray(encode_frame(FRAMES[1]))
     broken[-1] ^= 1

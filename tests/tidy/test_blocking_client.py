@@ -9,7 +9,7 @@ import pytest
 pytestmark = pytest.mark.slow
 
 
-def test_what_is_generated_is_current(project):
+def test_the_generated_client_is_current(project):
     command = [sys.executable, "tools/generate_blocking.py", "--check"]
     result = subprocess.run(command, cwd=project, capture_output=True, text=True, timeout=60)
     assert result.returncode == 0, result.stderr

@@ -29,7 +29,7 @@ def test_text_never_becomes_html(static):
     assert [path.name for path in own if forbidden.search(path.read_text())] == []
 
 
-def test_nothing_is_loaded_from_elsewhere(static):
+def test_the_console_loads_no_file_from_another_host(static):
     """Addresses appear only where a text is compared or made."""
     for path in static.rglob("*.*"):
         if path.suffix in (".html", ".css", ".js") and path.parent.name != "vendor":

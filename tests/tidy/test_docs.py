@@ -75,7 +75,7 @@ def test_the_reference_has_every_public_class_and_function(project: Path) -> Non
     assert {name.removeprefix("Async") for name in public_objects()} - listed == {"connect"}  # as Client
 
 
-def test_nothing_advises_to_install_raftkv_by_its_name(project: Path) -> None:
+def test_no_text_advises_to_install_raftkv_by_its_name(project: Path) -> None:
     """That would install another project's package."""
     patterns = ("*.md", "docs/**/*.md", "raftkv/**/*.py", "cli/**/*.py", "examples/**/*.py")
     by_name = re.compile(r"pip install (-\S+ )*['\"]?raftkv\b(?!\S* @ )")

@@ -33,7 +33,7 @@ def install(project, tmp_path):
     return run
 
 
-def test_it_waits_for_another_apt_get(install):
+def test_the_script_waits_for_another_apt_get(install):
     done, calls = install("browser", 3, "Could not get lock /var/lib/apt/lists/lock. It is held by process 7")
     assert (done.returncode, done.stderr, calls) == (0, "", [*["-qq update"] * 4, "-qq install -y chromium"])
 

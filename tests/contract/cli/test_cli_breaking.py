@@ -43,5 +43,5 @@ def test_other_keys_below_the_name_are_not_deleted(cli, cluster):
         "elect x host-a --break 4",
     ],
 )
-def test_what_cannot_be_combined_with_it(bad_usage, line):
+def test_break_refuses_conflicting_options(bad_usage, line):
     bad_usage(*line.split())

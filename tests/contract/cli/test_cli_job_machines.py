@@ -17,7 +17,7 @@ def test_the_owner_is_shown_and_chooses_jobs(cli, cluster):
 @pytest.mark.parametrize(
     "words", [("cancel", "--owner", ""), ("claim", "--wait"), ("drain", "a", "--wait", "soon"), ("drain", "--wait")]
 )
-def test_what_is_refused(bad_usage, words):
+def test_invalid_job_arguments_are_usage_errors(bad_usage, words):
     assert bad_usage("job", *words)
 
 

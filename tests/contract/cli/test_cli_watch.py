@@ -56,7 +56,7 @@ def test_limit_ends_it(cli, busy):
     assert cli("watch", "a", "--limit", "2").stdout.endswith(b"DELETE\n\xff\n")
 
 
-def test_what_is_asked_for(cli, busy):
+def test_watch_passes_its_options_to_the_request(cli, busy):
     cli("watch", "a", "--range-end", "c", "--rev", "7", "--only", "delete", "--limit", "1")
     assert busy.was_asked("watch", key=b"a", range_end=b"c", prefix=None, start_revision=7, only="delete")
     cli("watch", "", "--prefix", "--limit", "1")

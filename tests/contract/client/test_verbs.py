@@ -120,7 +120,7 @@ async def test_transactions(kv):
     assert second.responses[0].kvs[0].value == b"running"
 
 
-async def test_what_is_no_part_of_a_transaction_is_refused_at_once(kv):
+async def test_a_transaction_refuses_parts_of_the_wrong_type_at_once(kv):
     put = raftkv.Put("a", "1")
     for wrong in (True, "a", [raftkv.exists("a")], put):
         with pytest.raises(TypeError, match=r"if_\(\) takes comparisons such as .*; not "):

@@ -233,7 +233,7 @@ def has_connection_to(pid: int, endpoint: str) -> bool:
 
 
 @pytest.mark.parametrize("arguments", [("get", "key"), ("put", "key", "1")])
-def test_nobody_there(closed_address, arguments):
+def test_a_command_times_out_as_not_done_when_no_server_answers(closed_address, arguments):
     """Or a server that takes connections and says nothing: the deadline holds, and a put was surely not done."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
         for endpoint in (closed_address, f"127.0.0.1:{silent.getsockname()[1]}"):

@@ -27,7 +27,7 @@ sys.exit(os.wait()[1])
 """
 
 
-def test_it_stays_current_when_the_leader_fails(cluster):
+def test_follow_stays_current_when_the_leader_fails(cluster):
     with raftkv.Client(cluster.endpoints, timeout=30) as kv, kv.follow("config/") as config:
         kv.put("config/rate", "1")
         cluster.leader().kill()

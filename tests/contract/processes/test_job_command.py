@@ -50,7 +50,7 @@ def test_one_call_for_many(job):
         ("wait a --state failed", "--state is not an option of wait"),
     ],
 )
-def test_nothing_is_changed_by_mistake(job, words, error):
+def test_a_mistaken_job_command_is_a_usage_error(job, words, error):
     code, _, message = job(*words.split())
     assert (code, error in message) == (2, True), message
 

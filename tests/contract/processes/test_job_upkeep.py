@@ -13,7 +13,7 @@ __all__ = ["guarded", "shared_guarded"]
 pytestmark = pytest.mark.integration
 
 
-def test_it_needs_no_idle_worker(healthy):
+def test_upkeep_needs_no_idle_worker(healthy):
     with raftkv.Client(healthy.endpoints, timeout=20) as kv:
         leave_work(kv, "untended").close()
         wait_until(lambda: done(kv, "untended"), "the leader to see to it", deadline_s=LATE_S)
@@ -21,7 +21,7 @@ def test_it_needs_no_idle_worker(healthy):
         assert changes[1:] == ["-"]
 
 
-def test_it_needs_no_login(guarded):
+def test_upkeep_needs_no_login(guarded):
     with raftkv.Client(guarded.endpoints, timeout=20, user=ANN[0], password=ANN[1]) as kv:
         leave_work(kv, "a/untended").close()
         wait_until(lambda: done(kv, "a/untended"), "the leader to see to it", deadline_s=LATE_S)

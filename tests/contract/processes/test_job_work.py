@@ -34,7 +34,7 @@ ONCE = f"[ -e daemon ] && exec test ! -e /proc/$(cat daemon)\n{WITH_DAEMON}"
 """Its second attempt succeeds if no process of the first one is left."""
 
 
-def test_what_jobs_get_and_what_is_kept_of_them(site):
+def test_a_job_gets_its_environment_and_its_output_is_kept(site):
     line = (
         'echo "$PWD $A $B $RAFTKV_JOB_ID $RAFTKV_JOB_QUEUE $RAFTKV_JOB_ATTEMPT"'
         ' "<$CUDA_VISIBLE_DEVICES$RAFTKV_PASSWORD>"'

@@ -112,6 +112,6 @@ def test_names_in_the_cluster_are_listed_and_offered(healthy, kv):
     assert offered("semaphore", "listed") == []
 
 
-def test_nothing_is_offered_when_no_member_answers(closed_address):
+def test_completion_is_empty_when_no_member_answers(closed_address):
     done = run_raftkv("completion", "words", "--", "--endpoints", closed_address, "lock", "")
     assert (done.returncode, done.stdout, done.stderr) == (0, b"", b"")

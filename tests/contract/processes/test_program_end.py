@@ -51,7 +51,7 @@ PROGRAMS = {
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_what_it_held_is_free(healthy, program):
+def test_a_program_leaves_no_lease_when_it_exits(healthy, program):
     text, code, output = PROGRAMS[program]
     done = subprocess.run(
         [sys.executable, "-c", text], env={"RAFTKV_ENDPOINTS": healthy.endpoints}, capture_output=True, text=True

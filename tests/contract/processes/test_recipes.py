@@ -184,7 +184,7 @@ def test_a_queue_in_order_and_by_priority(healthy, kv):
     assert not queue.remove(b"0/0")
 
 
-def test_whoever_waits_is_woken_by_puts_and_by_lost_claims(kv):
+def test_a_queue_waiter_is_woken_by_puts_and_by_lost_claims(kv):
     got: list[bytes] = []
 
     def work() -> None:

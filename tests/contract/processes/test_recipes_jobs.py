@@ -123,7 +123,7 @@ def test_a_cancelled_job_is_in_nobodys_hands(kv):
 
 
 @pytest.mark.quick
-def test_a_dead_workers_job_goes_on_elsewhere_and_its_late_word_does_not_count(healthy, kv):
+def test_a_lost_workers_job_runs_elsewhere_and_its_late_report_is_refused(healthy, kv):
     with kv.jobs("dead", worker="first") as jobs, kv.jobs("dead", worker="second") as others:
         jobs.submit("x", job_id="a", attempts=2)
         stale = jobs.claim(0)

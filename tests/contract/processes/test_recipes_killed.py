@@ -90,7 +90,7 @@ NEXT = {
 """Each returns once the next one can have it."""
 
 
-async def test_what_the_killed_held_is_free_in_its_time_and_not_before(healthy, start):
+async def test_recipes_of_a_killed_holder_are_freed_at_expiry_and_not_before(healthy, start):
     """A holder of every recipe, and one who waits for each.
 
     What counts is the last renewal that the cluster has seen.

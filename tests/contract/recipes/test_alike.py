@@ -113,7 +113,7 @@ def test_the_truth_of_the_states_of_a_job(kv):
 
 
 @pytest.mark.parametrize("key", ["c/rate", "c/größe"])
-def test_what_follow_hands_out_takes_text(kv, key):
+def test_copies_and_changes_of_a_followed_mapping_accept_text_keys(kv, key):
     kv.put(key, "1")
     with kv.follow("c/") as config:
         copied = config.copy()

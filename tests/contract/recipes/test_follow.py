@@ -14,7 +14,7 @@ from tests.contract.support import until, wait_until
 
 
 @pytest.mark.parametrize("seed", range(5))
-async def test_it_equals_the_cluster_after_outages_and_compactions(cluster, kv, seed):
+async def test_the_mapping_equals_the_cluster_after_outages_and_compactions(cluster, kv, seed):
     chance, writer, told = Random(seed), cluster.connect(), {}
 
     async def consume():
@@ -100,7 +100,7 @@ def is_followed():
     return any(each.name == "raftkv-follow" for each in threading.enumerate())
 
 
-def test_it_says_once_that_it_is_not_current(raftkv_cluster, caplog):
+def test_follow_reports_once_per_outage_that_it_is_not_current(raftkv_cluster, caplog):
     with raftkv.Client() as kv, raftkv.Client() as writer, kv.follow("c/") as followed:
         for outages, value in enumerate("12", 1):
             writer.put("c/a", value)

@@ -67,7 +67,7 @@ def test_recipes_share_the_new_client(cls, name):
 
 
 @BOTH
-def test_what_belongs_to_the_process_is_refused(cls):
+def test_a_kept_lease_cannot_be_pickled(cls):
     kv = cls("a:1")
     for held in (kv.lease(5), kv.lock("l", lease=kv.lease(5))):
         with pytest.raises(InvalidRequest, match=r"a \w*KeptLease belongs to its process and cannot be pickled"):

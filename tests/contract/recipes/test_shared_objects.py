@@ -128,7 +128,7 @@ OWN = {
 
 @pytest.mark.parametrize("before", ["refused", "released"])
 @pytest.mark.parametrize("kind", ["lock", "reentrant", "semaphore", "election"])
-async def test_what_a_task_has_not_acquired_it_does_not_hold(kv, kind, before):
+async def test_a_task_does_not_hold_a_recipe_that_another_task_acquired(kv, kind, before):
     """It would write and release under the token of the other one."""
     shared = {**MOST, "semaphore": (lambda kv: AsyncSemaphore(kv, "x", 1), 1), "election": (elect, 1)}[kind][0](kv)
     if before == "released":
@@ -201,7 +201,7 @@ async def test_an_object_joins_a_group_once(kv):
 
 
 @pytest.mark.parametrize("kind", ["lock", "readers", "semaphore"])
-async def test_what_was_lost_can_be_acquired_again(kv, kind):
+async def test_a_lost_recipe_can_be_acquired_again(kv, kind):
     shared = MOST[kind][0](kv)
     first = await shared.acquire()
     lose_lease(kv, has_ended=False)  # the client knows it first: the cluster still has the lease

@@ -104,7 +104,7 @@ def test_a_cluster_that_cannot_start_says_why(cli, monkeypatch):
     assert stderr.endswith("raftkv dev: the cluster did not start: a member ended\n")
 
 
-def test_it_ends_when_no_member_is_running_and_keeps_the_data(cli, when_ready, monkeypatch, tmp_path):
+def test_dev_exits_when_no_member_is_running_and_keeps_the_data(cli, when_ready, monkeypatch, tmp_path):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     when_ready(signal.SIGKILL, "n1")
     code, stdout, stderr = cli("dev", "--port", "0", "--nodes", "1")

@@ -118,7 +118,7 @@ def test_a_program_under_timeout_gets_sigterm_only_from_that(monkeypatch, is_los
 
 
 @pytest.mark.parametrize("words", [("job", "claim"), ("queue", "claim", "q")])
-def test_nothing_is_claimed_without_a_place_for_temporary_files(cli, cluster, monkeypatch, words):
+def test_a_held_command_sends_no_request_without_a_temporary_directory(cli, cluster, monkeypatch, words):
     """In a read-only container, a worker would use up the attempts of all jobs."""
 
     def find_none() -> str:

@@ -92,7 +92,7 @@ def test_a_signal_right_after_acquiring_releases(name, number, code, monkeypatch
 
 
 @pytest.mark.parametrize("name", VERBS)
-def test_what_was_not_acquired_is_not_released(name, monkeypatch, capfd):
+def test_a_recipe_that_was_not_acquired_is_not_released(name, monkeypatch, capfd):
     held = Held(NotAcquired("it was not free"))
     assert run_verb(name, held, monkeypatch) == 4
     assert "not_acquired" in capfd.readouterr().err

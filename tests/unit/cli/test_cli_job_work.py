@@ -53,7 +53,7 @@ def test_text_is_for_the_shell(line):
 
 
 @pytest.mark.parametrize("payload", ["", " ", "7", "null", "[]", '{"lr": 1}', '["a", null]', "a\0", "a" * 200_000])
-def test_what_is_no_command(payload):
+def test_a_payload_that_is_no_command_is_refused(payload):
     with pytest.raises(ValueError, match="command"):
         launch.command_of(payload)
 
@@ -162,7 +162,7 @@ def test_a_record_after_a_power_cut(tmp_path, content):
         {"directory": 7},
     ],
 )
-def test_what_a_job_cannot_be_submitted_with(options):
+def test_a_job_with_invalid_options_is_refused(options):
     with pytest.raises(InvalidRequest):
         raftkv.NewJob("true", **options).made("a")
 

@@ -116,7 +116,7 @@ def test_escapes():
         ("mod(k) = 1\n\nget a\n\nget b\n\nput k v", "line 7, column 1: a fourth part"),
     ],
 )
-def test_what_is_wrong_or_ambiguous_is_refused_with_its_place(text, complaint):
+def test_a_wrong_or_ambiguous_script_is_refused_with_the_position(text, complaint):
     with pytest.raises(ScriptError) as raised:
         parse_script(text)
     assert complaint in str(raised.value)

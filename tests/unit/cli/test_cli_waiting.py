@@ -48,7 +48,7 @@ def acquire(acquire: Acquire, client: Client | None = None, **options: Any) -> s
         return waiting.wait_to_acquire(call, b"m", acquire, lambda: "held by n7")
 
 
-def test_it_says_once_that_the_recipe_waits_through_an_outage(capfd):
+def test_a_wait_reports_outages_only_once(capfd):
     def through_two_outages(timeout: float | None) -> str:
         for error in (NoQuorum("no quorum"), Unreachable("no member")):
             OutageLog("still waiting for lock 'm'").on_failure(error)
@@ -90,7 +90,7 @@ def test_the_recipe_gets_the_time_to_wait_and_its_outage_is_not_repeated():
     ("options", "text"),
     [({"--verbose": True}, "held by n7\n"), ({"--timeout": 60.0}, "held by n7; --timeout limits one")],
 )
-def test_it_says_whom_it_waits_for(monkeypatch, capfd, options, text):
+def test_a_long_wait_reports_whom_it_waits_for(monkeypatch, capfd, options, text):
     monkeypatch.setattr(waiting, "SILENT_SECONDS", 0.0)
     err = ""
 

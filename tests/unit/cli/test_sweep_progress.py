@@ -38,7 +38,7 @@ def test_a_terminal_gets_one_line_that_is_cleared_at_the_end(monkeypatch):
     assert text == b"\r[........................] 0 of 2 ended: 2 queued\x1b[K\r\x1b[K"
 
 
-def test_it_says_once_why_no_job_runs(monkeypatch):
+def test_the_progress_reports_once_why_no_job_runs(monkeypatch):
     said, has_said = [], threading.Event()
     monkeypatch.setattr(sweep, "IDLE_S", 0.001)
     monkeypatch.setattr(

@@ -80,7 +80,7 @@ def test_a_started_function_that_uses_the_blocking_client_is_told_so(cluster):
         assert kv.get("k") == b"v"
 
 
-def test_nothing_starts_on_a_closed_client(cluster):
+def test_a_closed_client_starts_no_wait_watch_or_lease(cluster):
     """Waits, watches and leases have connections of their own, which nothing would close."""
     kv = raftkv.Client(cluster.endpoints)
     kv.put("k", "v")

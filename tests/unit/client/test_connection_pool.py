@@ -218,7 +218,7 @@ ENDS = {
 
 
 @pytest.mark.parametrize("end", ENDS.values(), ids=ENDS)
-def test_what_a_borrower_did_not_give_back_is_free_at_its_end(pool, first, end):
+def test_an_unreturned_connection_is_freed_when_its_loan_ends(pool, first, end):
     for _ in range(5):
         loan = borrow(pool, first)
         first.script.append("hang")

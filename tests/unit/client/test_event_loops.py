@@ -54,7 +54,7 @@ async def test_another_event_loop_is_refused_before_anything_is_sent(cluster, na
         await kv.get("k")
 
 
-async def test_what_is_held_stays_held_when_another_event_loop_releases_it(cluster):
+async def test_another_event_loop_cannot_release_a_lock_or_a_lease(cluster):
     async with (
         raftkv.connect(cluster.endpoints) as kv,
         kv.lease(5) as lease,

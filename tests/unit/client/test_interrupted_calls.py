@@ -215,7 +215,7 @@ LEASE_HOLDERS = {
         pytest.param("double barrier", 7, marks=pytest.mark.long),
     ],
 )
-def test_what_an_interrupted_program_held_is_not_kept_alive(cluster, kept, holder, step):
+def test_leases_of_an_interrupted_block_are_not_kept_alive(cluster, kept, holder, step):
     """It becomes free by itself, however long the program goes on with this client."""
     stays = set()
     with raftkv.Client(cluster.endpoints, timeout=5.0) as kv:

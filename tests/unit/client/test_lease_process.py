@@ -217,7 +217,7 @@ def test_a_killed_lease_process_is_replaced(cluster, run):
     until(lambda: not cluster.store.leases, "the revocation")
 
 
-def test_it_logs_in_with_tls_and_shows_the_password_to_nobody(run, forge, serve, lone):  # noqa: F811
+def test_the_lease_process_logs_in_with_tls_and_hides_the_password(run, forge, serve, lone):  # noqa: F811
     lone.passwords = {"ann": "open sesame"}
     front = serve("127.0.0.1", asks=True)
     tls = raftkv.Tls(forge.ca_file, *forge.issue("ann", stem="ann"))
@@ -232,7 +232,7 @@ def test_it_logs_in_with_tls_and_shows_the_password_to_nobody(run, forge, serve,
 
 
 @pytest.mark.long
-def test_it_does_not_renew_for_an_abandoned_event_loop(run):
+def test_the_lease_process_does_not_renew_for_an_abandoned_event_loop(run):
     program = run(
         "import asyncio\n"
         f"lease = asyncio.new_event_loop().run_until_complete(raftkv.connect().lease({TTL_S}).__aenter__())\n"

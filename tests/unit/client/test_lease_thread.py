@@ -240,7 +240,7 @@ def test_a_lease_stays_while_its_cluster_answers_beside_another_one(cluster):
 
 
 @pytest.mark.slow
-def test_who_waits_for_the_loss_of_a_lock_is_woken_after_a_restore(cluster):
+def test_a_wait_for_the_loss_of_a_lock_returns_after_a_restore(cluster):
     with raftkv.Client(cluster.endpoints) as kv:
         lock = kv.lock("x", ttl=3 * DEADLINE_S)
         lock.acquire()

@@ -207,7 +207,7 @@ async def test_after_a_suspended_time_a_lease_is_lost_at_the_first_look(cluster,
 
 
 @pytest.mark.slow
-def test_after_a_suspended_time_a_lease_of_the_blocking_client_is_lost_at_the_first_look(cluster, suspend):
+def test_after_a_suspend_a_blocking_clients_lease_is_lost_at_the_first_check(cluster, suspend):
     with raftkv.Client(cluster.endpoints) as kv, kv.lease(10) as lease, kv.lease(60) as longer:
         suspend(12)
         assert (lease.lost.is_set(), lease.valid_for) == (True, 0)

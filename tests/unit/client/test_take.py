@@ -117,7 +117,7 @@ async def test_a_large_value_that_another_client_has_uncovered_is_returned(clust
     assert [(pair.key, len(pair.value)) for pair in await taking] == [(b"in/0001", MIB)]
 
 
-async def test_nothing_more_is_taken_when_an_older_member_refuses_the_repetition(cluster, first, kv):
+async def test_take_takes_no_more_keys_when_an_older_member_refuses_the_retry(cluster, first, kv):
     fill(cluster, [10] * 4)
     first.script.extend(["serve", "lose"])
     first.mode = cluster.members[1].mode = cluster.members[2].mode = Unsupported

@@ -25,7 +25,7 @@ async def test_a_failure_after_the_waiting_was_cancelled_is_not_logged() -> None
     assert not logged
 
 
-async def test_it_gives_the_result_or_raises_the_error() -> None:
+async def test_shielded_returns_the_result_or_raises_the_error() -> None:
     loop = asyncio.get_running_loop()
     result, failure = loop.create_future(), loop.create_future()
     loop.call_soon(result.set_result, 7)

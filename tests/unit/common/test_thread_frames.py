@@ -42,6 +42,6 @@ def test_the_collector_stays_as_it_was(collects):
         gc.enable()
 
 
-def test_nothing_else_asks_the_interpreter_for_frames(project):
+def test_only_one_module_asks_the_interpreter_for_frames(project):
     sources = [path for folder in ("raftkv", "cli") for path in (project / folder).rglob("*.py")]
     assert [path.name for path in sources if "_current_frames" in path.read_text()] == ["thread_frames.py"]

@@ -42,7 +42,7 @@ def test_each_application_has_its_own_leader_and_runs(beat, caplog):
     assert [each.schedule["report"].total_run_count for each in (standby, billing)] == [1, 0]
 
 
-def test_it_takes_turns_with_an_older_version(beat, caplog, request):
+def test_beat_shares_its_lock_and_run_counts_with_an_older_version(beat, caplog, request):
     shop, prefix = beat("shop"), f"{request.node.name[:30]}/beat/"
     with raftkv.Client() as kv:
         with kv.lock(prefix + "leader", owner="old-host:7"):

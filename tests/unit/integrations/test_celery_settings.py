@@ -69,7 +69,7 @@ def test_beat_and_guard_use_all_urls() -> None:
 
 @pytest.mark.parametrize("password", ["hunter2", "hunter#hunter", "hunter?hunter", "hunter@hunter", "hunter%2Fhunter"])
 @pytest.mark.parametrize("scheme", ["raftkv", "raftkv+https"])
-def test_nothing_shows_the_password(password: str, scheme: str) -> None:
+def test_celery_does_not_show_the_password(password: str, scheme: str) -> None:
     url = f"{scheme}://me:{password}@n1:1,n2:2/shop"
     app = Celery(broker=f"{url};{url}", backend=url, set_as_current=False)
     connection = app.connection()

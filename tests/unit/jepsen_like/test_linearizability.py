@@ -171,7 +171,7 @@ def test_the_search_agrees_with_brute_force():
 
 @pytest.mark.parametrize("model", [REGISTER, COUNTER, APPENDS], ids=lambda model: model.name)
 @pytest.mark.parametrize("seed", seeds(5, 15))
-def test_what_a_correct_store_answers_is_valid(model, seed):
+def test_the_history_of_a_correct_store_is_valid(model, seed):
     assert check_linearizable(recorded(model, random.Random(seed), count=300), model).word == VALID
 
 

@@ -116,7 +116,7 @@ async def test_saving_is_repeated_until_it_succeeds(server, member, caplog):
     await holding
 
 
-async def test_what_the_member_itself_does_to_its_files_is_no_loss(member):
+async def test_a_members_own_file_changes_do_not_count_as_a_loss(member):
     for _ in range(10):
         await put(member, bytes(100_000))
     member.journal.compact(member.journal.durable_index, member.raft.term)

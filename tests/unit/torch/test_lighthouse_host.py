@@ -338,7 +338,7 @@ def test_the_last_host_records_the_end_through_a_fault(run, fault):
 
 
 @pytest.mark.parametrize("succeeded", [True, False])
-def test_what_a_job_writes_while_idle_and_leaves_behind(run, succeeded):
+def test_an_idle_job_writes_little_and_its_keys_expire_after_its_end(run, succeeded):
     async def scenario(world):
         hosts, kv = await pair(world), world.connect()
         revision = world.cluster.store.revision

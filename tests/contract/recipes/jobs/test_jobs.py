@@ -152,7 +152,7 @@ async def test_the_order_is_kept_by_a_worker_with_several_jobs_at_once(jobs):
     assert done == [str(number) for number in range(12)]
 
 
-async def test_what_is_submitted_between_two_claims_is_not_overtaken(jobs):
+async def test_a_job_submitted_between_two_claims_is_not_overtaken(jobs):
     for number in range(10):
         await jobs.submit("x", job_id=str(number))
     assert await work_off(jobs, 5) == ["0", "1", "2", "3", "4"]

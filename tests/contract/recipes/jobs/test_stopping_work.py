@@ -27,7 +27,7 @@ def program_handler():
 
 
 @pytest.mark.parametrize("how", ["event", "close"])
-def test_it_is_stopped_in_a_thread(jobs, how):
+def test_the_stop_event_stops_work_in_a_thread(jobs, how):
     stop, has_run = threading.Event(), threading.Event()
     jobs.submit("x", job_id="a")
     with ThreadPoolExecutor() as threads:

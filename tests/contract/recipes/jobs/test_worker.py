@@ -104,7 +104,7 @@ def test_a_failure_after_a_signal_gives_the_job_back(work, jobs, caplog):
     assert "ChildProcessError: terminated" in caplog.text
 
 
-def test_it_returns_only_when_no_job_is_left(work, jobs):
+def test_work_returns_only_when_no_job_is_left(work, jobs):
     """The queue is empty while the first job runs."""
     jobs.submit("x", job_id="first")
     jobs.submit("x", job_id="second", needs=["first"])
@@ -124,7 +124,7 @@ def test_an_idle_worker_ends_at_a_signal(work, jobs):
     assert not jobs.workers()
 
 
-def test_it_waits_for_the_end_of_an_outage(work, jobs, raftkv_cluster):
+def test_work_waits_for_the_end_of_an_outage(work, jobs, raftkv_cluster):
     first = jobs.submit("x")
 
     def outage():

@@ -32,13 +32,13 @@ class GivenLoop:
         call()
 
 
-async def test_it_raises_after_its_time():
+async def test_the_timeout_raises_when_it_expires():
     with pytest.raises(TimeoutError):
         async with StallTolerantTimeout(0.05):
             await asyncio.Event().wait()
 
 
-async def test_it_does_not_hide_a_cancellation():
+async def test_the_timeout_does_not_hide_a_cancellation():
     async def wait() -> None:
         async with StallTolerantTimeout(60):
             await asyncio.Event().wait()

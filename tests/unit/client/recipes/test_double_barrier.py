@@ -27,7 +27,7 @@ def cut_off(participant):
 
 
 @pytest.mark.slow
-async def test_it_is_counted_once(cluster, new):
+async def test_a_participant_that_enters_again_is_counted_once(cluster, new):
     first, second, third = new(), new(), new()
     entering = [asyncio.create_task(first.enter(50)), asyncio.create_task(second.enter(50))]
     await present(cluster, 2)
@@ -46,7 +46,7 @@ async def test_it_is_counted_once(cluster, new):
     assert not await cluster.connect().count("b/")
 
 
-async def test_it_belongs_to_the_round_that_has_counted_it(cluster, new, monkeypatch):
+async def test_a_participant_belongs_to_the_round_that_has_counted_it(cluster, new, monkeypatch):
     cut, others = new(), [new(), new()]
 
     async def fail(*_, **options):
@@ -63,7 +63,7 @@ async def test_it_belongs_to_the_round_that_has_counted_it(cluster, new, monkeyp
     assert await cluster.connect().count("b/m/") == 3
 
 
-async def test_it_does_not_wait_for_another_round_when_the_others_went_on(cluster, new):
+async def test_a_cut_off_participant_fails_when_the_others_have_entered(cluster, new):
     cut, others = new(), [new(), new(), new()]
     cut._former_keys = [b"b/m/7-gone"]
     await asyncio.gather(*(other.enter(50) for other in others))

@@ -35,7 +35,7 @@ async def test_a_certificate_names_the_user(cluster, tmp_path):
     assert {line["user"] for line in (await jobs.show("a")).history} == {"zoë"}
 
 
-async def test_the_user_is_left_out_of_a_full_job_and_of_changes_that_nobody_asked_for(cluster):
+async def test_the_history_omits_the_user_for_a_full_document_or_an_automatic_change(cluster):
     job = Job("a", "").submitted("w")
     assert job.signed("ann", None).has_entry(job.history[0])
     full = replace(job, payload="x" * (DOCUMENT_BYTES_MAX - len(job.pack())))

@@ -18,7 +18,7 @@ class Pinged:
             raise error
 
 
-async def test_it_ends_if_all_calls_meet_the_other_cluster():
+async def test_cluster_mismatch_is_raised_if_all_calls_reach_the_other_cluster():
     with pytest.raises(ClusterMismatch):
         await raise_if_replaced(Pinged(FINAL, FINAL, FINAL), FINAL)
 
@@ -28,7 +28,7 @@ async def test_it_ends_if_all_calls_meet_the_other_cluster():
     [(FINAL, [FINAL, FINAL, None]), (FINAL, [Unreachable()]), (FINAL, [ClusterMismatch()]), (PermissionDenied(), [])],
     ids=["a stray member behind a balancer", "an outage", "a stray endpoint in an outage", "a refusal"],
 )
-async def test_it_goes_on_otherwise(error, answers):
+async def test_cluster_mismatch_is_not_raised_without_proof_of_a_replacement(error, answers):
     kv = Pinged(*answers)
     await raise_if_replaced(kv, error)
     assert not kv.errors

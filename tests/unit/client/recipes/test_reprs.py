@@ -22,7 +22,7 @@ def test_each_recipe_shows_its_name(client):
     assert repr(kv.lease(10)) == f"<{type(kv.lease(10)).__name__}>"
 
 
-async def test_what_is_held(kv):
+async def test_the_repr_of_a_held_recipe_shows_its_token(kv):
     lock = AsyncLock(kv, b"merge")
     token = await lock.acquire()
     assert repr(lock) == f"<AsyncLock 'merge': held, token {token}, 10.0 s left>"

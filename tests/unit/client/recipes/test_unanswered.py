@@ -144,7 +144,7 @@ async def test_a_request_that_is_granted_while_it_is_given_up(kv):
 
 
 @lost_answers
-async def test_who_does_not_get_into_a_group_puts_nobody_out(kv, error):
+async def test_a_failed_join_removes_no_other_group_member(kv, error):
     async with kv.lease(LONG_S) as lease:
         there = kv.group("x")
         await there.join(member="one")
@@ -157,7 +157,7 @@ async def test_who_does_not_get_into_a_group_puts_nobody_out(kv, error):
         await there.leave()
 
 
-async def test_what_begins_a_session_twice_at_once_keeps_one(kv):
+async def test_concurrent_first_calls_of_a_recipe_keep_one_session(kv):
     queue, jobs, store = kv.queue("twice"), kv.jobs("twice.jobs"), kv.rendezvous("twice", ttl=2)
     for number in range(4):
         await queue.put(str(number))

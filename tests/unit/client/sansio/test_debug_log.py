@@ -19,7 +19,7 @@ async def test_connections_and_retries_are_logged(cluster, open_client, caplog):
     assert {record.name for record in caplog.records if "secret" in record.getMessage()} == set()
 
 
-async def test_nothing_is_logged_above_debug_level(cluster, open_client, caplog):
+async def test_a_retry_is_not_logged_above_debug_level(cluster, open_client, caplog):
     caplog.set_level(logging.INFO, "raftkv.client")
     kv = open_client(cluster.endpoints, timeout=3.0)
     cluster.members[0].script.append("lose")

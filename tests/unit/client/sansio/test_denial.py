@@ -24,7 +24,7 @@ NESTED = [TXN, 0, [], [[PUT, 0, key, b"", 0, 0] for key in (b"b", b"c", b"d")], 
         ([LEASES, 0], "user 'ann' has no permission for this request"),
     ],
 )
-def test_it_names_user_and_key(command, text):
+def test_a_denial_names_the_user_and_the_key(command, text):
     assert with_subject(PermissionDenied(), command, "ann").message == text
 
 

@@ -43,7 +43,7 @@ def test_invalid_endpoints_are_named(text):
 
 @pytest.mark.parametrize("wrong", [None, 2379, [2379], b"a:1", "a:1;b:1", "a:1 b:1"])
 @pytest.mark.parametrize("make", [raftkv.Client, raftkv.connect])
-def test_what_is_no_list_of_endpoints_is_named(make, wrong):
+def test_malformed_endpoint_lists_raise_a_config_error(make, wrong):
     with pytest.raises(ConfigError, match=r"endpoints must be a text|separated by commas"):
         make(wrong)
 

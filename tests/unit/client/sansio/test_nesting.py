@@ -24,7 +24,7 @@ def test_a_deeper_one_than_members_take_is_not_sent(depth):
         nested(depth).commit()
 
 
-def test_one_that_contains_itself():
+def test_a_transaction_that_contains_itself_is_refused():
     txn = new()
     with pytest.raises(TooManyOperations):
         txn.then(txn).commit()

@@ -257,7 +257,7 @@ def test_rounds_of_refusals_back_off_longer_each_time():
     assert max(pauses) == 0.5
 
 
-def test_nothing_is_sent_at_or_after_the_deadline():
+def test_no_request_is_sent_at_or_after_the_deadline():
     call = retry(known_cluster(), WRITE)
     call.start(100.0)
     decision = call.on_refused(104.99, errors.NotLeader(details={"leader": None}))

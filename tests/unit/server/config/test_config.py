@@ -412,7 +412,7 @@ def test_the_example_of_the_page_is_accepted(tmp_path: Path) -> None:
     assert list(config.initial_cluster) == ["n1", "n2", "n3"]
 
 
-def test_nothing_heavy_is_imported() -> None:
+def test_the_configuration_imports_no_heavy_module() -> None:
     code = (
         "import sys, raftkv.server.config.config;"
         "print([name for name in ('asyncio', 'lmdb', 'aiohttp', 'argparse', 'ssl') if name in sys.modules])"

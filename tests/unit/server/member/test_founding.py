@@ -68,7 +68,7 @@ def waiting(link_to_n3, cluster_id_of_n3=0):
         ({"refused": Refused(FOUNDED, "")}, 7, Action.JOIN, ""),
     ],
 )
-def test_what_a_connection_says(link, cluster_id, action, reason):
+def test_the_state_of_a_peer_connection_decides_the_bootstrap_action(link, cluster_id, action, reason):
     wait = waiting(PeerStatistics("a:3", **link), cluster_id)
     assert wait.decide().action is action
     assert reason in wait.reason()

@@ -79,7 +79,7 @@ def test_only_a_member_that_knows_a_leader_advises_to_delete_data() -> None:
         ("", 5, False, True, False),
     ],
 )
-def test_who_has_older_data(version, revision, is_restored, is_removed, is_older):
+def test_a_peer_with_older_data_is_reported_as_a_conflict(version, revision, is_restored, is_removed, is_older):
     """n3 has come with the data of another cluster, and has ended since."""
     members = [{"id": 3, "name": "n3", "peer_address": "a:3", "version": version}]
     store = SimpleNamespace(cluster_id=7, revision=revision, members=lambda: members, is_removed=lambda _: is_removed)

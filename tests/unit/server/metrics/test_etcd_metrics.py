@@ -44,7 +44,7 @@ def test_slow_entries_are_those_above_etcds_bound() -> None:
     assert apply.count_above(SLOW_APPLY_SECONDS) == 2
 
 
-def test_what_is_called_is_timed_and_answers() -> None:
+def test_a_timed_call_is_counted_and_returns_its_result() -> None:
     apply = Timings().apply
     assert apply.call(max, 3, 4) == 4
     apply.call(time.sleep, 0)

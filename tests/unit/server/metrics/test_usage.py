@@ -96,7 +96,7 @@ async def test_shortened_history_is_logged_once_a_minute(server, caplog):  # noq
 
 
 @pytest.mark.asyncio
-async def test_what_is_nearly_used_up_has_notices_and_metrics(server, monkeypatch):  # noqa: F811
+async def test_a_nearly_reached_limit_has_notices_and_metrics(server, monkeypatch):  # noqa: F811
     def notices(**options):
         return [found.text for found in diagnose([server.api.view.status(**options)], []) if found.subject == "cluster"]
 

@@ -106,7 +106,7 @@ def test_one_change_at_a_time() -> None:
         solo.raft.propose_change(Change(learn=ids(5)))
 
 
-def test_nothing_changes_while_leadership_is_being_transferred() -> None:
+def test_a_membership_change_is_refused_during_a_leadership_transfer() -> None:
     solo = Solo()
     solo.lead()
     solo.raft.transfer_leadership(2)

@@ -72,7 +72,7 @@ def test_slices_keep_to_their_bytes_but_one_entry_always_fits() -> None:
     assert log.slice(6, 6, 1_000) == ([], 0)
 
 
-def test_what_the_journal_was_given_and_has_saved() -> None:
+def test_the_log_tracks_journaled_and_durable_entries() -> None:
     log = log_of(1)
     log.append(entries_of([1, 1], 2))
     assert indexes(log.take_unjournaled()) == [2, 3]

@@ -61,7 +61,7 @@ def test_a_commit_index_alone_is_no_reason_to_save() -> None:
     assert hard_state.commit == 2, "it rides along"
 
 
-def test_what_is_given_out_is_bounded_per_batch() -> None:
+def test_committed_entries_are_delivered_in_bounded_batches() -> None:
     limits = Limits(
         append_bytes_in_flight_max=60, append_message_bytes_max=50, request_bytes_max=40, value_bytes_max=40
     )

@@ -84,7 +84,7 @@ def test_a_removed_member_stays_removed():
     assert code_of(ask(cluster, leader, remove=(name,))) == "member_not_found"
 
 
-def test_what_was_only_announced_is_forgotten_without_a_configuration() -> None:
+def test_removing_a_member_that_never_joined_leaves_no_learner() -> None:
     cluster = MiniCluster()
     leader = led(cluster)
     before = leader.raft.history.latest_index

@@ -27,7 +27,7 @@ def read(directory: Path) -> set[str]:
     return {(directory / part).read_text() for part in PARTS}
 
 
-def test_it_is_exchanged_and_the_old_data_is_kept_beside_it(tmp_path: Path) -> None:
+def test_the_data_is_replaced_and_the_old_data_is_kept_beside_it(tmp_path: Path) -> None:
     path = tmp_path / "n1"
     for number, (before, after) in enumerate([("a", "b"), ("b", "c")], start=1):
         write(path, before)

@@ -70,7 +70,7 @@ async def test_a_slow_disk_does_not_block_the_loop(tmp_path: Path) -> None:
     reading.thread.shutdown()
 
 
-async def test_nothing_is_delivered_after_closing(tmp_path: Path) -> None:
+async def test_a_closed_reader_delivers_no_chunk(tmp_path: Path) -> None:
     """The file is closed after the pending read."""
     reading = Reading(tmp_path)
     reading.reader.fetch(0, 100, reading.delivered.append)

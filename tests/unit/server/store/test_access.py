@@ -232,7 +232,7 @@ def test_an_operation_without_a_rule_needs_root() -> None:
         access().check([63, 0], "ann", 1)
 
 
-def test_nothing_is_checked_while_authentication_is_off() -> None:
+def test_no_permission_is_checked_while_authentication_is_off() -> None:
     assert not Access(Auth(), Leases()).is_on
     for command in DENIED:
         Access(Auth(), Leases()).check(command, None, 0)

@@ -101,7 +101,7 @@ def test_removal_continues_beside_writes_and_after_a_restart(driver: Driver, mon
     assert len(revisions_kept(driver.store.keyspace)) == 7 + 3 + 7
 
 
-def test_nothing_is_removed_before_the_compaction_itself_is_durable(driver: Driver) -> None:
+def test_no_history_is_removed_before_the_compaction_is_durable(driver: Driver) -> None:
     driver.apply(put(b"k", b"1"), put(b"k", b"2"))
     driver.commit()
     driver.apply([COMPACT, 0, 3])

@@ -66,7 +66,7 @@ def test_a_grant_makes_no_revision_and_raises_a_short_ttl() -> None:
     assert store.store.read([LEASES, 0]) == [0, 1, [7, 8, -9]]
 
 
-def test_what_is_refused() -> None:
+def test_invalid_lease_commands_are_refused_without_a_new_revision() -> None:
     store = driver()
     store.apply(grant(7))
     too_large = 9_000_000_000 * 1000 + 1

@@ -76,7 +76,7 @@ def test_a_member_publishes_its_priority() -> None:
         assert store.apply([*PUBLISH, bad])[0][1] == "invalid_request"
 
 
-def test_what_members_returns_is_a_copy() -> None:
+def test_members_returns_a_copy() -> None:
     store = driver()
     store.apply(CREATE)
     store.store.members()[0]["name"] = "changed"

@@ -41,7 +41,7 @@ def test_runs_stay_few_and_hold_each_key_once() -> None:
     assert all(run == sorted(run) for run in overlay.runs)
 
 
-def test_its_size_grows_with_every_event() -> None:
+def test_the_size_of_the_overlay_grows_with_every_event() -> None:
     overlay = Overlay()
     fill(overlay, b"key", 1)
     before = overlay.size_bytes

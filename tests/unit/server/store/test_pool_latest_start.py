@@ -62,7 +62,7 @@ def test_the_sentence_has_the_grace_and_the_condition_and_counts_down() -> None:
 
 
 @pytest.mark.parametrize("share", [False, True])
-def test_it_names_what_has_no_limit(share: bool) -> None:
+def test_explain_names_the_request_without_max_run(share: bool) -> None:
     bench = Teams(share=share)
     bench.want("limited", "", max_run_ms=HOUR_MS)
     bench.want("endless", "")
@@ -75,7 +75,7 @@ def test_it_names_what_has_no_limit(share: bool) -> None:
     )
 
 
-def test_it_names_no_request_of_a_pool_that_the_user_may_not_see() -> None:
+def test_explain_names_no_request_of_a_pool_that_the_user_may_not_see() -> None:
     bench = Teams()
     bench.done([POOL_SET, 0, "secret", CREATE, {"capacity": {"seat": 1}}])
     bench.ask("hidden", demand={"secret": {"seat": 1}})

@@ -205,7 +205,7 @@ def test_a_restarted_member_knows_the_machines() -> None:
     assert bench.merge("d", 60) == ""
 
 
-def test_what_has_no_machines_is_stored_as_by_version_0_1() -> None:
+def test_records_without_machines_are_stored_as_by_version_0_1() -> None:
     """Members of both versions compare digests of these records, and send them to each other in snapshots."""
     pool = [{"gpu": 2}, 1, 2, 3, {"a": 1}, {"*": {"gpu": 1}}, True, 4, 5, 6]
     request = ["r", 7, {"p": {"gpu": 1}}, "ann", "a", 1, 2, 3, 4, 5, 6, 7, 8, 9, 10]

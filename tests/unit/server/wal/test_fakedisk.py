@@ -16,7 +16,7 @@ def synced_file(disk: FakeDisk, path: str, data: bytes) -> None:
     disk.sync_directory("/d")
 
 
-def test_what_was_synced_survives_every_crash() -> None:
+def test_synced_data_survives_every_crash() -> None:
     for seed in range(50):
         disk = FakeDisk()
         synced_file(disk, "/d/a", b"x" * 2000)
@@ -24,7 +24,7 @@ def test_what_was_synced_survives_every_crash() -> None:
         assert disk.contents("/d/a") == b"x" * 2000
 
 
-def test_what_was_not_synced_is_lost_sector_by_sector() -> None:
+def test_unsynced_data_is_lost_sector_by_sector() -> None:
     outcomes = set()
     for seed in range(200):
         disk = FakeDisk(sector_bytes=4)

@@ -301,7 +301,7 @@ def test_other_files_are_left_alone_and_an_unfinished_next_one_removed() -> None
     assert b"half a frame" not in disk.contents(f"{DIRECTORY}/next.tmp")
 
 
-def test_what_was_recovered_survives_a_power_loss_right_after() -> None:
+def test_recovered_entries_survive_an_immediate_power_loss() -> None:
     """Killed between write and sync: the page cache has the frame, the disk does not."""
 
     def fail(operation: str, path: str) -> None:

@@ -112,7 +112,7 @@ def test_saves_of_one_sync_come_back_in_order() -> None:
     assert found.hard_state == HardState(1, 7, 4)
 
 
-def test_nothing_to_sync_costs_nothing() -> None:
+def test_a_sync_without_new_data_calls_no_fdatasync() -> None:
     wal, disk = create()
     before = disk.fdatasyncs
     assert wal.sync() == 0
@@ -121,7 +121,7 @@ def test_nothing_to_sync_costs_nothing() -> None:
     assert disk.fdatasyncs == before
 
 
-def test_what_was_not_synced_is_not_there() -> None:
+def test_unsynced_writes_are_not_recovered() -> None:
     wal, disk = create()
     save(wal, entries(1, 2))
     wal.write(HardState(5, 7, 0), entries(3, 4), None)
@@ -178,7 +178,9 @@ def test_a_snapshot_below_the_end_drops_what_is_above_it() -> None:
         (HardState(2, 8, 0), 10, 10, "one vote per term"),
     ],
 )
-def test_what_consensus_forbids_is_a_bug(hard_state: HardState | None, first: int, last: int, what: str) -> None:
+def test_a_write_that_consensus_forbids_fails_an_assertion(
+    hard_state: HardState | None, first: int, last: int, what: str
+) -> None:
     wal, _ = create()
     save(wal, entries(1, 9), HardState(2, 7, 0))
     wal.compact(3, 1)

@@ -62,7 +62,7 @@ def test_a_window_for_each_message_is_no_flood() -> None:
     assert not connection.has_failed
 
 
-def test_what_was_earned_runs_out() -> None:
+def test_the_frame_allowance_earned_by_requests_runs_out() -> None:
     connection = answering()
     connection.receive(b"".join(map(request, range(100))), 0)
     connection.receive(frames.window_update(0, 1) * 3_000, 0)

@@ -79,7 +79,7 @@ def test_deadlines_that_are_none(timeout: bytes) -> None:
         BASE[:2],
     ],
 )
-def test_what_is_not_grpc(fields: list[Field]) -> None:
+def test_other_request_heads_are_not_taken_for_grpc(fields: list[Field]) -> None:
     assert not read_head(fields).is_grpc
 
 
@@ -106,7 +106,7 @@ def test_compressed_messages_beside_others() -> None:
         assert read == messages, size
 
 
-def test_what_does_not_unpack_is_refused() -> None:
+def test_a_message_that_cannot_be_decompressed_is_refused() -> None:
     whole = gzip.compress(b"x" * 50)
     liar = gzip.compress(b"x" * 5_000)[:-4] + (50).to_bytes(4, "little")
     for data, number in (

@@ -96,7 +96,7 @@ async def test_a_broken_machine_fails_no_sweep_of_long_jobs(good, idle, cluster,
 
 
 @pytest.mark.parametrize("end", ["success", "reinstate", "retry", "retry of the sweep"])
-async def test_what_ends_the_avoidance_of_a_suspect_machine(good, idle, cluster, end):
+async def test_a_suspect_machine_gets_the_job_once_the_avoidance_is_lifted(good, idle, cluster, end):
     await long_sweep_with_a_broken_machine(good, idle, cluster)
     assert await good.explain("j1") == (
         "It is the next one, and the only available worker is busy. It avoids idle, where jobs fail that run well "

@@ -108,7 +108,7 @@ async def test_jobs_that_exist_are_not_written_again(jobs, requests):
         (["\0" * 200_000], InvalidRequest),
     ],
 )
-async def test_nothing_is_submitted_when_one_job_is_wrong(jobs, wrong, error):
+async def test_submit_all_submits_no_job_when_one_is_invalid(jobs, wrong, error):
     old = await jobs.submit("x", job_id="old", every=3600)
     with pytest.raises(error):
         await jobs.submit_all(["right", *wrong])

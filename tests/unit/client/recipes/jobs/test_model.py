@@ -52,7 +52,7 @@ def test_giving_back_costs_no_attempt():
 
 @pytest.mark.parametrize("state", sorted(ENDED))
 @pytest.mark.parametrize("wanted", STATES)
-def test_nothing_follows_the_end(state, wanted):
+def test_a_job_cannot_leave_a_final_state(state, wanted):
     ended = Job("a", "", state=state)
     with pytest.raises(JobState):
         ended.moved(wanted, "me")

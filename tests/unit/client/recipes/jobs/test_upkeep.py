@@ -41,9 +41,7 @@ async def test_a_machine_with_a_wrong_clock_delays_nobody(jobs, cluster, set_wal
 
 
 @pytest.mark.parametrize("ahead_s", [-3600, -30, 30, 3600])
-async def test_the_last_look_of_a_worker_with_a_wrong_clock_keeps_no_other_from_it(
-    jobs, cluster, set_wall_clock, ahead_s
-):
+async def test_a_poll_by_a_worker_with_a_wrong_clock_does_not_delay_a_due_job(jobs, cluster, set_wall_clock, ahead_s):
     wrong = AsyncJobs(cluster.connect(), "jobs", worker="wrong")
     await jobs.submit("x", after=1000)
     await jobs.submit("x", job_id="a", after=10)

@@ -7,7 +7,7 @@ from raftkv.client.recipes.jobs.model.resources import DEMAND, has_all
 from tests.contract.recipes.jobs.workers import worker  # noqa: F401
 
 
-def test_what_a_worker_must_have():
+def test_a_worker_matches_only_if_it_meets_every_requirement():
     worker = {"gpu": "a100", "mem_gb": 80, "cuda": 12.4}
     for wanted in ({}, {"gpu": "a100"}, {"mem_gb": 80}, {"mem_gb": 40.5, "cuda": 12}, {"licences": 0}):
         assert has_all(worker, wanted), wanted

@@ -290,7 +290,7 @@ def test_a_client_that_closes_during_the_response_causes_no_error(run: Run, capl
     assert not caplog.records, "it would be looked for"
 
 
-def test_what_is_too_large_or_broken(run: Run) -> None:
+def test_an_oversized_or_malformed_body_is_refused(run: Run) -> None:
     async def scenario(gateway: Here) -> None:
         large = '{"key":"Zm9v","value":"' + "A" * 2_800_000 + '"}'
         status, body = await gateway.ask("/v3/kv/put", large)

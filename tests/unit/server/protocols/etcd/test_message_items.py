@@ -49,7 +49,7 @@ def test_valid_requests_pass(message):
     check_items(message.SerializeToString(), type(message), LIMITS)
 
 
-def test_what_cannot_be_decoded_passes():
+def test_an_undecodable_message_passes_the_item_check():
     """The decoder says what is wrong with it."""
     for data in (b"\xff" * 50_000, b"\x0b" * 50_000, b"\x0a\xff\xff\xff\xff\x0f" + bytes(50_000)):
         check_items(data, rpc.TxnRequest, LIMITS)

@@ -61,7 +61,7 @@ def test_a_procedure_is_served_with_its_messages(method: MethodDescriptor) -> No
     assert streams == (method.client_streaming, method.server_streaming)
 
 
-def test_nothing_else_is_served() -> None:
+def test_only_procedures_of_etcd_are_served() -> None:
     known = {
         f"/{service.full_name}/{method.name}"
         for file in FILES

@@ -265,7 +265,7 @@ def test_one_revision_is_one_response_or_fragments(fragment: bool, history: bool
 
 
 @pytest.mark.parametrize("history", [False, True])
-def test_nothing_comes_between_the_fragments_of_a_response(history: bool) -> None:
+def test_the_fragments_of_a_response_are_sent_consecutively(history: bool) -> None:
     """Go's client keeps one incomplete response per stream."""
     client = WatchClient(ServerRig(Limits(watch_fragment_bytes=64 * 1024)))
     keys = [b"k%02d" % number for number in range(60)]
@@ -291,7 +291,7 @@ def test_nothing_comes_between_the_fragments_of_a_response(history: bool) -> Non
         assert [event.kv.key for part in parts for event in part.events] == keys
 
 
-def test_what_is_encoded_for_one_is_sent_to_all() -> None:
+def test_watchers_of_one_event_share_its_encoding() -> None:
     client = WatchClient(ServerRig())
     for _ in range(3):
         client.create()
@@ -477,7 +477,7 @@ def test_watches_wait_no_longer_than_a_request(run: Run) -> None:
     run(scenario())
 
 
-def test_it_is_in_the_table() -> None:
+def test_the_watch_procedure_has_its_gateway_route() -> None:
     assert PROCEDURES["/etcdserverpb.Watch/Watch"].gateway == ("/watch",)
 
 

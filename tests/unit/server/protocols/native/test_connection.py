@@ -187,7 +187,7 @@ def test_bad_requests_are_refused_one_by_one(run: Run) -> None:
     "message",
     [1, "x", [1], [1, 2, 3], [1, 0, []], ["1", 0, [PING]], [1, -1, [PING]], [-1, 0, [PING]], [1, 0, ["put"]], {"a": 1}],
 )
-def test_what_is_no_request_ends_the_connection_with_a_reason(run: Run, message: Any) -> None:
+def test_a_malformed_request_closes_the_connection_with_a_reason(run: Run, message: Any) -> None:
     def scenario() -> None:
         client = NativeClient()
         client.greet()
@@ -200,7 +200,7 @@ def test_what_is_no_request_ends_the_connection_with_a_reason(run: Run, message:
     in_loop(run, scenario)
 
 
-def test_nothing_is_served_before_hello(run: Run) -> None:
+def test_a_request_before_hello_closes_the_connection(run: Run) -> None:
     def scenario() -> None:
         client = NativeClient()
         client.connection.data_received(PREFACE)

@@ -61,7 +61,7 @@ def test_lease_requests_and_guarded_writes_are_forwarded(run: Run) -> None:
     in_loop(run, scenario)
 
 
-def test_what_is_malformed_is_refused_one_by_one(run: Run) -> None:
+def test_malformed_lease_requests_are_refused_one_by_one(run: Run) -> None:
     def scenario() -> None:
         client = granted(Limits(keep_alive_leases_max=2))
         bad: list[list[Any]] = [

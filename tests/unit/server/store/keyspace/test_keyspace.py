@@ -126,7 +126,7 @@ def test_a_memory_keyspace_is_its_dump() -> None:
             MemoryKeyspace(bad)
 
 
-def test_what_is_committed_survives_and_a_second_opening_is_refused(tmp_path: Path) -> None:
+def test_committed_data_survives_and_a_second_opening_is_refused(tmp_path: Path) -> None:
     path = str(tmp_path / "store.mdb")
     keyspace = LmdbKeyspace.open(path, LIMITS)
     keyspace.commit([TableChange(HEAD, [(b"a", b"1"), (LONG + b"123", b"2")])])
@@ -261,7 +261,7 @@ def test_errors_of_the_disk_are_told_apart() -> None:
 
 
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE, errno.ENOMEM])
-def test_what_is_used_up_for_now_does_not_count_as_a_broken_disk(number: int) -> None:
+def test_an_exhausted_resource_does_not_count_as_a_broken_disk(number: int) -> None:
     assert isinstance(disk_error(OSError(number, os.strerror(number)), "f"), NoSpace)
     assert isinstance(disk_error(lmdb.Error(f"mdb_txn_commit: {os.strerror(number)}"), "f"), NoSpace)
 

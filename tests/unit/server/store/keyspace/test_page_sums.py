@@ -103,7 +103,7 @@ def test_the_only_member_can_flip_a_bit_back(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
-def test_what_a_commit_has_changed_is_found_in_the_trees(tmp_path, seed):
+def test_the_pages_that_a_commit_changed_are_found_in_the_trees(tmp_path, seed):
     path, draw = str(tmp_path / "any.lmdb"), random.Random(seed)
     environment = lmdb.open(path, subdir=False, map_size=2**28, max_dbs=3)
     tables = [environment.open_db(name) for name in (b"a", b"b", b"c")]
@@ -179,7 +179,7 @@ def test_a_commit_does_not_copy_damage_into_a_new_page(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("flip_bit", [damage.flip_bit_on_disk, damage.flip_bit])
-def test_what_the_disk_returns_or_others_write_is_compared_before_it_is_an_answer(tmp_path, flip_bit):
+def test_pages_changed_on_disk_are_verified_before_a_read_returns(tmp_path, flip_bit):
     path = tmp_path / "store.lmdb"
     keyspace = LmdbKeyspace.open(str(path), LIMITS)
     fill(keyspace, commits=12)

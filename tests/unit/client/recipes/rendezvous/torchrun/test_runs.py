@@ -276,7 +276,7 @@ async def test_spares_and_second_jobs(world):
 
 
 @scenario
-async def test_a_spare_does_not_take_a_run_for_its_own_whose_end_nobody_has_recorded(world):
+async def test_a_spare_does_not_join_a_finished_run_whose_end_is_unrecorded(world):
     job, a, b = await running(world, (1, 2), "ab", is_spare=True)
     a.cut_off()  # the coordinator
     b.exit_code = 0

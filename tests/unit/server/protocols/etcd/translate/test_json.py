@@ -45,7 +45,7 @@ def read(text: str, message: Any) -> Any:
         ('{"key":"Zm9v","key":"YQ=="}', rpc.RangeRequest(key=b"a")),
     ],
 )
-def test_what_is_taken(text: str, request_message: rpc.RangeRequest) -> None:
+def test_valid_json_is_read_as_its_request(text: str, request_message: rpc.RangeRequest) -> None:
     assert read(text, rpc.RangeRequest()) == request_message
 
 
@@ -79,7 +79,7 @@ def test_what_is_taken(text: str, request_message: rpc.RangeRequest) -> None:
         '{"sort_order":4294967296}',
     ],
 )
-def test_what_is_refused(text: str) -> None:
+def test_invalid_json_is_refused(text: str) -> None:
     with pytest.raises(BadJson):
         read(text, rpc.RangeRequest())
 
@@ -163,7 +163,7 @@ MESSAGES = [
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
-def test_what_is_written_is_what_protobuf_writes(message: Any) -> None:
+def test_written_json_equals_that_of_protobuf(message: Any) -> None:
     text = write_message(message)
     assert json.loads(text) == json_format.MessageToDict(message, preserving_proto_field_name=True)
     assert "\n" not in text and ": " not in text and ", " not in text

@@ -145,7 +145,7 @@ def test_an_operand_of_another_kind_is_none() -> None:
         validate(command, DEFAULT_LIMITS)
 
 
-def test_what_is_not_known_of_a_compare_or_operation_is_refused() -> None:
+def test_an_unknown_compare_or_operation_is_refused() -> None:
     for compare in (rpc.Compare(key=b"k", result=4), rpc.Compare(key=b"k", target=5)):
         with pytest.raises(InvalidRequest, match="of a compare is not known"):
             validate(txn_command(rpc.TxnRequest(compare=[compare])), DEFAULT_LIMITS)
