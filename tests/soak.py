@@ -31,28 +31,28 @@ GRACE_SECONDS = 10.0  # in which a job that is interrupted ends what it started
 REPLAYS_SHOWN_MAX = 5  # of one job
 
 
-class Kind(NamedTuple):
+class JobTemplate(NamedTuple):
     name: str
     words: Callable[[int, float], list[object]]  # what follows `python`, for a seed and so many minutes
 
 
-def simulator(*flags: str) -> Kind:
-    return Kind(
+def simulator(*flags: str) -> JobTemplate:
+    return JobTemplate(
         " ".join(("simulator", *flags)),
         lambda seed, minutes: ["-m", "tests.sim", "--seed", seed, "--minutes", minutes, *flags],
     )
 
 
-def differential(kind: str = "") -> Kind:
+def differential(kind: str = "") -> JobTemplate:
     module = ["tests.differential.protocols", kind] if kind else ["tests.differential"]
-    return Kind(
+    return JobTemplate(
         f"beside etcd, {kind or 'store'}",
         lambda seed, minutes: ["-m", *module, "--seed", seed, "--minutes", minutes],
     )
 
 
-def tests(name: str, *words: str) -> Kind:
-    return Kind(
+def tests(name: str, *words: str) -> JobTemplate:
+    return JobTemplate(
         name,
         lambda seed, minutes: ["-m", "pytest", "-q", "-p", "no:cacheprovider", f"--seed={seed % 10**9 + 1}", *words],
     )
@@ -70,7 +70,7 @@ COMPUTING = (
     simulator("--leases", "--data", "--pools", "--users"),
     differential(),
 )
-FAULTS = Kind("faults", lambda seed, minutes: ["jepsen-like", "--seed", seed, "--time", FAULTS_SECONDS])
+FAULTS = JobTemplate("faults", lambda seed, minutes: ["jepsen-like", "--seed", seed, "--time", FAULTS_SECONDS])
 REAL = (
     FAULTS,
     differential("either"),
@@ -88,7 +88,7 @@ REAL = (
 class Job:
     """One command, running."""
 
-    def __init__(self, kind: Kind, minutes: float, folder: Path) -> None:
+    def __init__(self, kind: JobTemplate, minutes: float, folder: Path) -> None:
         self.kind = kind
         self.words = kind.words(random.SystemRandom().randrange(1_000_000_000), round(minutes, 2))
         self.folder = Path(tempfile.mkdtemp(prefix=kind.name.replace(" ", "-") + "-", dir=folder))
@@ -147,7 +147,7 @@ class Soak:
         self._folder = Path(tempfile.mkdtemp(prefix="raftkv-soak-"))
         computing = cycle(COMPUTING)
         others = max(1, (os.cpu_count() or 1) - 1)
-        self._lanes: list[Iterator[Kind]] = [cycle(REAL), *[computing] * others]
+        self._lanes: list[Iterator[JobTemplate]] = [cycle(REAL), *[computing] * others]
         self._jobs: dict[int, Job] = {}  # by the number of the lane
         self._done: Counter[str] = Counter()
         self._replays: list[str] = []
@@ -175,7 +175,7 @@ class Soak:
             shutil.rmtree(self._folder, ignore_errors=True)
         return 1 if self._replays else 130 if interrupted else 0
 
-    def _next(self, lane: Iterator[Kind]) -> Job:
+    def _next(self, lane: Iterator[JobTemplate]) -> Job:
         left = max(0.05, (self._ends_at - time.monotonic()) / 60)
         return Job(next(lane), min(self._job_minutes, left), self._folder)
 

@@ -16,7 +16,7 @@ from raftkv_jepsen.history import Fault, HistoryWriter, Operation
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.native import ConnectionEnded
 from raftkv_jepsen.nemesis import catalogue as faults
-from raftkv_jepsen.nemesis.context import Kind, NemesisContext
+from raftkv_jepsen.nemesis.context import FaultType, NemesisContext
 from raftkv_jepsen.nemesis.schedule import Schedule
 from raftkv_jepsen.options import ETCD, NATIVE, Options
 from raftkv_jepsen.progress import Progress
@@ -126,7 +126,7 @@ def _run_cluster(
     options: Options,
     testbed: Testbed,
     recorder: Recorder,
-    kinds: Sequence[Kind],
+    kinds: Sequence[FaultType],
     classes: Sequence[type[Workload]],
     result: Result,
     progress: Progress,

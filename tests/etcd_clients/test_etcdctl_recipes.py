@@ -40,7 +40,7 @@ def test_one_lock(ctl: Etcdctl, key: str, kv: raftkv.Client) -> None:
 
 
 def test_one_election(ctl: Etcdctl, key: str, kv: raftkv.Client) -> None:
-    name = f"{key}office"
+    name = f"{key}primary"
     with kv:
         election = kv.election(name)
         election.campaign("ours")

@@ -39,9 +39,9 @@ def test_a_client_without_a_trusted_certificate_is_refused(guarded: Guarded, tmp
     assert plain.run("get", "k").returncode != 0, "TLS is not a choice"
     nobody = Etcdctl(guarded.servers.endpoints, *quick, f"--cacert={guarded.ca}")
     assert nobody.run("get", "k").returncode != 0
-    stranger = trustme.CA().issue_cert("eve@example.com", common_name="ann")
-    stranger.cert_chain_pems[0].write_to_path(str(tmp_path / "eve.pem"))
-    stranger.private_key_pem.write_to_path(str(tmp_path / "eve-key.pem"))
+    untrusted = trustme.CA().issue_cert("eve@example.com", common_name="ann")
+    untrusted.cert_chain_pems[0].write_to_path(str(tmp_path / "eve.pem"))
+    untrusted.private_key_pem.write_to_path(str(tmp_path / "eve-key.pem"))
     files = (f"--cert={tmp_path}/eve.pem", f"--key={tmp_path}/eve-key.pem")
     assert Etcdctl(guarded.servers.endpoints, *quick, f"--cacert={guarded.ca}", *files).run("get", "k").returncode != 0
 

@@ -217,10 +217,10 @@ def test_joining_is_refused_in_one_line(healthy):
     taken.log_path = taken.log_path.with_name("other.log")
     assert taken.start().wait_exit(15) == 1
     assert "there is a member 'n1' already" in taken.daemon.log_text()
-    stranger = cluster.add_node("n5", join=cluster.nodes[0].client_endpoint)
-    stranger.cluster_name = "elsewhere"
-    assert stranger.start().wait_exit(15) == 1
-    assert "cluster" in stranger.daemon.log_text()
+    foreign_node = cluster.add_node("n5", join=cluster.nodes[0].client_endpoint)
+    foreign_node.cluster_name = "elsewhere"
+    assert foreign_node.start().wait_exit(15) == 1
+    assert "cluster" in foreign_node.daemon.log_text()
     del cluster.nodes[3:]
 
 

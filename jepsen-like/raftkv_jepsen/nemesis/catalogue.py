@@ -14,9 +14,9 @@ from raftkv_jepsen.nemesis import (
     partitions,
     processes,
 )
-from raftkv_jepsen.nemesis.context import Kind
+from raftkv_jepsen.nemesis.context import FaultType
 
-KINDS: Final[tuple[Kind, ...]] = (
+KINDS: Final[tuple[FaultType, ...]] = (
     *processes.KINDS,
     *partitions.KINDS,
     *links.KINDS,
@@ -32,7 +32,7 @@ GROUPS: Final = tuple(dict.fromkeys(kind.group for kind in KINDS))
 DISK_GROUPS: Final = frozenset({"disk", "power"})
 
 
-def chosen(names: Sequence[str]) -> list[Kind]:
+def chosen(names: Sequence[str]) -> list[FaultType]:
     """Raises ValueError for a name that is neither a fault nor a group."""
     if "none" in names:
         return []

@@ -12,7 +12,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from raftkv_jepsen.nemesis.context import Injection, Kind, NemesisContext
+from raftkv_jepsen.nemesis.context import FaultType, Injection, NemesisContext
 
 LIBRARIES: Final = (
     "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1",
@@ -92,6 +92,6 @@ def scatter(context: NemesisContext) -> Injection:
 
 
 KINDS: Final = (
-    Kind("clock-jump", "clock", jump_one, _unavailable),
-    Kind("clock-scatter", "clock", scatter, _unavailable),
+    FaultType("clock-jump", "clock", jump_one, _unavailable),
+    FaultType("clock-scatter", "clock", scatter, _unavailable),
 )

@@ -37,7 +37,7 @@ class Injection(NamedTuple):
     heal: Callable[[], None]
 
 
-class Kind(NamedTuple):
+class FaultType(NamedTuple):
     """A kind of fault. `group` selects several kinds on the command line."""
 
     name: str

@@ -6,7 +6,7 @@ from typing import Final, Sequence
 
 from raftkv_jepsen.clients import copies
 from raftkv_jepsen.machines.process import Process, raftkv_environment
-from raftkv_jepsen.nemesis.context import Injection, Kind, NemesisContext
+from raftkv_jepsen.nemesis.context import FaultType, Injection, NemesisContext
 
 COPIES: Final = 4
 END_S: Final = 60.0
@@ -45,4 +45,4 @@ def copy_client(context: NemesisContext) -> Injection:
     return Injection(f"{COPIES} copies of a client increment {key}", heal)
 
 
-KINDS: Final = (Kind("copy-client", "copy", copy_client, own=True),)
+KINDS: Final = (FaultType("copy-client", "copy", copy_client, own=True),)

@@ -9,7 +9,7 @@ from typing import Final
 
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
-from raftkv_jepsen.nemesis.context import Injection, Kind, NemesisContext, NoFreeNode
+from raftkv_jepsen.nemesis.context import FaultType, Injection, NemesisContext, NoFreeNode
 from raftkv_jepsen.testbuild.crashpoints import ARM, POINTS, TORN
 from raftkv_jepsen.testbuild.program import ENVIRONMENT, PROGRAM
 
@@ -71,8 +71,8 @@ def crash_compaction(context: NemesisContext) -> Injection:
 
 
 KINDS: Final = (
-    Kind("crash-point", "crash", crash_anywhere, own=True),
-    Kind("crash-torn-write", "crash", crash_torn, own=True),
-    Kind("crash-snapshot", "crash", crash_snapshot, own=True),
-    Kind("crash-compaction", "crash", crash_compaction, own=True),
+    FaultType("crash-point", "crash", crash_anywhere, own=True),
+    FaultType("crash-torn-write", "crash", crash_torn, own=True),
+    FaultType("crash-snapshot", "crash", crash_snapshot, own=True),
+    FaultType("crash-compaction", "crash", crash_compaction, own=True),
 )

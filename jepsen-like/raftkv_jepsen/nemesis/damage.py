@@ -13,7 +13,7 @@ from typing import Callable, Final
 from raftkv.server.store.keyspace.lmdb_pages import META_BYTES, all_trees, changed_pages, read_meta
 from raftkv_jepsen.machines.node import HTTP_TIMEOUT_S, Node
 from raftkv_jepsen.machines.waiting import wait_until
-from raftkv_jepsen.nemesis.context import Injection, Kind, NemesisContext
+from raftkv_jepsen.nemesis.context import FaultType, Injection, NemesisContext
 from raftkv_jepsen.nemesis.membership import replace
 
 LINES: Final = (
@@ -175,10 +175,10 @@ def _damaging(damage: Callable[[NemesisContext, Node], str]) -> Callable[[Nemesi
 
 
 KINDS: Final = (
-    Kind("damage-log-bit", "damage", _damaging(flip_log), explained_lines=LINES, own=True, alone=True),
-    Kind("damage-log-sector", "damage", _damaging(zero_log), explained_lines=LINES, own=True, alone=True),
-    Kind("damage-log-tail", "damage", _damaging(garbage_behind_log), explained_lines=LINES, own=True, alone=True),
-    Kind("damage-store-bit", "damage", _damaging(flip_store), explained_lines=LINES, own=True, alone=True),
-    Kind("damage-store-cut", "damage", _damaging(cut_store), explained_lines=LINES, own=True, alone=True),
-    Kind("damage-store-meta", "damage", _damaging(wipe_meta), explained_lines=LINES, own=True, alone=True),
+    FaultType("damage-log-bit", "damage", _damaging(flip_log), explained_lines=LINES, own=True, alone=True),
+    FaultType("damage-log-sector", "damage", _damaging(zero_log), explained_lines=LINES, own=True, alone=True),
+    FaultType("damage-log-tail", "damage", _damaging(garbage_behind_log), explained_lines=LINES, own=True, alone=True),
+    FaultType("damage-store-bit", "damage", _damaging(flip_store), explained_lines=LINES, own=True, alone=True),
+    FaultType("damage-store-cut", "damage", _damaging(cut_store), explained_lines=LINES, own=True, alone=True),
+    FaultType("damage-store-meta", "damage", _damaging(wipe_meta), explained_lines=LINES, own=True, alone=True),
 )

@@ -5,7 +5,7 @@ from typing import Final, Sequence
 
 from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SyncFault
 from raftkv_jepsen.machines.node import Node
-from raftkv_jepsen.nemesis.context import FaultUnavailable, Injection, Kind, NemesisContext
+from raftkv_jepsen.nemesis.context import FaultType, FaultUnavailable, Injection, NemesisContext
 
 FULL_LINES: Final = (
     r"no space|no room|disk is full|disk full|cannot commit|cannot make the snapshot|writes are refused|No space left"
@@ -95,10 +95,10 @@ def power_all(context: NemesisContext) -> Injection:
 
 
 KINDS: Final = (
-    Kind("disk-full", "disk", full, _no_disks, FULL_LINES),
-    Kind("disk-slow", "disk", slow_sync, explained_lines=SLOW_LINES),
-    Kind("disk-failing", "disk", failing_sync, explained_lines=FAILED_LINES),
-    Kind("power", "power", power_one, _no_disks),
-    Kind("power-leader", "power", power_leader, _no_disks),
-    Kind("power-all", "power", power_all, _no_disks),
+    FaultType("disk-full", "disk", full, _no_disks, FULL_LINES),
+    FaultType("disk-slow", "disk", slow_sync, explained_lines=SLOW_LINES),
+    FaultType("disk-failing", "disk", failing_sync, explained_lines=FAILED_LINES),
+    FaultType("power", "power", power_one, _no_disks),
+    FaultType("power-leader", "power", power_leader, _no_disks),
+    FaultType("power-all", "power", power_all, _no_disks),
 )

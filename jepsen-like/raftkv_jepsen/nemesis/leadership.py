@@ -4,7 +4,7 @@ import time
 from typing import Final
 
 from raftkv.errors import RaftKVError
-from raftkv_jepsen.nemesis.context import Injection, Kind, NemesisContext
+from raftkv_jepsen.nemesis.context import FaultType, Injection, NemesisContext
 
 TRANSFERS: Final = 3
 BETWEEN_S: Final = 0.3
@@ -24,4 +24,4 @@ def transfer(context: NemesisContext) -> Injection:
     return Injection(", ".join(done), lambda: None)
 
 
-KINDS: Final = (Kind("transfer", "leadership", transfer, own=True),)
+KINDS: Final = (FaultType("transfer", "leadership", transfer, own=True),)

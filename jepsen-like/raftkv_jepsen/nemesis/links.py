@@ -4,7 +4,7 @@ from typing import Final, Sequence
 
 from raftkv_jepsen.machines.netns import NamespacesUnavailable
 from raftkv_jepsen.machines.node import Node
-from raftkv_jepsen.nemesis.context import FaultUnavailable, Injection, Kind, NemesisContext
+from raftkv_jepsen.nemesis.context import FaultType, FaultUnavailable, Injection, NemesisContext
 
 
 def _shape(context: NemesisContext, nodes: Sequence[Node], **link: float) -> Injection:
@@ -52,10 +52,10 @@ def all_link_faults(context: NemesisContext) -> Injection:
 
 
 KINDS: Final = (
-    Kind("delay", "links", delay, begins_late=True),
-    Kind("delay-leader", "links", delay_leader, begins_late=True),
-    Kind("loss", "links", loss, begins_late=True),
-    Kind("duplication", "links", duplicate, begins_late=True),
-    Kind("reordering", "links", reorder, begins_late=True),
-    Kind("awful-links", "links", all_link_faults, begins_late=True),
+    FaultType("delay", "links", delay, begins_late=True),
+    FaultType("delay-leader", "links", delay_leader, begins_late=True),
+    FaultType("loss", "links", loss, begins_late=True),
+    FaultType("duplication", "links", duplicate, begins_late=True),
+    FaultType("reordering", "links", reorder, begins_late=True),
+    FaultType("awful-links", "links", all_link_faults, begins_late=True),
 )

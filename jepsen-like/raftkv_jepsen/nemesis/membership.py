@@ -7,7 +7,7 @@ from typing import Final
 from raftkv.errors import RaftKVError
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
-from raftkv_jepsen.nemesis.context import Injection, Kind, NemesisContext
+from raftkv_jepsen.nemesis.context import FaultType, Injection, NemesisContext
 
 CHANGE_S: Final = 30.0
 GONE_S: Final = 15.0
@@ -71,4 +71,4 @@ def churn(context: NemesisContext) -> Injection:
     return Injection(node.name, lambda: rejoin(context, node))
 
 
-KINDS: Final = (Kind("churn", "membership", churn, own=True, alone=True),)
+KINDS: Final = (FaultType("churn", "membership", churn, own=True, alone=True),)

@@ -4,7 +4,7 @@ import threading
 from typing import Final
 
 from raftkv_jepsen.machines.netns import CLIENTS
-from raftkv_jepsen.nemesis.context import Injection, Kind, NemesisContext
+from raftkv_jepsen.nemesis.context import FaultType, Injection, NemesisContext
 
 FLAP_S: Final = (0.05, 0.8)
 
@@ -140,14 +140,14 @@ def flapping(context: NemesisContext) -> Injection:
 
 
 KINDS: Final = (
-    Kind("partition-leader", "partition", leader_alone),
-    Kind("partition-leader-lost", "partition", leader_lost),
-    Kind("partition-minority", "partition", minority),
-    Kind("partition-halves", "partition", halves),
-    Kind("partition-ring", "partition", ring),
-    Kind("partition-bridge", "partition", bridge),
-    Kind("partition-deaf", "partition", receives_nothing),
-    Kind("partition-mute", "partition", sends_nothing),
-    Kind("partition-answers", "partition", answers_lost),
-    Kind("flapping", "partition", flapping),
+    FaultType("partition-leader", "partition", leader_alone),
+    FaultType("partition-leader-lost", "partition", leader_lost),
+    FaultType("partition-minority", "partition", minority),
+    FaultType("partition-halves", "partition", halves),
+    FaultType("partition-ring", "partition", ring),
+    FaultType("partition-bridge", "partition", bridge),
+    FaultType("partition-deaf", "partition", receives_nothing),
+    FaultType("partition-mute", "partition", sends_nothing),
+    FaultType("partition-answers", "partition", answers_lost),
+    FaultType("flapping", "partition", flapping),
 )

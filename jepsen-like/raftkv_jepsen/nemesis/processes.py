@@ -8,7 +8,7 @@ from typing import Final
 
 from raftkv_jepsen.machines.node import HTTP_TIMEOUT_S, Node
 from raftkv_jepsen.machines.waiting import wait_until
-from raftkv_jepsen.nemesis.context import Injection, Kind, NemesisContext, NoFreeNode
+from raftkv_jepsen.nemesis.context import FaultType, Injection, NemesisContext, NoFreeNode
 
 STARTUP_S_MAX: Final = 0.8
 WRITES_AWAY: Final = 400
@@ -146,14 +146,14 @@ def restart_rolling(context: NemesisContext) -> Injection:
 
 
 KINDS: Final = (
-    Kind("kill", "kill", kill_one),
-    Kind("kill-leader", "kill", kill_leader),
-    Kind("kill-all", "kill", kill_all),
-    Kind("kill-starting", "kill", kill_starting),
-    Kind("kill-snapshot", "kill", kill_in_snapshot, own=True),
-    Kind("pause", "pause", pause_one),
-    Kind("pause-leader", "pause", pause_leader),
-    Kind("pause-all", "pause", pause_all),
-    Kind("restart", "restart", restart_one),
-    Kind("restart-rolling", "restart", restart_rolling),
+    FaultType("kill", "kill", kill_one),
+    FaultType("kill-leader", "kill", kill_leader),
+    FaultType("kill-all", "kill", kill_all),
+    FaultType("kill-starting", "kill", kill_starting),
+    FaultType("kill-snapshot", "kill", kill_in_snapshot, own=True),
+    FaultType("pause", "pause", pause_one),
+    FaultType("pause-leader", "pause", pause_leader),
+    FaultType("pause-all", "pause", pause_all),
+    FaultType("restart", "restart", restart_one),
+    FaultType("restart-rolling", "restart", restart_rolling),
 )

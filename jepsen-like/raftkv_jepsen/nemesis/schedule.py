@@ -13,7 +13,7 @@ from typing import Final, Sequence
 from raftkv_jepsen.checkers.verdict import Verdict
 from raftkv_jepsen.history import Fault
 from raftkv_jepsen.machines.waiting import wait_until
-from raftkv_jepsen.nemesis.context import FaultUnavailable, Injection, Kind, NemesisContext, NoFreeNode
+from raftkv_jepsen.nemesis.context import FaultType, FaultUnavailable, Injection, NemesisContext, NoFreeNode
 from raftkv_jepsen.recorder import Recorder
 
 REST_S: Final = (1.0, 3.0)
@@ -30,14 +30,14 @@ class Schedule:
     """Runs on the main thread until the time is over."""
 
     def __init__(
-        self, context: NemesisContext, kinds: Sequence[Kind], recorder: Recorder, *, recovery_s: float
+        self, context: NemesisContext, kinds: Sequence[FaultType], recorder: Recorder, *, recovery_s: float
     ) -> None:
         self._context = context
         self._kinds = list(kinds)
         self._recorder = recorder
         self._recovery_s = recovery_s
-        self._deck: list[Kind] = []
-        self._on: list[tuple[Kind, Injection, Fault]] = []
+        self._deck: list[FaultType] = []
+        self._on: list[tuple[FaultType, Injection, Fault]] = []
         self.skipped: dict[str, str] = {}
         self.recoveries_s: list[float] = []
         self.recovery = Verdict("recovery")
@@ -48,7 +48,7 @@ class Schedule:
             if reason:
                 self.skipped[kind.name] = reason
         self._kinds = [kind for kind in self._kinds if kind.name not in self.skipped]
-        self.used: set[Kind] = set()
+        self.used: set[FaultType] = set()
 
     def run(self, ends_s: float) -> None:
         """Runs until this reading of the monotonic clock; then everything is healed."""

@@ -16,12 +16,12 @@ TTL_S = 3.0
 
 
 def test_an_election_from_campaign_to_succession(kv):
-    first, second = kv.election("office"), kv.election("office")
+    first, second = kv.election("primary"), kv.election("primary")
     assert first.leader() is None
     heard: list[tuple[bytes, int]] = []
 
     def listen() -> None:
-        for leader in kv.election("office").observe():
+        for leader in kv.election("primary").observe():
             heard.append((leader.value, leader.token))
             if leader.value == b"over":
                 return
@@ -48,7 +48,7 @@ def test_an_election_from_campaign_to_succession(kv):
     wait_until(lambda: (b"b", successor) in heard, "the successor to be heard of")
     second.proclaim("over")
     listener.join()
-    kv.lease_revoke(kv.lock("office").queue()[0].lease)  # the office is a lock
+    kv.lease_revoke(kv.lock("primary").queue()[0].lease)  # the election is a lock
     with pytest.raises(FencingTokenStale):
         second.proclaim("deposed")
     assert second.lost.wait(20)
@@ -91,12 +91,12 @@ def test_elect_on_the_command_line(healthy, kv):
     code, out, _ = raftkv_(healthy, "elect", "cli", "me", "--", "sh", "-c", 'echo "$RAFTKV_ELECTION_TOKEN"; exit 5')
     assert (code, int(out) > 1) == (5, True)
     assert raftkv_(healthy, "elect", "cli", "--leader")[0] == 3
-    office = kv.election("cli")
-    office.campaign("somebody")
+    election = kv.election("cli")
+    election.campaign("somebody")
     assert raftkv_(healthy, "elect", "cli", "--leader")[:2] == (0, "somebody\n")
     assert raftkv_(healthy, "elect", "cli", "me", "--wait", "0.3", "--", "true")[0] == 4
     assert raftkv_(healthy, "elect", "cli", "me", "--leader")[0] == 2
-    office.resign()
+    election.resign()
 
 
 # Barriers.

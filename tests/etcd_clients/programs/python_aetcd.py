@@ -86,7 +86,7 @@ async def leases_and_locks(kv):
     await second.release()
 
 
-async def house(kv):
+async def maintenance(kv):
     status = await kv.status()
     assert status.version.startswith("3.")
     assert [member.name async for member in kv.members()] == ["n1"]
@@ -101,7 +101,7 @@ async def house(kv):
 
 async def check(endpoint):
     async with connected(endpoint) as kv:
-        for part in (keys_and_values, transactions, watches, leases_and_locks, house):
+        for part in (keys_and_values, transactions, watches, leases_and_locks, maintenance):
             began = time.monotonic()
             await part(kv)
             print(f"{part.__name__}: {time.monotonic() - began:.2f} s", flush=True)

@@ -121,7 +121,7 @@ def leases_and_locks(kv):
         assert second.release()
 
 
-def house(kv):
+def maintenance(kv):
     status = kv.status()
     assert status.version.startswith("3.")
     assert status.db_size > 0
@@ -145,7 +145,7 @@ def house(kv):
 
 def check(endpoint):
     with connect(endpoint) as kv:
-        for part in (keys_and_values, transactions, watches, leases_and_locks, house):
+        for part in (keys_and_values, transactions, watches, leases_and_locks, maintenance):
             began = time.monotonic()
             part(kv)
             print(f"{part.__name__}: {time.monotonic() - began:.2f} s", flush=True)

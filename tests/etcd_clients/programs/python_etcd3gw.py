@@ -103,7 +103,7 @@ def leases_and_locks(kv):
     assert second.release()
 
 
-def house(kv):
+def maintenance(kv):
     status = kv.status()
     assert status["version"].startswith("3.")
     assert int(status["dbSize"]) > 0
@@ -116,7 +116,7 @@ def check(endpoint):
         kv = connect(endpoint, **options)
         for prefix in ("k/", "w/"):
             kv.delete_prefix(prefix)
-        for part in (keys_and_values, transactions, watches, leases_and_locks, house):
+        for part in (keys_and_values, transactions, watches, leases_and_locks, maintenance):
             kv.delete("t")
             began = time.monotonic()
             part(kv)

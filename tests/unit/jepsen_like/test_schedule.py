@@ -13,7 +13,7 @@ from raftkv_jepsen.checkers.verdict import INVALID, VALID
 from raftkv_jepsen.history import HistoryWriter
 from raftkv_jepsen.nemesis import context as arena_module
 from raftkv_jepsen.nemesis import processes
-from raftkv_jepsen.nemesis.context import FaultUnavailable, Injection, Kind, NemesisContext, NoFreeNode
+from raftkv_jepsen.nemesis.context import FaultType, FaultUnavailable, Injection, NemesisContext, NoFreeNode
 from raftkv_jepsen.nemesis.schedule import Schedule
 from raftkv_jepsen.recorder import Recorder
 
@@ -85,7 +85,7 @@ def context(tmp_path):
     return staged(tmp_path, 1)
 
 
-def scheduled(context: NemesisContext, history: HistoryWriter, *kinds: Kind) -> Schedule:
+def scheduled(context: NemesisContext, history: HistoryWriter, *kinds: FaultType) -> Schedule:
     return Schedule(context, kinds, Recorder(history), recovery_s=0.3)
 
 
@@ -123,8 +123,8 @@ def test_a_kill_is_expected_and_a_crash_is_not(context):
 def test_faults_are_healed_in_reverse_order(context, history):
     healed: list[str] = []
 
-    def kind(name: str) -> Kind:
-        return Kind(name, "fake", lambda context: Injection("", lambda: healed.append(name)))
+    def kind(name: str) -> FaultType:
+        return FaultType(name, "fake", lambda context: Injection("", lambda: healed.append(name)))
 
     schedule = scheduled(context, history, kind("a"), kind("b"))
     schedule._inject_some(2)
@@ -137,8 +137,8 @@ def test_faults_are_healed_in_reverse_order(context, history):
 
 
 def test_an_exclusive_fault_is_injected_alone(context, history):
-    lonely = Kind("lonely", "fake", lambda context: Injection("", lambda: None), alone=True)
-    other = Kind("other", "fake", lambda context: Injection("", lambda: None))
+    lonely = FaultType("lonely", "fake", lambda context: Injection("", lambda: None), alone=True)
+    other = FaultType("other", "fake", lambda context: Injection("", lambda: None))
     schedule = scheduled(context, history, lonely, other)
     for _ in range(4):
         schedule._inject_some(3)
@@ -151,13 +151,13 @@ def test_unavailable_faults_are_skipped_with_their_reason(context, history):
     def cannot(context: NemesisContext) -> Injection:
         raise FaultUnavailable("no such tool")
 
-    known = Kind("known", "fake", cannot, lambda context: "it is Tuesday")
-    found_out = Kind("found out", "fake", cannot)
+    known = FaultType("known", "fake", cannot, lambda context: "it is Tuesday")
+    found_out = FaultType("found out", "fake", cannot)
     schedule = scheduled(context, history, known, found_out)
     schedule._inject_some(1)
     assert schedule.skipped == {"known": "it is Tuesday", "found out": "no such tool"}
     context.is_raftkv = False
-    own = Kind("own", "fake", cannot, own=True)
+    own = FaultType("own", "fake", cannot, own=True)
     assert "raftkv's own" in scheduled(context, history, own).skipped["own"]
 
 
@@ -171,7 +171,7 @@ def test_a_cluster_that_does_not_recover_fails(context, history, broken):
             fail()
         return Injection("", fail if broken == "heal" else lambda: None)
 
-    schedule = scheduled(context, history, Kind("stubborn", "fake", inject))
+    schedule = scheduled(context, history, FaultType("stubborn", "fake", inject))
     if broken == "health":
         writes: Any = context.writes_ok
         writes.go_on = False

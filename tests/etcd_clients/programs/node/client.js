@@ -117,7 +117,7 @@ async function elections(kv) {
   await observer.cancel();
 }
 
-async function house(kv) {
+async function maintenance(kv) {
   const status = await kv.maintenance.status();
   assert.match(status.version, /^3\./);
   const { members } = await kv.cluster.memberList({});
@@ -135,7 +135,7 @@ async function house(kv) {
 }
 
 async function check(kv) {
-  for (const part of [keysAndValues, transactions, watches, leasesAndLocks, elections, house]) {
+  for (const part of [keysAndValues, transactions, watches, leasesAndLocks, elections, maintenance]) {
     const began = Date.now();
     await part(kv);
     console.log(`${part.name}: ${(Date.now() - began) / 1000} s`);

@@ -262,7 +262,7 @@ COMMANDS = {
     "put written x --guard one/:{one.token}": (1, "fencing_token_stale"),
     "put written x --guard {one.key}:{two.token}": (1, "fencing_token_stale"),
     "del one --guard {two.key}:{one.token}": (1, "fencing_token_stale"),
-    "elect office me --ttl 0 -- true": (2, "--ttl"),
+    "elect primary me --ttl 0 -- true": (2, "--ttl"),
     "queue claim queue --ttl 0 -- true": (2, "--ttl"),
     "queue claim queue --wait 0.1": (4, "not_acquired"),
     "queue put queue x --priority 10000000000": (2, "--priority"),

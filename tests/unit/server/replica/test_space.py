@@ -216,12 +216,12 @@ def test_the_alarm_of_a_minority_ends_when_the_majority_has_room(monkeypatch, fa
     rig.fill(105)
     rig.run(30)
     assert rig.store.full_members == {1, 2, 3}
-    sick = rig.leader if fate == "the leader is down" else rig.cluster.followers()[0]
+    faulty = rig.leader if fate == "the leader is down" else rig.cluster.followers()[0]
     if fate.endswith("down"):
-        rig.cluster.cut.add(sick.node_id)
+        rig.cluster.cut.add(faulty.node_id)
         rig.leader = rig.cluster.elect()
     else:
-        enlarge(monkeypatch, sick, QUOTA)
+        enlarge(monkeypatch, faulty, QUOTA)
     rig.run(100)
     assert rig.store.full_members == {1, 2, 3}, "nothing was deleted yet"
     rig.other.send(rig.leader, [DELETE_RANGE, 0, b"b/", b"b0", 0], 20)

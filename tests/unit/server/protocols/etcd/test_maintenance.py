@@ -121,16 +121,16 @@ def test_hashes_of_members_are_equal(run: Run) -> None:
             await rig.server.api.execute([PUT, 0, b"k%d" % (number % 5), b"v%d" % number, 0, 0])
         await rig.server.api.execute([COMPACT, 0, 10])
         rig.cluster.pass_time(500)
-        houses = [rig.of(member) for member in rig.cluster.members.values()]
+        servers = [rig.of(member) for member in rig.cluster.members.values()]
         for revision in (0, 10, 15):
-            response = [await ask(server, "HashKV", rpc.HashKVRequest(revision=revision)) for server in houses]
+            response = [await ask(server, "HashKV", rpc.HashKVRequest(revision=revision)) for server in servers]
             assert len({one.hash for one in response}) == 1
             assert {(one.compact_revision, one.hash_revision) for one in response} == {(10, revision or 21)}
             assert {one.header.revision for one in response} == {21}
-        assert len({(await ask(server, "Hash", rpc.HashRequest())).hash for server in houses}) == 1
-        refused = await ask(houses[0], "HashKV", rpc.HashKVRequest(revision=9))
+        assert len({(await ask(server, "Hash", rpc.HashRequest())).hash for server in servers}) == 1
+        refused = await ask(servers[0], "HashKV", rpc.HashKVRequest(revision=9))
         assert refused == Status(11, "etcdserver: mvcc: required revision has been compacted")
-        refused = await ask(houses[0], "HashKV", rpc.HashKVRequest(revision=99))
+        refused = await ask(servers[0], "HashKV", rpc.HashKVRequest(revision=99))
         assert refused == Status(11, "etcdserver: mvcc: required revision is a future revision")
 
     run(scenario())

@@ -1,4 +1,4 @@
-"""More on the subject of test_alike.py of tests/contract: the tests that need internals."""
+"""More on the subject of test_common_interface.py of tests/contract: the tests that need internals."""
 # ruff: noqa: F811 (the fixtures are imported)
 
 import pytest
