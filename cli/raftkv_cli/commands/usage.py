@@ -43,8 +43,8 @@ def show(call: Call) -> int | None:
         return exit_codes.NOT_FOUND
     prefixes = named or run(queues_with_usage(kv))
     found = run(report(kv, prefixes, since, until, resource))
-    found |= {"until": until and until.isoformat(), "queues": [readable(prefix[:-1]) for prefix in prefixes]}
-    call.show(found, table=by_day(found) if call.text("--by") == "day" else ranking(found))
+    shown = {**found, "until": until and until.isoformat(), "queues": [readable(prefix[:-1]) for prefix in prefixes]}
+    call.show(shown, table=by_day(found) if call.text("--by") == "day" else ranking(found))
     if not found["tenants"] and call.output != "json":
         days = f"from {since} to {until}" if until else f"since {since}"
         if resource and (others := run(report(kv, prefixes, since, until))["resources"]):

@@ -24,4 +24,4 @@ async def show(call: RouteCall) -> Json:
     prefixes = (name.prefix for name in catalog.queues(None))
     readable = (prefix for prefix in prefixes if may_read(service, call.caller, prefix, prefix_range_end(prefix)))
     found = await report(call.kv, readable, day_of(now - int(text) * DAY_S), day_of(now))
-    return found | {"until": day_of(now).isoformat(), "complete": is_complete}
+    return {**found, "until": day_of(now).isoformat(), "complete": is_complete}

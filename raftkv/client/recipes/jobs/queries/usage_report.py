@@ -3,7 +3,7 @@
 import math
 from collections import defaultdict
 from datetime import date
-from typing import Any, Final, Iterable, Mapping, Sequence
+from typing import Final, Iterable, Mapping, Sequence, TypedDict
 
 from raftkv.client.recipes.base.idle_workers import WAKE_UP_KEY
 from raftkv.client.recipes.base.operations import ClientOperations
@@ -15,6 +15,28 @@ from raftkv.client.sansio.txn import Get
 
 FIRST_RESOURCES: Final = ("gpu", "cpu")
 """Resources are listed in this order, and then by name. Tenants are ranked by the first one."""
+
+
+class TenantRow(TypedDict):
+    """What one tenant has used. `seconds` is by resource."""
+
+    tenant: str
+    seconds: dict[str, float]
+
+
+class DayRow(TenantRow):
+    """What one tenant has used on one day."""
+
+    day: str
+
+
+class UsageReport(TypedDict):
+    """A JSON object with the `resources`, the ranking of the `tenants`, and the rows of the `days`."""
+
+    since: str
+    resources: list[str]
+    tenants: list[TenantRow]
+    days: list[DayRow]
 
 
 async def queues_with_usage(kv: ClientOperations) -> list[bytes]:
@@ -30,11 +52,8 @@ async def is_known_queue(kv: ClientOperations, prefix: bytes) -> bool:
 
 async def report(
     kv: ClientOperations, prefixes: Iterable[bytes], since: date, until: date | None = None, resource: str = ""
-) -> dict[str, Any]:
-    """Add up the usage of these queues, only that of `resource` if one is given.
-
-    The result is a JSON object with the `resources`, the ranking of the `tenants`, and the rows of the `days`.
-    """
+) -> UsageReport:
+    """Add up the usage of these queues, only that of `resource` if one is given."""
     rows = await summed(kv, [row for prefix in prefixes for row in await read_usage(kv, prefix, since, until)])
     by_tenant: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
     by_day: dict[tuple[date, str], dict[str, float]] = defaultdict(dict)
