@@ -11,7 +11,7 @@ from typing import Container, Final
 
 from raftkv.client.process.clock import monotonic
 from raftkv.client.recipes.jobs.fleet.mirror import Mirror
-from raftkv.client.recipes.jobs.placement.records import Offer, unpack_offer
+from raftkv.client.recipes.jobs.placement.records import Offer, is_next, unpack_offer
 
 KEPT_S: Final = 1.0
 
@@ -54,5 +54,5 @@ class LeftRoom:
         return staying
 
     def _is_next(self, offer: Offer, presence: int, keys: list[bytes]) -> bool:
-        turns = [other.turn for key in keys if (other := unpack_offer(self._mirror.offers[key]))]
-        return offer.turn <= min([*turns, *(turn for turn, _ in self._mirror.machines[presence].promised)])
+        offers = [other for key in keys if (other := unpack_offer(self._mirror.offers[key]))]
+        return is_next(offer, self._mirror.machines[presence], offers)

@@ -3,19 +3,13 @@
 from contextlib import suppress
 from typing import Final, Mapping
 
-from raftkv.client.recipes.base.paging import PAGE_KEYS, pages, read
+from raftkv.client.recipes.base.paging import PAGE_KEYS, read
 from raftkv.client.recipes.jobs.model.job import Job, id_of_queue_name, is_queue_name, queue_name
 from raftkv.client.recipes.jobs.placement.amounts import used_by
 from raftkv.client.recipes.jobs.placement.avoidance import Failures
 from raftkv.client.recipes.jobs.placement.plan import Fleet
 from raftkv.client.recipes.jobs.placement.pool_turns import JOBS
-from raftkv.client.recipes.jobs.placement.records import (
-    Offer,
-    kind_of,
-    read_machines,
-    request_id,
-    unpack_offer,
-)
+from raftkv.client.recipes.jobs.placement.records import is_next, kind_of, read_machines, read_offers, request_id
 from raftkv.client.recipes.jobs.storage.keys import QUEUED_TABLE, FleetKeys
 from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.recipes.pool import AsyncPool, describe_latest_start, describe_shares
@@ -46,23 +40,15 @@ async def why_not_placed(table: JobTable, job: Job, drained: Mapping[str, object
     if pool and (why := await _why_without_grant(table, keys, job, pool)):
         return why
 
-    offers: dict[int, list[Offer]] = {}
-    leases = {keys.offers_to(lease): lease for lease in able}
-    async for entries in pages(table.kv, keys.offers):
-        for entry in entries:
-            if (offer := unpack_offer(entry)) and (lease := leases.get(entry.key.removesuffix(offer.job_id.encode()))):
-                offers.setdefault(lease, []).append(offer)
+    # The job waits for room: on the machines that it is offered to, or else on all that can run it.
+    offers = await read_offers(table.kv, table.prefix, able)
     own = {lease: one for lease, each in offers.items() for one in each if one.job_id == job.id and not one.has_left}
     amounts = ", ".join(f"{name}={amount:g}" for name, amount in sorted(used_by(job.resources).items()))
     avoided = set(Fleet(usable).able(kind._replace(failed_on=()))).difference(able)
     failed = failures.explain(job, {machines[lease].machine for lease in avoided})
     if own:
         names = ", ".join(sorted(machines[lease].machine for lease in own))
-        turns = {
-            lease: [*(one.turn for one in offers[lease]), *(turn for turn, _ in machines[lease].promised)]
-            for lease in own
-        }
-        if any(min(turns[lease]) < offer.turn for lease, offer in own.items()):
+        if not all(is_next(offer, machines[lease], offers[lease]) for lease, offer in own.items()):
             return f"It waits for {amounts} on {names}, behind the jobs that come before it there.{failed}"
         then = f"asks pool {pool} for a grant" if any(offer.awaits_grant for offer in own.values()) else "starts"
         return f"It is the next one on {names}, and {then} when {amounts} is free there.{failed}"

@@ -16,9 +16,10 @@ lease of its claims is long, so that its jobs keep running through an outage.
 
 import json
 from hashlib import blake2b
-from typing import Any, Container, Final, Mapping, NamedTuple, Sequence, TypeAlias
+from typing import Any, Container, Final, Iterable, Mapping, NamedTuple, Sequence, TypeAlias
 
 from raftkv.client.recipes.base.operations import ClientOperations
+from raftkv.client.recipes.base.paging import pages
 from raftkv.client.recipes.jobs.model.job import Job, machine_of
 from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
 from raftkv.client.recipes.jobs.placement.amounts import Amounts, fits, numbers_of
@@ -127,6 +128,12 @@ class Offer(NamedTuple):
     """Whether the job is no longer planned for this machine. The machine only reserves the room, for a moment."""
 
 
+def is_next(offer: Offer, machine: MachineRecord, offers: Iterable[Offer]) -> bool:
+    """Whether no job of any queue comes before this one on a machine. `offers` are those of the job's own queue."""
+    turns = [*(other.turn for other in offers), *(turn for turn, _ in machine.promised)]
+    return offer.turn <= min(turns)
+
+
 class Rank(NamedTuple):
     """What the other machines of a job have to know about one of them."""
 
@@ -195,3 +202,15 @@ async def read_machines(kv: ClientOperations, prefix: bytes) -> dict[int, Machin
     found = await kv.range(prefix=FleetKeys(prefix).machines)
     entries = sorted(found.kvs, key=lambda entry: entry.create_revision)
     return {entry.lease: record for entry in entries if (record := unpack_machine(entry)) is not None}
+
+
+async def read_offers(kv: ClientOperations, prefix: bytes, presences: Iterable[int]) -> dict[int, list[Offer]]:
+    """The offers of a queue to these machines, by presence lease. A machine without an offer is left out."""
+    keys = FleetKeys(prefix)
+    leases = {keys.offers_to(lease): lease for lease in presences}
+    offers: dict[int, list[Offer]] = {}
+    async for entries in pages(kv, keys.offers):
+        for entry in entries:
+            if (offer := unpack_offer(entry)) and (lease := leases.get(entry.key.removesuffix(offer.job_id.encode()))):
+                offers.setdefault(lease, []).append(offer)
+    return offers

@@ -1,6 +1,6 @@
 """Explains in sentences why a job is not running, for `jobs.explain`, `raftkv job show` and the console."""
 
-from typing import Final, NamedTuple, Sequence
+from typing import Final, Mapping, NamedTuple, Sequence
 
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.operations import ClientOperations
@@ -18,7 +18,7 @@ from raftkv.client.recipes.jobs.model.job import (
 from raftkv.client.recipes.jobs.model.label_entries import LABEL, is_label_entry
 from raftkv.client.recipes.jobs.model.options import user_resources
 from raftkv.client.recipes.jobs.model.resources import GPU_MODEL, has_all
-from raftkv.client.recipes.jobs.placement.avoidance import NAMES_LISTED, failed_attempts, listed_machines
+from raftkv.client.recipes.jobs.placement.avoidance import NAMES_LISTED, Failures, failed_attempts, listed_machines
 from raftkv.client.recipes.jobs.placement.reason import why_not_placed
 from raftkv.client.recipes.jobs.placement.records import is_silent, read_machines
 from raftkv.client.recipes.jobs.storage import label_waits
@@ -27,7 +27,7 @@ from raftkv.client.recipes.jobs.storage.runs import read_runs
 from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.recipes.jobs.upkeep.cron import why_waiting
 from raftkv.client.recipes.jobs.worker.drain import read_drained
-from raftkv.client.recipes.jobs.worker.registry import Census, WorkerTable, avoided_among
+from raftkv.client.recipes.jobs.worker.registry import Census, Worker, WorkerTable, avoided_among
 from raftkv.client.sansio.txn import Range
 
 NEEDED_READ: Final = 50
@@ -51,43 +51,7 @@ async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
     """Explain why a job is not running, or return "" if it runs or has succeeded. `prefix` is that of its queue."""
     table = JobTable(kv, prefix)
     if job.state == QUEUED:
-        if await kv.get_kv(table.paused_key) is not None:
-            return "The queue is paused."
-        if job.has_run and (names := await _still_at_work(table, job)):
-            return f"Its last attempt was told to stop, but has not ended yet on {', '.join(names[:NAMES_LISTED])}."
-        others = WorkerTable(table, {})
-        drains, failures = await read_drained(table), await others.failures.read()
-        so_far = f" So far, {failed_attempts(job)}." if job.attempt else ""
-        if why := await why_not_placed(table, job, drains, failures):
-            return why + so_far
-        listed = await others.list()
-        able = [worker for worker in listed if has_all(worker.resources, job.resources)]
-        if job.resources and not able:
-            own = user_resources(job.resources)
-            if not own or any(has_all(worker.resources, own) for worker in listed):
-                return "It needs a worker of `raftkv job work`, and this queue has none for it."
-            return f"No worker has what it needs: {', '.join(map(_shown_resource, own.items()))}."
-        drained = sorted({worker.machine for worker in able} & drains.keys())
-        # A machine of `job work` stays registered for its whole TTL after it has failed.
-        present = {record.name for record in (await read_machines(kv, prefix)).values()}
-        answering = {worker.machine for worker in able if not is_silent(worker.name, worker.resources, present)}
-        silent = sorted({worker.machine for worker in able}.difference(answering, drained))
-        able = [worker for worker in able if worker.machine not in (*drained, *silent)]
-        avoided = avoided_among(await others.awaited(able, job, failures.suspects), job, failures)
-        idle = [worker for worker in able if not worker.jobs]
-        # Workers that are set aside poll instead of registering as idle, so the census has only the busy ones.
-        polling = sum(worker.is_set_aside and worker.machine not in avoided for worker in idle)
-        census = await others.census(job.resources, without={*silent, *(avoided if job.attempt else ())})
-        workers = await _workers_for(table, job, census)
-        workers = workers._replace(total=workers.total + polling)
-        (before,) = await read(
-            kv, Range(prefix + QUEUED_TABLE, prefix + QUEUED_TABLE + queue_name(job), count_only=True)
-        )
-        is_one_left_out = drained or silent or (avoided and job.attempt) or any(one.machine in avoided for one in idle)
-        why = _why_queued(job, before.count, workers, "available " if is_one_left_out else "")
-        absent = {"Drained": drained, "Not answering": silent}
-        why += failures.explain(job, avoided) + so_far
-        return why + "".join(f" {state}: {listed_machines(names)}." for state, names in absent.items() if names)
+        return await _why_queued(table, job)
     if job.follows_cron:
         return await why_waiting(table, job)
     if job.state == SUBMITTED and job.every:
@@ -101,6 +65,64 @@ async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
     if job.state == SUBMITTED:
         return _why_submitted(job)
     return _why_ended(job)
+
+
+async def _why_queued(table: JobTable, job: Job) -> str:
+    """Name the first obstacle of a queued job: the queue, its last attempt, the machines, or the other workers."""
+    if await table.kv.get_kv(table.paused_key) is not None:
+        return "The queue is paused."
+    if job.has_run and (names := await _still_at_work(table, job)):
+        return f"Its last attempt was told to stop, but has not ended yet on {', '.join(names[:NAMES_LISTED])}."
+    registry = WorkerTable(table, {})
+    drains, failures = await read_drained(table), await registry.failures.read()
+    if why := await why_not_placed(table, job, drains, failures):
+        return why + _attempts_so_far(job)
+    listed = await registry.list()
+    able = [worker for worker in listed if has_all(worker.resources, job.resources)]
+    if job.resources and not able:
+        own = user_resources(job.resources)
+        if not own or any(has_all(worker.resources, own) for worker in listed):
+            return "It needs a worker of `raftkv job work`, and this queue has none for it."
+        return f"No worker has what it needs: {', '.join(map(_shown_resource, own.items()))}."
+    return await _why_unclaimed(table, registry, job, able, drains, failures)
+
+
+async def _why_unclaimed(
+    table: JobTable,
+    registry: WorkerTable,
+    job: Job,
+    able: Sequence[Worker],
+    drains: Mapping[str, object],
+    failures: Failures,
+) -> str:
+    """Explain why none of the `able` workers, which have the resources for a queued job, has started it."""
+    machines = {worker.machine for worker in able}
+    drained = sorted(machines & drains.keys())
+    # A machine of `job work` stays registered for its whole TTL after it has failed.
+    present = {record.name for record in (await read_machines(table.kv, table.prefix)).values()}
+    answering = {worker.machine for worker in able if not is_silent(worker.name, worker.resources, present)}
+    silent = sorted(machines.difference(answering, drained))
+    usable = [worker for worker in able if worker.machine not in (*drained, *silent)]
+    avoided = avoided_among(await registry.awaited(usable, job, failures.suspects), job, failures)
+
+    idle = [worker for worker in usable if not worker.jobs]
+    # Workers that are set aside poll instead of registering as idle, so the census has only the busy ones.
+    polling = sum(worker.is_set_aside and worker.machine not in avoided for worker in idle)
+    uncounted = {*silent, *(avoided if job.attempt else ())}
+    workers = await _workers_for(table, job, await registry.census(job.resources, without=uncounted))
+    workers = workers._replace(total=workers.total + polling)
+    index = table.prefix + QUEUED_TABLE
+    (before,) = await read(table.kv, Range(index, index + queue_name(job), count_only=True))
+
+    is_one_left_out = drained or uncounted or any(worker.machine in avoided for worker in idle)
+    why = _describe_position(job, before.count, workers, "available " if is_one_left_out else "")
+    why += failures.explain(job, avoided) + _attempts_so_far(job)
+    absent = {"Drained": drained, "Not answering": silent}
+    return why + "".join(f" {state}: {listed_machines(names)}." for state, names in absent.items() if names)
+
+
+def _attempts_so_far(job: Job) -> str:
+    return f" So far, {failed_attempts(job)}." if job.attempt else ""
 
 
 def _shown_resource(resource: tuple[str, object]) -> str:
@@ -125,7 +147,7 @@ async def _workers_for(table: JobTable, job: Job, census: Census) -> Workers:
     return Workers(census.total, busy, len(census.claims) - len(others), len(others) - busy)
 
 
-def _why_queued(job: Job, before: int, workers: Workers, available: str = "") -> str:
+def _describe_position(job: Job, before: int, workers: Workers, available: str = "") -> str:
     """Explain the wait of a queued job that has `before` jobs ahead of it.
 
     `available` is put before the word "worker" if there are further workers, which are avoided or drained.
