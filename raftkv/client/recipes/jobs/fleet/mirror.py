@@ -7,7 +7,7 @@ read in pieces, in the order of the queue, so that its first jobs start while th
 import asyncio
 from bisect import bisect_left, insort
 from itertools import islice
-from typing import Final, Iterator, NamedTuple
+from typing import Final, Iterator, NamedTuple, TypeVar
 
 from raftkv.client.recipes.base.paging import pages, ranges_of, read
 from raftkv.client.recipes.jobs.model.job import QUEUED, as_id, is_queue_name
@@ -36,6 +36,9 @@ from raftkv.client.recipes.jobs.worker.failing_machines import failures_in, is_a
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Get
 from raftkv.common.units import Revision
+
+Key = TypeVar("Key")
+Value = TypeVar("Value")
 
 READS_AT_ONCE: Final = 16
 """The most requests for documents that are made between two plans."""
@@ -152,7 +155,7 @@ class Mirror:
 
     def _apply(self, entry: KeyValue, *, exists: bool) -> None:
         """Update the copy for one key that was written or deleted. storage/keys.py describes the tables."""
-        table, keys, key = self._table, self._keys, entry.key
+        table, key = self._table, entry.key
         head, slash, name = key[len(table.prefix) :].partition(b"/")
         part = head + slash
         if part == DOCUMENT_TABLE:
@@ -166,9 +169,7 @@ class Mirror:
             job_id = as_id(name.partition(b"/")[0])
             if key.startswith(table.at_work_prefix(job_id)):
                 workers = self._at_work.setdefault(job_id, {})
-                workers[key] = entry.create_revision
-                if not exists:
-                    del workers[key]
+                _set_item(workers, key, entry.create_revision, exists)
                 if not workers:
                     del self._at_work[job_id]
         elif part == SET_ASIDE_TABLE:
@@ -176,18 +177,21 @@ class Mirror:
         elif part == MACHINE_FAILURE_TABLE:
             _set_member(self._suspects, name.decode(errors="replace"), exists and failures_in(entry) > 0)
         elif part == FAILING_TABLE:
-            self._failed_in_a_row[machine := name.decode(errors="replace")] = entry.version
-            if not exists:
-                del self._failed_in_a_row[machine]
+            _set_item(self._failed_in_a_row, name.decode(errors="replace"), entry.version, exists)
         elif key == table.paused_key:
             self.is_paused = exists
         elif key.startswith(table.drained_key("")):
             _set_member(self.drained, name.decode(errors="replace"), exists)
-        elif key.startswith((keys.offers, keys.refusals)):
-            values = self.offers if key.startswith(keys.offers) else self.refusals
-            values[key] = entry
-            if not exists:
-                del values[key]
+        elif part == FLEET_TABLE:
+            self._on_fleet_key(entry, exists=exists)
+
+    def _on_fleet_key(self, entry: KeyValue, *, exists: bool) -> None:
+        """Update the copy for one of the keys that placement/records.py describes."""
+        keys, key = self._keys, entry.key
+        if key.startswith(keys.offers):
+            _set_item(self.offers, key, entry, exists)
+        elif key.startswith(keys.refusals):
+            _set_item(self.refusals, key, entry, exists)
         elif key.startswith(keys.machines):
             self.machines.pop(_lease_in(key), None)
             if exists and (record := unpack_machine(entry)) is not None:
@@ -237,6 +241,13 @@ def _set_member(names: set[str], name: str, is_member: bool) -> None:
         names.add(name)
     else:
         names.discard(name)
+
+
+def _set_item(items: dict[Key, Value], key: Key, value: Value, exists: bool) -> None:
+    if exists:
+        items[key] = value
+    else:
+        items.pop(key, None)
 
 
 def _lease_in(key: bytes) -> int:
