@@ -251,11 +251,7 @@ class JobTable(JobReader):
                 break
             except (LeaseNotFound, TooManyKeys):
                 # A lease of the plans has expired or has too many keys. Drop all of them, and plan again with new ones.
-                granted = [lease for plan in plans for lease in plan.granted]
-                for kept_s in sorted(shared.kept_times):
-                    await self.expiry_leases.retire(kept_s)
-                has_ended = await revoke_all(self.kv, granted) < len(granted)
-                if not (has_ended or shared.kept_times or (shared.placement and await shared.placement.has_closed())):
+                if not await self._drop_leases(plans, shared):
                     raise  # no lease of the plans has expired or is full, so planning again would not help
                 if is_nested and any(plan.new.state == RUNNING for plan in plans):
                     raise  # the missing lease may be that of the claims, and then no retry could succeed
@@ -265,6 +261,14 @@ class JobTable(JobReader):
             await usage.fold(self.kv, self.prefix)
         answers = done.responses[len(done.responses) - len(also) :] if done.succeeded else done.responses
         return Written(done.succeeded or not is_nested, jobs, answers, done.revision)
+
+    async def _drop_leases(self, plans: Sequence[_Plan], shared: _Shared) -> bool:
+        """Give up the leases of a refused transaction. Returns whether one of them may have caused the refusal."""
+        granted = [lease for plan in plans for lease in plan.granted]
+        for kept_s in sorted(shared.kept_times):
+            await self.expiry_leases.retire(kept_s)
+        has_expired = await revoke_all(self.kv, granted) < len(granted)
+        return bool(has_expired or shared.kept_times or (shared.placement and await shared.placement.has_closed()))
 
     async def _plan(self, change: Change, shared: _Shared) -> _Plan:
         """Turn a change into conditions and operations. This grants the leases that the operations need."""
@@ -278,9 +282,9 @@ class JobTable(JobReader):
         new = wanted.signed(self.kv._user_name, old)
         if len(document := new.pack()) > DOCUMENT_BYTES_MAX:  # there is no room for the name of the user
             new, document = wanted, wanted.pack()
-        has_ended, ends_attempt = new.has_ended, old is not None and RUNNING == old.state != new.state
+        ends_attempt = old is not None and RUNNING == old.state != new.state
         # A cluster over its quota accepts the end of a job, of an attempt, or of one worker's part, but no new work.
-        ends_work = old is not None and (change.ends_claim or has_ended or ends_attempt)
+        ends_work = old is not None and (change.ends_claim or ends_attempt or new.has_ended)
         shared.ends_work &= ends_work
         shared.wakes_workers |= new.state == QUEUED or (new.workers > 1 and new.state == RUNNING)
 
@@ -299,33 +303,40 @@ class JobTable(JobReader):
         operations += changed if len(changed) <= ENTRIES_AT_ONCE else await self._without_excess(changed, plan)
 
         # The keys that do not follow from the document.
-        if old and (ends_attempt or (old.workers > 1 and old.state == QUEUED and new.state != RUNNING)):
-            if change.claims is None or len(change.claims) > 1:
-                claims_unchanged, ends_of_claims = await self.end_claims_except(new.id, set())
-                conditions += claims_unchanged
-                operations += ends_of_claims
-            elif change.claims:
-                operations.append(Delete(change.claims[0].key))
-        if new.run_limit or new.progress_limit or new.starts or new.cron or (old and old.starts):
+        if old and (ends_attempt or _interrupts_joining(old, new)):
+            await self._plan_end_of_claims(change.claims, plan)
+        if _may_change_timers(old, new):
             await self._plan_timers(old, plan, shared, ends_work=ends_work)
-        # An attempt has used the resources that its job needs, or the amounts that its machine has given it.
-        if old and ends_attempt and (old.resources or (old.history and "amounts" in old.history[-1])):
+        if old and ends_attempt and _has_usage(old):
             record, is_fold_due = usage.record_of(self.prefix, old, new)
             operations += record
             shared.folds_usage |= is_fold_due
         operations += change.also
 
-        # The other jobs that the change concerns.
+        self._plan_other_jobs(change, plan, again)  # no operation may be added after this
+        return plan
+
+    async def _plan_end_of_claims(self, claims: Sequence[KeyValue] | None, plan: _Plan) -> None:
+        """Add the deletion of the job's claims to a plan. `claims` is None if the caller does not know them."""
+        if claims is None or len(claims) > 1:
+            claims_unchanged, ends_of_claims = await self.end_claims_except(plan.new.id, set())
+            plan.conditions.extend(claims_unchanged)
+            plan.operations.extend(ends_of_claims)
+        elif claims:
+            plan.operations.append(Delete(claims[0].key))
+
+    def _plan_other_jobs(self, change: Change, plan: _Plan, followed: Sequence[str]) -> None:
+        """Add what concerns other jobs: those of the sweep, those that the job follows again, and its waiters."""
+        new = plan.new
         if new.max_failures and new.state in FAILURES and self.on_failure is not None:
             plan.afterwards.append(partial(self.on_failure, new))
-        for other in again:
+        for other in followed:
             plan.afterwards.append(partial(self._check_followed, new, other))
         if change.unless_needed:
-            conditions.append(self.is_not_needed(new.id))
-        elif has_ended:
+            plan.conditions.append(self.is_not_needed(new.id))
+        elif new.has_ended:
             # This read must be the last operation: `_finish` uses its answer to see whether any job waits.
-            operations.append(page(self.need_prefix(new.id), limit=1, keys_only=True))
-        return plan
+            plan.operations.append(page(self.need_prefix(new.id), limit=1, keys_only=True))
 
     async def _finish(
         self, plans: Sequence[_Plan], results: Sequence[OperationResult], revision: Revision
@@ -503,6 +514,20 @@ class JobTable(JobReader):
         # ensures that no other key was created in these ranges meanwhile.
         no_new_key = CreateRevision(prefix, prefix=True) < found.revision + 1
         return [no_new_key], [Delete(run[0], run[-1] + b"\0") for run in runs]
+
+
+def _interrupts_joining(old: Job, new: Job) -> bool:
+    """Whether a queued job for several workers changes without starting. Some of them may have claimed it already."""
+    return old.workers > 1 and old.state == QUEUED and new.state != RUNNING
+
+
+def _may_change_timers(old: Job | None, new: Job) -> bool:
+    return bool(new.run_limit or new.progress_limit or new.starts or new.cron or (old and old.starts))
+
+
+def _has_usage(running: Job) -> bool:
+    """Whether an attempt uses resources: those that its job needs, or the amounts that its machine has given it."""
+    return bool(running.resources or (running.history and "amounts" in running.history[-1]))
 
 
 def _ends_first_wait(old: Job, new: Job) -> bool:
