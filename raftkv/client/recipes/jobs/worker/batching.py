@@ -196,16 +196,20 @@ class Batcher:
         Returns False if it changed nothing, because the queue is paused, the machine is drained, or a more urgent job
         was queued.
         """
-        reporting = [part for part in parts if part.end is not None]
         ends = [part.end for part in parts if part.end is not None]
         if self._ahead is not None and (self._ahead.has_ended or self._is_stopped()):
             self.forget()
-        ahead = self._ahead
-        if ahead is None:
-            if ends:
-                _assign_results(reporting, await self._table.write_batch(ends))
-            return True
+        if self._ahead is not None:
+            return await self._report_and_claim(parts, ends, self._ahead)
+        if ends:
+            _assign_results(parts, await self._table.write_batch(ends))
+        return True
 
+    async def _report_and_claim(self, parts: Sequence[_Part], ends: Sequence[Change], ahead: ReadAhead) -> bool:
+        """Send a transaction that also claims jobs and reads ahead. The result is that of `_exchange`.
+
+        Every claim that may have been made gets a handler or is given back, also after an error or a cancellation.
+        """
         reserved = self._slots.reserve(min(ahead.ready, self._size), lent=sum(part.lends_slot for part in parts))
         unused: dict[bytes, tuple[str, Revision]] = {}
         """The claims that may exist but have no handler, by key.
@@ -235,13 +239,15 @@ class Batcher:
             if not written.succeeded:
                 self.forget()
                 return False
-            _assign_results(reporting, written)
+            _assign_results(parts, written)
+
             if ahead.lease.valid_for > 0:  # the lease may have expired before the answer arrived
                 for key, job in begun.items():
                     if self._slots.run(self._starter.started(job, key, ahead.lease)):
                         del unused[key]
             for part in parts:
                 part.has_claimed = len(unused) < len(begun)
+
             if claims:
                 ahead.on_batch(jobs, begun.values())
             ahead.on_answers([answer for answer in written.answers if isinstance(answer, RangeResult)])
@@ -276,6 +282,7 @@ def _event_at_end(task: "asyncio.Task[None]") -> "asyncio.Event":
     return event
 
 
-def _assign_results(reporting: Sequence[_Part], written: Written) -> None:
+def _assign_results(parts: Sequence[_Part], written: Written) -> None:
+    reporting = [part for part in parts if part.end is not None]
     for part, job in zip(reporting, written.jobs, strict=False):  # the remaining results belong to the claims
         part.written = job

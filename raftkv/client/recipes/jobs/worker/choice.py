@@ -163,6 +163,8 @@ class JobChoice(EntryChoice):
         last_upkeep, paused, failures, drained, *found = ranges_of(done)
         just_written = found.pop(len(likely)).kvs if is_guessing else []
         documents, (first, *behind) = found[: len(likely)], found[len(likely) :]
+
+        # The jobs that were passed over earlier count only if this read has started behind them.
         others = [*self._others] if done.succeeded and start else []
         self._passed_priority = self._passed_priority if others else b""
         queued, start = await self._find_candidates(first, skipped, others, wants_all_kinds=from_start)
@@ -170,25 +172,37 @@ class JobChoice(EntryChoice):
             self._tidy = Deadline(TIDY_S)
             await self.kinds.first_of_each()
 
-        shared, singles = None, list(takewhile(is_single, queued))
-        if len(singles) < len(queued):
-            if random_below(self.spread) >= len(singles):  # the single jobs ahead of it are left to other workers
-                shared, singles = queued[len(singles)], []
-        elif behind:
-            singles = list(filter(is_single, self._to_try(await self._entries_of(behind[0], []), skipped))) or singles
+        # Choose among the candidates, and prefer a job whose document this request has brought.
+        shared, singles = await self._shared_or_singles(queued, behind, skipped)
         near = singles[: self.spread]
         self._start, self._others, self._first = start, others, queued[0].key if queued else b""
         known = [kv for entry, each in zip(likely, documents, strict=True) if entry in near for kv in each.kvs]
-        # A job whose document was read before its turn keeps its place among the candidates.
+        # A job whose document was read ahead keeps its place among the candidates.
         taken = [entry for entry in likely if entry in near]
         self.on_read([entry for entry in singles if entry not in taken], done.revision, is_quiet=done.succeeded)
         job = self._first_queued(known) or await self._read_job(just_written)
+
         count = failures_in(failures.kvs[0]) if failures.kvs else 0
         last = last_upkeep.kvs[0] if last_upkeep.kvs else None
         is_outranked = not self._first.startswith(self._passed_priority)
         return QueueView(
             queued, shared, job, last, done.revision, bool(paused.kvs), count, others, is_outranked, bool(drained.kvs)
         )
+
+    async def _shared_or_singles(
+        self, queued: Sequence[KeyValue], behind: Sequence[RangeResult], skipped: SkippedJobs
+    ) -> tuple[KeyValue | None, list[KeyValue]]:
+        """Return either the entry of a job for several workers to join, or the entries of single jobs to try.
+
+        `behind` has the answers to `_reads_behind`.
+        """
+        singles = list(takewhile(is_single, queued))
+        if len(singles) < len(queued):
+            if random_below(self.spread) >= len(singles):  # the single jobs ahead of it are left to other workers
+                return queued[len(singles)], []
+        elif behind:
+            singles = list(filter(is_single, self._to_try(await self._entries_of(behind[0], []), skipped))) or singles
+        return None, singles
 
     async def _find_candidates(
         self, found: RangeResult, skipped: SkippedJobs, others: list[Mapping[str, Any]], *, wants_all_kinds: bool

@@ -9,7 +9,7 @@ from typing import Final, Sequence
 
 from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.idle_workers import IdleWorker, wake_workers
-from raftkv.client.recipes.base.waiting import wait_keys
+from raftkv.client.recipes.base.waiting import Deadline, wait_keys
 from raftkv.client.recipes.jobs.model import job as job_model
 from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.recipes.jobs.upkeep.settling import Upkeep
@@ -21,6 +21,7 @@ from raftkv.client.recipes.jobs.worker.registry import WorkerTable
 from raftkv.client.recipes.jobs.worker.starting import JobStarter, StartedJob
 from raftkv.client.recipes.jobs.worker.work_call import WorkCall, claiming_for, is_claiming_stopped
 from raftkv.client.results import KeyValue
+from raftkv.common.units import Revision
 from raftkv.errors import NoSpace, NotAcquired
 
 RACES_MAX: Final = 20
@@ -93,13 +94,7 @@ class JobWaiter:
             if view.failures >= FAILURES_MAX and await self._leave_if_set_aside(idle, view, skipped):
                 continue
 
-            # A job that avoids this machine is left to another one, and this worker chooses again.
-            if view.job is not None and await self._workers.leave_to_others(view.job, self._starter.worker, idle):
-                skipped.add_one(self._choice.entry_of(view.job))
-                continue
-
-            # A job does not start until the worker of its previous attempt has stopped working on it.
-            if view.job is not None and view.job.has_run and await self._starter.is_still_worked_on(view.job):
+            if view.job is not None and await self._must_skip(view.job, idle):
                 skipped.add_one(self._choice.entry_of(view.job))
                 continue
 
@@ -113,29 +108,46 @@ class JobWaiter:
             is_delegated = idle.is_coordinator and await self._delegate(idle, view, queued)
             if call is not None and queued and await self._claim_in_batch(call, view, lease, is_delegated):
                 return None
-            if queued and not is_delegated:
-                if (started := await self._try_claim(view, idle, skipped)) is not None:
-                    return started
-                # Usually another worker was faster. But the claim of a damaged job would fail forever, so check for
-                # that.
-                races += 1
-                if races % RACES_BEFORE_CHECK == 0:
-                    await self._choice.skip_if_stale(queued[0], skipped)
-                    # A new job can reuse the id of a removed job whose worker is still working on it.
-                    if view.job is not None and await self._starter.is_still_worked_on(view.job):
-                        skipped.add_one(self._choice.entry_of(view.job))
-                # A timeout of 0 has always passed, but one lost race does not prove that no job is available.
-                if deadline.has_passed and (deadline.timeout_s or races > RACES_MAX):
-                    raise NotAcquired("no job could start in time")
+            if is_delegated or not queued:
+                woken_at = await self._wait_for_work(idle, view, has_left_jobs=bool(queued or skipped))
+                skipped.clear()  # enough workers for a skipped job may have arrived meanwhile
                 continue
 
-            # There is no job for this worker now.
-            if deadline.has_passed:
-                raise NotAcquired("the queue is paused" if view.is_paused else "no job could be claimed in time")
-            # Nothing writes the wake-up key if delegated or skipped jobs stay queued, so the coordinator then polls.
-            needs_upkeep = bool(queued or skipped) or self._upkeep.is_needed
-            woken_at = await idle.wait(view.revision, needs_upkeep=needs_upkeep, has_work_for_others=bool(view.others))
-            skipped.clear()  # enough workers for a skipped job may have arrived meanwhile
+            if (started := await self._try_claim(view, idle, skipped)) is not None:
+                return started
+            races += 1
+            await self._on_lost_race(races, view, skipped, deadline)
+
+    async def _must_skip(self, job: job_model.Job, idle: IdleWorker) -> bool:
+        """Whether this worker has to choose another job."""
+        # A job that avoids this machine is left to another one.
+        if await self._workers.leave_to_others(job, self._starter.worker, idle):
+            return True
+        # A job does not start until the worker of its previous attempt has stopped working on it.
+        return job.has_run and await self._starter.is_still_worked_on(job)
+
+    async def _wait_for_work(self, idle: IdleWorker, view: QueueView, *, has_left_jobs: bool) -> Revision:
+        """Sleep while there is no job for this worker. `has_left_jobs` means that it has delegated or skipped some.
+
+        Returns `woken_at` for the next read of the queue. Raises NotAcquired after the deadline.
+        """
+        if idle.deadline.has_passed:
+            raise NotAcquired("the queue is paused" if view.is_paused else "no job could be claimed in time")
+        # Nothing writes the wake-up key if delegated or skipped jobs stay queued, so the coordinator then polls.
+        needs_upkeep = has_left_jobs or self._upkeep.is_needed
+        return await idle.wait(view.revision, needs_upkeep=needs_upkeep, has_work_for_others=bool(view.others))
+
+    async def _on_lost_race(self, races: int, view: QueueView, skipped: SkippedJobs, deadline: Deadline) -> None:
+        """Prepare the next try after `races` claims have failed. Raises NotAcquired if there is to be none."""
+        # Usually another worker was faster. But the claim of a damaged job would fail forever, so check for that.
+        if races % RACES_BEFORE_CHECK == 0:
+            await self._choice.skip_if_stale(view.queued[0], skipped)
+            # A new job can reuse the id of a removed job whose worker is still working on it.
+            if view.job is not None and await self._starter.is_still_worked_on(view.job):
+                skipped.add_one(self._choice.entry_of(view.job))
+        # A timeout of 0 has always passed, but one lost race does not prove that no job is available.
+        if deadline.has_passed and (deadline.timeout_s or races > RACES_MAX):
+            raise NotAcquired("no job could start in time")
 
     async def _claim_in_batch(self, call: WorkCall, view: QueueView, lease: LeaseHandle, is_delegated: bool) -> bool:
         """Claim jobs for all free slots of a call of `work`, if the queued jobs allow it.
