@@ -131,6 +131,12 @@ def in_order(items: Sequence[KeyValue], prefix: bytes) -> list[KeyValue]:
     return sorted(items, key=lambda item: (item.key[start : start + 10], excess_claims(item)))
 
 
+def _includes_next_item(head: Sequence[KeyValue], prefix: bytes) -> bool:
+    """Whether `in_order` would put no later item before all of `head`, the first unclaimed items by key."""
+    priority_ends = len(prefix) + 2 + 10
+    return any(not excess_claims(item) or item.key[:priority_ends] != head[0].key[:priority_ends] for item in head)
+
+
 def excess_claims(item: KeyValue) -> int:
     """By how many claims the item exceeds CLAIMS_BEFORE_DEMOTION, or 0."""
     return max(item.version - 1 - CLAIMS_BEFORE_DEMOTION, 0)
@@ -630,9 +636,8 @@ class AsyncQueue(AsyncWorkQueue):
             unclaimed += [item for item in free if item not in poisoned]
             # Items that have failed often may fill the whole page. Fresh items of the same priority go before them, so
             # read on until one is found, or the priority or the queue ends.
-            first = unclaimed and unclaimed[0].key[: length + 10]
-            is_found = any(not excess_claims(item) or item.key[: length + 10] != first for item in unclaimed)
-            if is_found or not (items.more or len(seen) < len(items.kvs)):
+            is_last_page = not items.more and len(seen) == len(items.kvs)
+            if is_last_page or _includes_next_item(unclaimed, self._prefix):
                 # Claimed items are at the head of the queue, so the next read has to be long enough to pass them.
                 self._read_max = min(ITEMS_READ + 2 * len(taken), ITEMS_READ_MAX)
                 return Unclaimed(in_order(unclaimed, self._prefix), is_any_claimed, done.revision, done.succeeded)
