@@ -14,7 +14,7 @@ There are four kinds of runs. Each kind stores the facts that are shown here bes
 import json
 import re
 from contextlib import suppress
-from typing import Final, NamedTuple, Sequence
+from typing import Final, Mapping, NamedTuple, Sequence
 
 from raftkv.client.recipes.base.adapter import runtime_of
 from raftkv.client.recipes.base.operations import ClientOperations
@@ -296,6 +296,8 @@ async def _read_torchft(kv: ClientOperations, found: FoundRun) -> RendezvousRun:
     records: dict[bytes, bytes] | None = None
     with suppress(PermissionDenied):  # a user who may read only the round still sees the round
         records = {key.key: key.value for key in await kv.get_prefix(generation.prefix)}
+
+    # The cases, in order: the job is closed, has no quorum record, has finished, or goes on.
     if records and generation.closed_key in records and not await _has_old_lighthouse(kv, found.run):
         reason = records[generation.closed_key].decode(errors="replace")
         return RendezvousRun(found.run, TORCHFT, 0, "closed", 0, 0, [], reason)
@@ -303,20 +305,15 @@ async def _read_torchft(kv: ClientOperations, found: FoundRun) -> RendezvousRun:
         state = await state_by_lease(kv, keys[b"life"], "waiting") if b"life" in keys else GONE
         cause = "no lighthouse is connected; the job goes on if one comes back" if state == GONE else ""
         return RendezvousRun(found.run, TORCHFT, 0, state, 0, 0, [], cause)
+
     options, last = Quorum.read({name: key.value for name, key in keys.items()})
     calls = {name.removeprefix(REPLICA).decode(): key.value for name, key in keys.items() if name.startswith(REPLICA)}
-    names = [*sorted(last.calls), *sorted(calls.keys() - last.calls.keys())]
     has_ended = records == {} and SUCCEEDED in keys and not any(name.startswith(LEAD + b"/") for name in keys)
-    absent = "finished" if has_ended else "missing"
-    replicas = []
-    for rank, name in enumerate(names):
-        state = absent if name not in calls else "waiting" if last.awaits(name, calls[name]) else "present"
-        member = read_member((calls.get(name) or last.calls.get(name, b""))[CALL_BYTES:])
-        shown = f"{name} at {member.address.removeprefix('http://')}" if member.address else name
-        replicas.append(Participant(rank if name in last.calls else None, shown, state))
+    replicas = _torchft_replicas(last, calls, absent="finished" if has_ended else "missing")
     if has_ended:
         size = options.min_replicas, max(options.min_replicas, len(replicas))
         return RendezvousRun(found.run, TORCHFT, last.number, "ended", *size, replicas)
+
     replicas += unseen(options.min_replicas - len(replicas))
     following = next_quorum({name: Replica(call, 0) for name, call in calls.items()}, last, options, 0, 0)
     cause = ""
@@ -326,6 +323,18 @@ async def _read_torchft(kv: ClientOperations, found: FoundRun) -> RendezvousRun:
     state = await state_by_lease(kv, keys[b"life"], "running" if is_running else "waiting")
     size = options.min_replicas, len(replicas)
     return RendezvousRun(found.run, TORCHFT, last.number, state, *size, replicas, cause)
+
+
+def _torchft_replicas(last: Quorum, calls: Mapping[str, bytes], absent: str) -> list[Participant]:
+    """The replicas of the last quorum by rank, then the others. A replica without a call gets the state `absent`."""
+    names = [*sorted(last.calls), *sorted(calls.keys() - last.calls.keys())]
+    replicas = []
+    for rank, name in enumerate(names):
+        state = absent if name not in calls else "waiting" if last.awaits(name, calls[name]) else "present"
+        member = read_member((calls.get(name) or last.calls.get(name, b""))[CALL_BYTES:])
+        shown = f"{name} at {member.address.removeprefix('http://')}" if member.address else name
+        replicas.append(Participant(rank if name in last.calls else None, shown, state))
+    return replicas
 
 
 def _starting_with(start: bytes, prefix: str) -> Bounds:
