@@ -7,8 +7,8 @@ protocol cannot report errors. So when a request fails for good, the proxy close
 Most writes have no answer, and the client takes them as done. They are executed even if the client has disconnected.
 
 A blocking pop of a queue is a WAIT and then a QUEUE_POP, which fails if the queue is empty. So the clients that wait
-for a queue, through any proxy, take turns: only one at a time learns that there is an item. A client's turn ends with
-its next request.
+for a queue, through any proxy, need a reservation: only one at a time learns that there is an item. A client's
+reservation ends with its next request.
 
 Each rank of a job waits for the addresses of all ranks, and then reads them. The proxy decodes such a list of keys
 once, and clients that ask for it at the same time share their requests to the cluster.
@@ -43,7 +43,7 @@ BACKLOG_BYTES_MAX: Final = 8 * 1024 * 1024  # reading pauses while a connection'
 REQUEST_BYTES: Final = 1024  # what each request adds to the backlog besides its own bytes
 # The longest wait for a cancelled WAIT to leave the queue's lock, which is slow while the cluster has no majority.
 CANCEL_S: Final = 1.0
-TURN_S: Final = 5.0  # a client that was told of an item but does not pop it loses its turn after this time
+RESERVATION_S: Final = 5.0  # how long an item is reserved for a client that was told of it but does not pop it
 
 (VALIDATE, SET, COMPARE_SET, GET, ADD, CHECK, WAIT, NUM_KEYS, DELETE_KEY, APPEND, MULTI_GET, MULTI_SET) = range(12)
 (CANCEL_WAIT, PING, QUEUE_PUSH, QUEUE_POP, QUEUE_LEN, LIST_KEYS, BARRIER) = range(12, 19)
@@ -201,7 +201,7 @@ class _ProxyConnection:
         self._has_requests, self._has_room = asyncio.Event(), asyncio.Event()
         self._has_ended = False  # no more requests come
         self._waiting: tuple[_Request, _KeyList | None] | None = None  # the last wait
-        self._turn: _Turn | None = None
+        self._reservation: _PopReservation | None = None
 
     async def run(self) -> None:
         """Execute requests until the connection has ended and its writes are done, or until one fails."""
@@ -219,7 +219,7 @@ class _ProxyConnection:
             _log_closed(f"its request failed: {explained(error)}")
         finally:
             receiving.cancel()
-            self._end_turn()
+            self._end_reservation()
 
     async def _execute(self, request: _Request) -> None:
         async def answer() -> None:
@@ -231,14 +231,14 @@ class _ProxyConnection:
         if request.is_cancelled:
             return
         if request.is_wait:
-            self._end_turn()  # this wait may need a new turn at the same queue
+            self._end_reservation()  # this wait may need a new reservation of the same queue
         request.task = asyncio.get_running_loop().create_task(answer())
         try:
             await asyncio.wait([request.task])
         finally:
             request.cancel()
         if not request.is_wait:
-            self._end_turn()
+            self._end_reservation()
         if not request.task.cancelled():
             request.task.result()
 
@@ -288,10 +288,10 @@ class _ProxyConnection:
 
         self._add_request(encoded)
 
-    def _end_turn(self) -> None:
-        turn, self._turn = self._turn, None
-        if turn is not None:
-            turn.end()
+    def _end_reservation(self) -> None:
+        reservation, self._reservation = self._reservation, None
+        if reservation is not None:
+            reservation.end()
 
     # Reading.
 
@@ -420,15 +420,15 @@ class _ProxyConnection:
             if len(keys) != 1:
                 await asked.wait.run(lambda: self._store.wait(keys, FOREVER_S))
             elif await self._store._wait_for_value_or_item(keys[0], FOREVER_S):
-                self._turn = await self._take_turn(keys[0])
+                self._reservation = await self._reserve_pop(keys[0])
             return _READY
 
         self._waiting = self._add_request(wait, is_wait=True), asked
 
-    async def _take_turn(self, key: bytes) -> "_Turn":
-        """Wait until it is this client's turn, and the queue has an item."""
+    async def _reserve_pop(self, key: bytes) -> "_PopReservation":
+        """Wait until this client has the reservation, and the queue has an item."""
         while True:
-            lock = self._store._turn(key)
+            lock = self._store._pop_lock(key)
             try:
                 await lock.acquire()
                 break
@@ -437,14 +437,14 @@ class _ProxyConnection:
                 if not (is_temporary(error) or isinstance(error, LockLost)):
                     raise
             await asyncio.sleep(PAUSE_S)
-        turn = _Turn(lock)
+        reservation = _PopReservation(lock)
         try:
             await self._store._wait_for_value_or_item(key, FOREVER_S)
         except BaseException:
-            turn.end()
+            reservation.end()
             raise
-        turn.limit()
-        return turn
+        reservation.limit()
+        return reservation
 
     async def _cancel_wait(self) -> None:
         waiting, self._waiting = self._waiting, None
@@ -453,7 +453,7 @@ class _ProxyConnection:
             request.cancel()
             if request.task is not None and not request.task.done():
                 await asyncio.wait([request.task], timeout=CANCEL_S)
-            self._end_turn()
+            self._end_reservation()
             # torch's error lists all keys of the wait, whether they exist or not. So log the missing keys.
             if asked is not None and len(asked.keys) > 1 and not asked.was_reported:
                 asked.was_reported = True
@@ -525,7 +525,7 @@ def _log_closed(cause: str) -> None:
     logger.warning("a connection is closed, and torch opens no other, so this rank has lost its store: %s", cause)
 
 
-class _Turn:
+class _PopReservation:
     """A client's exclusive right to pop the next item of a queue, held as a lock in the cluster."""
 
     _releases: Final[set[asyncio.Task[None]]] = set()  # the event loop keeps only weak references to tasks
@@ -536,11 +536,11 @@ class _Turn:
         self._has_ended = False
 
     def limit(self) -> None:
-        """End the turn after TURN_S at the latest."""
-        self._timer = asyncio.get_running_loop().call_later(TURN_S, self.end)
+        """End the reservation after RESERVATION_S at the latest."""
+        self._timer = asyncio.get_running_loop().call_later(RESERVATION_S, self.end)
 
     def end(self) -> None:
-        """Let the next client have its turn."""
+        """Let the next client have the reservation."""
         if self._timer is not None:
             self._timer.cancel()
         if not self._has_ended:

@@ -395,7 +395,7 @@ class AsyncFollow(_Following):
                 each.task.get_loop().call_soon_threadsafe(each.task.cancel)  # the collector can run in any thread
 
     def _current(self) -> _Copy | None:
-        """Also apply the changes that have arrived, without waiting for the turn of the task that does so."""
+        """Also apply the changes that have arrived, without waiting for the task that does so."""
         shown = super()._current()
         if shown is not None and shown.watch is not None:
             for batch in cast("AsyncWatch", shown.watch)._received():

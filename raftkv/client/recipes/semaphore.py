@@ -29,7 +29,7 @@ from raftkv.errors import InvalidRequest, LockLost, NotAcquired
 WATCHED_MAX = 1_000
 RECHECK_S = 1.0
 SHORT_QUEUE = 20  # a semaphore with at most this many keys is read in one request
-TURN_S = 0.1
+GIVE_WAY_S = 0.1
 """The time that a waiter gives each of those ahead of it to take a free share, even after its own timeout.
 
 If all entered at once, only one transaction of each round would succeed. The limit is for a waiter that has failed.
@@ -253,7 +253,7 @@ class AsyncSemaphore(AsyncAcquirable):
             put = Put(waiting, self._value, lease=lease.id)
             done = await self._kv.txn().if_(missing(waiting)).then(put).else_(Get(waiting)).commit()
             queued = done.revision if done.succeeded else ranges_of(done)[0].kvs[0].create_revision
-        place.token = await self._wait_turn(place, queued, deadline)
+        place.token = await self._wait_for_share(place, queued, deadline)
         if not place.token:
             raise self._not_free(deadline)
 
@@ -281,20 +281,20 @@ class AsyncSemaphore(AsyncAcquirable):
         finally:
             await super()._withdraw(place)
 
-    async def _wait_turn(self, place: OwnerPlace, queued: Revision, deadline: Deadline) -> Revision:
+    async def _wait_for_share(self, place: OwnerPlace, queued: Revision, deadline: Deadline) -> Revision:
         """Wait for a share, and return its fencing token, or 0 at the deadline. Raises LockLost."""
         lease, waiting = place.lease, self._waiting_key(place)
         gives_way, has_warned = True, deadline.is_short
         while True:
-            found = await self._read_at_turn(waiting, queued, lease, deadline)
+            found = await self._read_when_first(waiting, queued, lease, deadline)
             status = semaphore_status(self._prefix, found)
             _, ahead = blockers(status, waiting)
             fitting = fitting_waiters(status, waiting)
             entering = [key for key in fitting if key != waiting]
             if entering and gives_way and self._has_room(status):
                 # Those waiters are about to enter, or to leave because their time is over.
-                turn = Deadline(TURN_S * len(entering))
-                gives_way = bool(await wait_keys(self._kv, entering[-1:], until="deleted", deadline=turn, lease=lease))
+                grace = Deadline(GIVE_WAY_S * len(entering))
+                gives_way = bool(await wait_keys(self._kv, entering[-1:], until="deleted", deadline=grace, lease=lease))
             elif waiting in fitting:
                 if moved := await self._move(waiting, place.key, lease, status.revision):
                     lease.check()
@@ -306,7 +306,7 @@ class AsyncSemaphore(AsyncAcquirable):
                 await self._wait_for_change(found, ahead, status.waiting[0].key == waiting, lease, deadline)
                 gives_way = True
 
-    async def _read_at_turn(
+    async def _read_when_first(
         self, waiting: bytes, queued: Revision, lease: LeaseHandle, deadline: Deadline
     ) -> RangeResult:
         """Read all keys of the semaphore. In a long queue, first wait for the predecessor or the deadline."""

@@ -74,7 +74,7 @@ class Puller:
         self._receiver.call(lambda: self._cancel(queue))
 
     def ack(self, tag: str) -> None:
-        """Acknowledge a message. It is deleted in the next turn of the puller's loop."""
+        """Acknowledge a message. It is deleted in the next exchange with the cluster."""
         if (held := self.held.pop(tag, None)) is not None:
             self._done.append(held)
             self.wake_up()
@@ -140,8 +140,8 @@ class Puller:
     async def _run(self) -> None:
         while True:
             self._wake.clear()
-            self._is_woken = False  # reset before the turn, so that no later wake-up is missed
-            if await self._turn():
+            self._is_woken = False  # reset before the exchange, so that no later wake-up is missed
+            if await self._exchange():
                 for _ in range(PAUSES_MAX):  # wait for more room: larger batches cost the cluster less
                     if self._prefetch_count - len(self.held) >= min(self._prefetch_count // 4, 8):
                         break
@@ -164,18 +164,18 @@ class Puller:
                 async with asyncio.timeout(ACK_DELAY_S):
                     await self._wake.wait()
 
-    async def _turn(self) -> bool:
+    async def _exchange(self) -> bool:
         """Settle messages, and take new ones. Returns whether any request was sent.
 
         The requests are sent together, so that they can share an entry of the log.
         """
         requests = [self._settle_or_wait()] if self._done or self._returned else []
         places = self._prefetch_count - len(self.held) if self._prefetch_count else AHEAD_MAX - len(self._unseen)
-        # More takes than the client has lanes would wait for each other. The other queues come first in the next turn.
+        # More takes than the client has lanes would wait for each other. The other queues come first next time.
         takes_max = 0 if self._returned else min(max(places, 0), LANES_MAX)
         sources = [source for source in self._sources.values() if source.may_have_messages][:takes_max]
         for source in sources:
-            # move it to the end, so that queues take turns
+            # move it to the end, so that queues are served round-robin
             self._sources[source.queue] = self._sources.pop(source.queue)
             requests.append(self._take(source, min(places // len(sources), KEYS_MAX)))
         await asyncio.gather(*requests)
@@ -232,7 +232,7 @@ class Puller:
             if not source.no_ack:
                 self._unseen.add(delivery.tag)
             self._receiver.deliver(delivery)
-        # The watch reports the removals only later. Drop them now, or the next turn would ask for these messages again.
+        # The watch reports the removals only later. Drop them now, or the next take would ask for these messages again.
         if taken:
             for pair in taken:
                 source.found.pop(pair.key.rpartition(b"/")[2], None)

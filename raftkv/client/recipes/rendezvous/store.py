@@ -652,7 +652,7 @@ class AsyncStore(PickledByArguments):
             raise await self._timeout_error([key])
         return found.kvs[0] is None
 
-    def _turn(self, key: Bytes) -> "AsyncLock":
+    def _pop_lock(self, key: Bytes) -> "AsyncLock":
         """Return the lock that lets one client at a time wait for an item of this queue and then pop it."""
         from raftkv.client.recipes.lock import AsyncLock
 

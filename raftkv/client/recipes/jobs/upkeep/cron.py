@@ -97,7 +97,7 @@ class CronCheck:
         )
         if not (first.kvs or beacon.kvs):
             return 0
-        if not self._is_leader and not _is_turn_of_worker(timer.kvs, clock.kvs):
+        if not self._is_leader and not _may_worker_check(timer.kvs, clock.kvs):
             return 0
         revision, self._now = timer.revision, time()
         entries = [entry async for found in pages(table.kv, table.prefix + CRON_JOB_TABLE) for entry in found]
@@ -269,7 +269,7 @@ class CronCheck:
                 return
 
 
-def _is_turn_of_worker(timers: Sequence[KeyValue], clocks: Sequence[KeyValue]) -> bool:
+def _may_worker_check(timers: Sequence[KeyValue], clocks: Sequence[KeyValue]) -> bool:
     """Whether this worker may make the check: one is due, and no clock that differs from its own has precedence."""
     if timers and timers[0].value != _INCOMPLETE:
         return False

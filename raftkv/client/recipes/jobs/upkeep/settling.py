@@ -148,7 +148,7 @@ class Upkeep:
             return False
         last = LastUpkeep(0.0, "") if last_upkeep is None else unpack_last_upkeep(last_upkeep)
         noted: Revision = 0
-        # If another program uses this key, the workers cannot take turns, and each keeps its own cursor.
+        # If another program uses this key, the workers cannot share a cursor, and each keeps its own.
         if last is not None:
             self._cursor = last.cursor
             noted = await self._record_upkeep(0 if last_upkeep is None else last_upkeep.mod_revision)

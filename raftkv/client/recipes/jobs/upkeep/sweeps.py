@@ -27,7 +27,7 @@ from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Delete, ModRevision, nested
 
-TURN_S: Final = 10.0
+TAKEOVER_S: Final = 10.0
 """How long a worker waits for another worker to cancel a sweep before it does so itself."""
 REQUESTS_AT_ONCE: Final = 100
 WAITS_MAX: Final = 4
@@ -58,7 +58,7 @@ class Sweeps:
     async def on_failure(self, job: Job) -> None:
         """Check the failure count of a sweep after this client has recorded the failure of one of its jobs."""
         table, name = self._table, UNCHECKED_TABLE + sweep_name(job) + b"/"
-        own, deadline = table.prefix + name + job.id.encode(), Deadline(TURN_S)
+        own, deadline = table.prefix + name + job.id.encode(), Deadline(TAKEOVER_S)
         # In a broken sweep all workers fail together. The one with the oldest request for a check cancels the jobs. The
         # others wait for it, so that they start no more jobs. An upkeep (NO_WORKER) must not wait, because it has other
         # queues to serve.

@@ -90,7 +90,7 @@ class Batcher:
         self._partition = Partition()
         self._ahead: ReadAhead | None = None
         self._waiting: list[_Part] = []
-        self._turn = threading.Condition()
+        self._condition = threading.Condition()
         self._is_sending = False
         self.task: asyncio.Task[None] | None = None
         """With asyncio, the task that sends the latest batch. Cancelling one of the waiters does not cancel it."""
@@ -126,13 +126,13 @@ class Batcher:
 
     async def _join(self, part: _Part) -> _Part:
         """Wait until a batch has included `part`. Raises the batch's error if a repetition may succeed."""
-        with self._turn:
+        with self._condition:
             self._waiting.append(part)
         try:
             while not part.is_done:
                 await (self._send_in_thread(part) if is_blocking(self._table.kv) else self._send_in_task())
         except BaseException:
-            with self._turn:
+            with self._condition:
                 if part in self._waiting:
                     self._waiting.remove(part)
             raise
@@ -154,21 +154,21 @@ class Batcher:
 
     async def _send_in_thread(self, part: _Part) -> None:
         """Wait for the batch in flight. If it did not include `part`, send the next batch for all waiting threads."""
-        with self._turn:
-            self._turn.wait_for(lambda: part.is_done or not self._is_sending)
+        with self._condition:
+            self._condition.wait_for(lambda: part.is_done or not self._is_sending)
             if part.is_done:
                 return
             self._is_sending = True
         try:
             await self._send()
         finally:
-            with self._turn:
+            with self._condition:
                 self._is_sending = False
-                self._turn.notify_all()
+                self._condition.notify_all()
 
     async def _send(self) -> None:
         """Send the waiting parts as one batch, and mark each part as done, with its result or its error."""
-        with self._turn:
+        with self._condition:
             parts, self._waiting = self._waiting[: self._size], self._waiting[self._size :]
         try:
             while parts and not await self._exchange(parts):
