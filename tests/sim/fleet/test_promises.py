@@ -10,7 +10,7 @@ from raftkv.client.recipes.jobs.fleet import placer
 from raftkv.client.recipes.jobs.fleet.starting import Started
 from raftkv.client.recipes.jobs.model.job import Job, machine_of
 from raftkv.client.recipes.jobs.placement.avoidance import Failures
-from raftkv.client.recipes.jobs.placement.pool_turns import PoolTurns, demand_of, turn_in_pool
+from raftkv.client.recipes.jobs.placement.pool_order import PoolOrder, demand_of, precedence_in_pool
 from raftkv.client.recipes.jobs.placement.reason import why_not_placed
 from raftkv.client.recipes.jobs.queries import explain
 from raftkv.client.recipes.jobs.storage.runs import read_runs
@@ -113,15 +113,15 @@ def changed_job(**schedule):
 
 
 def jobs_ask_the_pool_without_room(patch):
-    on_placed = PoolTurns.on_placed
-    patch(PoolTurns, "on_placed", lambda turns, one: on_placed(turns, one)._replace(fits_now=True))
+    on_placed = PoolOrder.on_placed
+    patch(PoolOrder, "on_placed", lambda order, one: on_placed(order, one)._replace(fits_now=True))
 
 
 def jobs_without_a_grant_come_last(patch):
-    def turn(turn, kind, pool):
-        return turn_in_pool(turn, kind, pool) if demand_of(kind, pool) else (turn[0], 1, 0, *turn[1:])
+    def precedence(key, kind, pool):
+        return precedence_in_pool(key, kind, pool) if demand_of(kind, pool) else (key[0], 1, 0, *key[1:])
 
-    patch(placer, "turn_in_pool", turn)
+    patch(placer, "precedence_in_pool", precedence)
 
 
 def each_job_with_an_offer_is_called_the_next_one(patch):

@@ -1,6 +1,6 @@
 """The requests that the placer makes to a pool on behalf of the queued jobs.
 
-A job asks when a machine has room for it (placement/pool_turns.py). Its request belongs to its kind: the first job of
+A job asks when a machine has room for it (placement/pool_order.py). Its request belongs to its kind: the first job of
 that kind starts with the first grant. So a job that is cancelled or overtaken does not cost its tenant a place.
 
 Each request has its own lease, which its current holder renews: the placer while the request waits, the next placer
@@ -23,7 +23,7 @@ from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.jobs.fleet.loops import noting_full
 from raftkv.client.recipes.jobs.fleet.mirror import Mirror
-from raftkv.client.recipes.jobs.placement.pool_turns import Answers, demand_of
+from raftkv.client.recipes.jobs.placement.pool_order import Answers, demand_of
 from raftkv.client.recipes.jobs.placement.records import GrantRecord, Kind, request_id
 from raftkv.client.recipes.jobs.storage.keys import FleetKeys
 from raftkv.client.recipes.pool import AsyncGrant, AsyncPool, Granted, PoolInfo
@@ -180,7 +180,7 @@ class Requests:
     def by_kind(self) -> dict[str, list[Request]]:
         """The requests by the id of their kind.
 
-        Granted requests come first, in turn order, and then the oldest ones.
+        Granted requests come first, in order of precedence, and then the oldest ones.
         """
         found: dict[str, list[Request]] = {}
         granted = sorted((one for one in self._requests.values() if one.token), key=lambda one: (one.token, one.lease))

@@ -1,6 +1,6 @@
 """A machine that runs as many jobs of its queues as fit, each job on its own devices.
 
-The machine goes through the offers of all its queues in the order of their turns, and starts each job for which it has
+The machine goes through the offers of all its queues in order of precedence, and starts each job for which it has
 room. An offer that does not fit, or whose job still needs a grant, reserves its amounts against later offers.
 """
 
@@ -51,7 +51,7 @@ OFFER_S_MAX: Final = 2 * PRESENCE_S
 QUEUES_MAX: Final = 32
 """The most queues of one machine. It is limited because the records for all queues are written in one transaction."""
 GATHER_S: Final = 0.1
-"""A machine with several queues waits this long for the offers of all placers, so that their turns decide the order."""
+"""A machine with several queues waits this long for the offers of all placers, so that precedence decides the order."""
 RACE_PAUSE_S: Final = 0.05
 """The pause after a claim has lost a race. It doubles with each further loss."""
 STOP_S: Final = 2.0
@@ -287,7 +287,7 @@ class Machine:
             await asyncio.sleep(GATHER_S)
             offers = await self._read_offers(presence)
 
-        # A job that waits for its other machines gives way to a job with an earlier turn. All machines sort the offers
+        # A job that waits for its other machines gives way to a job that precedes it. All machines sort the offers
         # in the same way, so two such jobs cannot deadlock.
         staying = {one.job: one.offer for one in self._fitting(offers)}
         for job, start in list(self._starts.items()):
@@ -324,7 +324,7 @@ class Machine:
         return is_done
 
     async def _read_offers(self, presence: LeaseHandle) -> list[_Offered]:
-        """The offers of all queues, in the order of their turns."""
+        """The offers of all queues, in order of precedence."""
         reads: list[Operation] = []
         for queue, jobs in self._queues.items():
             await self._register(jobs)  # registers again if the lease of the claims has expired
@@ -334,7 +334,7 @@ class Machine:
         for (queue, jobs), entries, failures in zip(self._queues.items(), found[::2], found[1::2], strict=True):
             jobs._job_worker.starter.has_failures = bool(failures.kvs)
             offers += [_Offered(queue, offer, entry) for entry in entries.kvs if (offer := unpack_offer(entry))]
-        return sorted(offers, key=lambda one: one.offer.turn)
+        return sorted(offers, key=lambda one: one.offer.precedence)
 
     def _is_running(self, job: tuple[str, str]) -> bool:
         return job in self._starts and self._starts[job].job is not None
@@ -364,7 +364,7 @@ class Machine:
         running = sum(map(self._is_running, self._starts)) + (starting is not None)
         records = {}
         for queue, jobs in self._queues.items():
-            promised = [(one.offer.turn, one.offer.amounts) for one in waiting if one.queue != queue]
+            promised = [(one.offer.precedence, one.offer.amounts) for one in waiting if one.queue != queue]
             record = MachineRecord(jobs._worker, self._resources, free, list(self._queues), self._pool, promised)
             records[queue] = pack(record._replace(jobs=running, problem=self._problem))
         return records

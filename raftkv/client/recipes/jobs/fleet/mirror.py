@@ -13,10 +13,10 @@ from raftkv.client.recipes.base.paging import pages, ranges_of, read
 from raftkv.client.recipes.jobs.model.job import QUEUED, as_id, is_queue_name
 from raftkv.client.recipes.jobs.placement.avoidance import Failures, is_minute_over, queued_at
 from raftkv.client.recipes.jobs.placement.records import (
-    TURN_START,
+    PRECEDENCE_START,
     Kind,
     MachineRecord,
-    Turn,
+    Precedence,
     kind_of,
     unpack_machine,
 )
@@ -47,7 +47,7 @@ READS_AT_ONCE: Final = 16
 class Queued(NamedTuple):
     """A queued job."""
 
-    turn: Turn
+    precedence: Precedence
     id: str
     kind: Kind
 
@@ -218,8 +218,8 @@ class Mirror:
         job = self._table.job_of(document)
         if job is None or job.state != QUEUED:
             return
-        turn = (TURN_START, -job.priority, document.create_revision, job.order)
-        self._add(queued := Queued(turn, job_id, kind_of(job)))
+        precedence = (PRECEDENCE_START, -job.priority, document.create_revision, job.order)
+        self._add(queued := Queued(precedence, job_id, kind_of(job)))
         if job.attempt and not queued.kind.is_late:
             self._not_late[job_id] = queued_at(job)
 

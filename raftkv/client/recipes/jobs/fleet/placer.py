@@ -16,15 +16,21 @@ from raftkv.client.recipes.base.idle_workers import UPKEEP_S
 from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys
 from raftkv.client.recipes.jobs.fleet.grants import Request, Requests
-from raftkv.client.recipes.jobs.fleet.left_room import LeftRoom
+from raftkv.client.recipes.jobs.fleet.lingering_offers import LingeringOffers
 from raftkv.client.recipes.jobs.fleet.loops import keep_trying, noting_full, side_by_side, wait_for_event
 from raftkv.client.recipes.jobs.fleet.mirror import Mirror
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
 from raftkv.client.recipes.jobs.older_clients.gpu_models import offer_for
 from raftkv.client.recipes.jobs.placement.amounts import fits, used_by
 from raftkv.client.recipes.jobs.placement.plan import Candidate, Fleet, Placement, plan
-from raftkv.client.recipes.jobs.placement.pool_turns import PoolTurns, demand_of, is_kept, kept_turn, turn_in_pool
-from raftkv.client.recipes.jobs.placement.records import GrantRecord, Kind, Turn, pack, unpack_offer
+from raftkv.client.recipes.jobs.placement.pool_order import (
+    PoolOrder,
+    demand_of,
+    is_kept,
+    kept_precedence,
+    precedence_in_pool,
+)
+from raftkv.client.recipes.jobs.placement.records import GrantRecord, Kind, Precedence, pack, unpack_offer
 from raftkv.client.recipes.jobs.storage.keys import LAST_UPKEEP_KEY, FleetKeys
 from raftkv.client.recipes.pool import AsyncPool, PoolInfo, PoolRequest
 from raftkv.client.sansio.txn import CreateRevision, Delete, Get, Operation, Put, missing
@@ -38,7 +44,7 @@ POOL_READ_S: Final = 10.0
 ROOM_HELD_S: Final = 0.25
 """On a machine with several queues, a job must have had its room this long before it asks the pool.
 
-Meanwhile the other placers make their offers, so that the turns decide who gets the room.
+Meanwhile the other placers make their offers, so that precedence decides who gets the room.
 """
 GRANT_HELD_S: Final = 2.0
 """A grant is given back after this time if no machine has room for its job."""
@@ -79,7 +85,7 @@ class _Placer:
         self._is_placer = CreateRevision(self._keys.placer) == elected_at
         self._changed = asyncio.Event()
         self._mirror = Mirror(jobs._table, self._changed)
-        self._left_room = LeftRoom(self._mirror, self._changed)
+        self._lingering = LingeringOffers(self._mirror, self._changed)
         self._written: Revision = 0
         self._pool_name = pool
         self._pool: PoolInfo | None = None
@@ -141,7 +147,7 @@ class _Placer:
         fleet = Fleet(usable, mirror.failures._replace(suspects=self._suspects))
         offered: dict[str, list[int]] = {}
         for key, presence, job_id in mirror.offered():
-            if key not in self._left_room:
+            if key not in self._lingering:
                 offered.setdefault(job_id, []).append(presence)
 
         if self._requests is None or self._pool is None:
@@ -151,11 +157,11 @@ class _Placer:
         else:
             pool, requests = self._pool, self._requests
             requests.follow(mirror)
-            turns = PoolTurns(fleet, pool, granted, requests.answers, mirror.revision)
-            placements, wanted = self._plan_with_pool(fleet, offered, pool, requests, turns)
+            order = PoolOrder(fleet, pool, granted, requests.answers, mirror.revision)
+            placements, wanted = self._plan_with_pool(fleet, offered, pool, requests, order)
             avoid = {kind: _avoided(fleet, kind, pool) for kind in wanted}
             planned_s = monotonic() - began_s
-            await self._write(placements, turns.notes | requests.refusals)
+            await self._write(placements, order.notes | requests.refusals)
             await requests.adjust(wanted, avoid, pool, withdraws=mirror.is_complete)
         await asyncio.sleep(IDLE_FACTOR * planned_s)
 
@@ -183,13 +189,13 @@ class _Placer:
         offered: Mapping[str, Sequence[int]],
         pool: PoolInfo,
         requests: Requests,
-        turns: PoolTurns,
+        order: PoolOrder,
     ) -> tuple[list[Placement], Counter[Kind]]:
         """Make a plan. Also returns how many requests each kind should have."""
         mirror, now = self._mirror, monotonic()
         present = requests.by_kind()
         stored = filter(None, map(unpack_offer, mirror.offers.values()))
-        kept = {offer.job_id: offer.turn for offer in stored if is_kept(offer.turn)}
+        kept = {offer.job_id: offer.precedence for offer in stored if is_kept(offer.precedence)}
         wanted: Counter[Kind] = Counter()
         candidates = {}
         without_room: dict[GrantRecord, tuple[Kind, Request]] = {}
@@ -199,7 +205,7 @@ class _Placer:
             candidates[kind] = self._pool_candidates(kind, pool, own, kept)
             without_room |= {request.grant: (kind, request) for request in own}
             wanted[kind] += len(own)
-        placements = plan(fleet, candidates, offered, turns)
+        placements = plan(fleet, candidates, offered, order)
 
         asking: Counter[Kind] = Counter()
         room_since = {}
@@ -219,7 +225,7 @@ class _Placer:
             elif one.offer.grant is not None and one.fits_now:
                 del without_room[one.offer.grant]
         self._room_since = room_since
-        wanted += asking | Counter(turns.asking_without_room)
+        wanted += asking | Counter(order.asking_without_room)
         for kind, request in without_room.values():
             if now >= request.granted_at + GRANT_HELD_S:
                 request.is_over = True
@@ -242,20 +248,22 @@ class _Placer:
         return []
 
     def _candidates(self, kind: Kind) -> Iterator[Candidate]:
-        return (Candidate(job.turn, job.id) for job in self._mirror.startable(kind))
+        return (Candidate(job.precedence, job.id) for job in self._mirror.startable(kind))
 
     def _pool_candidates(
-        self, kind: Kind, pool: PoolInfo, granted: Sequence[Request], kept: Mapping[str, Turn]
+        self, kind: Kind, pool: PoolInfo, granted: Sequence[Request], kept: Mapping[str, Precedence]
     ) -> Iterator[Candidate]:
         """The first jobs of a kind get the granted requests."""
         jobs, needs_grant = self._mirror.startable(kind), bool(demand_of(kind, pool))
         for request, job in zip(granted, jobs, strict=False):
-            turn = kept.get(job.id) or kept_turn(turn_in_pool(job.turn, kind, pool), request.token)
-            yield Candidate(turn, job.id, request.grant, request.machine)
+            precedence = kept.get(job.id) or kept_precedence(
+                precedence_in_pool(job.precedence, kind, pool), request.token
+            )
+            yield Candidate(precedence, job.id, request.grant, request.machine)
         for number, job in enumerate(jobs):
-            # A job that is no longer the first of its kind has lost the turn that it kept.
-            turn = (not number and kept.get(job.id)) or turn_in_pool(job.turn, kind, pool)
-            yield Candidate(turn, job.id, awaits_grant=needs_grant)
+            # A job that is no longer the first of its kind has lost the precedence that it kept.
+            precedence = (not number and kept.get(job.id)) or precedence_in_pool(job.precedence, kind, pool)
+            yield Candidate(precedence, job.id, awaits_grant=needs_grant)
 
     async def _write(self, placements: Iterable[Placement], refusals: Mapping[str, str]) -> None:
         """Write how the placements and refusals differ from the stored ones.
@@ -268,7 +276,7 @@ class _Placer:
             for presence in placement.machines:
                 offer = offer_for(self._mirror.machines.get(presence), placement.offer, dict(placement.kind.resources))
                 wanted[keys.offers_to(presence) + offer.job_id.encode()] = pack(offer)
-        wanted |= {key: pack(offer) for key, offer in self._left_room.offers(wanted).items()}
+        wanted |= {key: pack(offer) for key, offer in self._lingering.offers(wanted).items()}
         writes: list[Operation] = [Delete(key) for key in present if key not in wanted]
         writes += [Put(key, new, lease=self._presence.id) for key, new in wanted.items() if present.get(key) != new]
         for first in range(0, len(writes), WRITES_MAX):

@@ -1,6 +1,6 @@
 """Decides which job is offered to which machine. The plan is a pure function of the machines and the waiting jobs.
 
-Jobs are considered in the order of their turns. With a pool, pool_turns.py decides that order.
+Jobs are considered in order of precedence. With a pool, pool_order.py decides that order.
 1. A job that fits goes to the machine that later jobs need least (`_Room._best_fitting`). So whole machines stay free
    for large jobs, and GPUs of each model for the jobs that name it. bench/packing.py measures this rule.
 2. A job that does not fit is offered to the machine that lacks the least. That machine reserves the room that becomes
@@ -23,7 +23,7 @@ from raftkv.client.recipes.jobs.placement.amounts import (
     without,
 )
 from raftkv.client.recipes.jobs.placement.avoidance import Failures
-from raftkv.client.recipes.jobs.placement.records import GrantRecord, Kind, MachineRecord, Offer, Turn
+from raftkv.client.recipes.jobs.placement.records import GrantRecord, Kind, MachineRecord, Offer, Precedence
 
 RESERVED_FRACTION: Final = 0.25
 BLOCKED_KINDS_MAX: Final = 100
@@ -38,7 +38,7 @@ The remaining jobs are placed by the next plan, which follows when these jobs st
 class Candidate(NamedTuple):
     """A job that may start."""
 
-    turn: Turn
+    precedence: Precedence
     job_id: str
     grant: GrantRecord | None = None
     only: str = ""
@@ -97,8 +97,8 @@ Head: TypeAlias = tuple[Candidate, int, Kind, Iterator[Candidate]]
 """The next job of a kind, a number that is unique for the kind, the kind, and its later jobs."""
 
 
-class Turns:
-    """Yields the next job of each kind in the order of their turns. One object serves one plan."""
+class JobOrder:
+    """Yields the next job of each kind in order of precedence. One object serves one plan."""
 
     reserving_kinds_max = BLOCKED_KINDS_MAX
     """Once this many kinds do not fit on the same machines, only a job that must reserve gets a reservation there."""
@@ -126,33 +126,33 @@ def plan(
     fleet: Fleet,
     candidates: Mapping[Kind, Iterable[Candidate]],
     offered: Mapping[str, Collection[int]],
-    turns: Turns | None = None,
+    order: JobOrder | None = None,
 ) -> list[Placement]:
     """Place the candidates, which must be sorted within each kind.
 
     `offered` maps the id of a job to the machines to which it is currently offered.
     """
-    room, turns = _Room(fleet), turns or Turns()
+    room, order = _Room(fleet), order or JobOrder()
     for number, (kind, jobs) in enumerate(candidates.items()):
         if (first := next(rest := iter(jobs), None)) is not None:
-            turns.push((first, number, kind, rest))
+            order.push((first, number, kind, rest))
     placements: list[Placement] = []
     blocked: Counter[tuple[int, ...]] = Counter()
     starts_left = max(COMPARISONS_MAX // max(len(fleet.machines), 1), 1)
-    while starts_left and (head := turns.pop()) is not None:
+    while starts_left and (head := order.pop()) is not None:
         job, number, kind, rest = head
-        groups, must_reserve = fleet.groups_for(kind), turns.must_reserve(kind, job)
+        groups, must_reserve = fleet.groups_for(kind), order.must_reserve(kind, job)
         if blocked[groups] >= BLOCKED_KINDS_MAX and not must_reserve:
             continue
-        may_reserve, offered_to = blocked[groups] < turns.reserving_kinds_max, offered.get(job.job_id, ())
+        may_reserve, offered_to = blocked[groups] < order.reserving_kinds_max, offered.get(job.job_id, ())
         placement = room.place(kind, job, offered_to, must_reserve=must_reserve, may_reserve=may_reserve)
         if placement is not None:
-            placements.append(turns.on_placed(placement))
+            placements.append(order.on_placed(placement))
             starts_left -= placement.fits_now
         if job.grant is None and (placement is None or not placement.fits_now):
             blocked[groups] += 1
         elif (following := next(rest, None)) is not None:
-            turns.push((following, number, kind, rest))
+            order.push((following, number, kind, rest))
     return placements
 
 
@@ -174,7 +174,11 @@ class _Room:
         self._reserved: set[int] = set()
         self._awaited: set[int] = set()
         """The machines to which an earlier job of any queue is offered."""
-        promises = ((turn, lease, each) for lease, record in fleet.machines.items() for turn, each in record.promised)
+        promises = (
+            (precedence, lease, each)
+            for lease, record in fleet.machines.items()
+            for precedence, each in record.promised
+        )
         self._promises = sorted(promises, key=lambda promise: promise[0], reverse=True)
 
     def place(
@@ -182,9 +186,9 @@ class _Room:
     ) -> Placement | None:
         """Choose machines for a job and take its room there.
 
-        Returns None if the job gets no offer. Calls must come in the order of the jobs' turns.
+        Returns None if the job gets no offer. Calls must come in order of precedence.
         """
-        while self._promises and self._promises[-1][0] < job.turn:  # earlier offers of other queues come first
+        while self._promises and self._promises[-1][0] < job.precedence:  # earlier offers of other queues come first
             _, lease, promised = self._promises.pop()
             self._take(lease, promised)
             self._awaited.add(lease)
@@ -207,7 +211,7 @@ class _Room:
             chosen = self._lacking_least(able, kind.workers, amounts, offered)
         else:
             return None
-        offer = Offer(job.job_id, job.turn, amounts, job.grant, job.awaits_grant)
+        offer = Offer(job.job_id, job.precedence, amounts, job.grant, job.awaits_grant)
         placement = Placement(kind, offer, chosen, fits_now)
         if not fits_now:
             is_first = self._awaited.isdisjoint(able)

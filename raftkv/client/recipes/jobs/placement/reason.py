@@ -8,7 +8,7 @@ from raftkv.client.recipes.jobs.model.job import Job, id_of_queue_name, is_queue
 from raftkv.client.recipes.jobs.placement.amounts import used_by
 from raftkv.client.recipes.jobs.placement.avoidance import Failures
 from raftkv.client.recipes.jobs.placement.plan import Fleet
-from raftkv.client.recipes.jobs.placement.pool_turns import JOBS
+from raftkv.client.recipes.jobs.placement.pool_order import JOBS
 from raftkv.client.recipes.jobs.placement.records import is_next, kind_of, read_machines, read_offers, request_id
 from raftkv.client.recipes.jobs.storage.keys import QUEUED_TABLE, FleetKeys
 from raftkv.client.recipes.jobs.storage.table import JobTable

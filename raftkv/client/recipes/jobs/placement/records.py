@@ -28,14 +28,14 @@ from raftkv.client.recipes.jobs.storage.keys import FleetKeys
 from raftkv.client.results import KeyValue
 from raftkv.common.units import Revision
 
-Turn: TypeAlias = tuple[int, ...]
-"""The sort key of a job among the jobs of all queues of a cluster. The job with the lowest turn starts first."""
-TURN_START: Final = 1
-"""The first element of every turn. Placers up to version 0.4.0 give a job with a grant a lower one."""
+Precedence: TypeAlias = tuple[int, ...]
+"""The sort key of a job among the jobs of all queues of a cluster. The smallest key comes first."""
+PRECEDENCE_START: Final = 1
+"""The first element of every precedence. Placers up to version 0.4.0 give a job with a grant a lower one."""
 
 
 class Kind(NamedTuple):
-    """What a job asks of machines and of the pool. Jobs of one kind differ only in their turn."""
+    """What a job asks of machines and of the pool. Jobs of one kind differ only in their precedence."""
 
     tenant: str
     priority_class: str
@@ -90,8 +90,8 @@ class MachineRecord(NamedTuple):
     """The amounts that the running jobs of all the machine's queues leave free."""
     queues: Sequence[str]
     pool: str
-    promised: Sequence[tuple[Turn, Amounts]] = ()
-    """The turns and amounts of the offers from the machine's other queues that have not started yet."""
+    promised: Sequence[tuple[Precedence, Amounts]] = ()
+    """The precedences and amounts of the offers from the machine's other queues that have not started yet."""
     jobs: int | None = None
     """The number of running jobs of all its queues. None for a machine of version 0.4.0."""
     problem: str = ""
@@ -119,7 +119,7 @@ class Offer(NamedTuple):
     """A job that a machine starts as soon as it has room. Until then, the machine reserves that room for the job."""
 
     job_id: str
-    turn: Turn
+    precedence: Precedence
     amounts: Amounts
     grant: GrantRecord | None
     awaits_grant: bool = False
@@ -130,8 +130,8 @@ class Offer(NamedTuple):
 
 def is_next(offer: Offer, machine: MachineRecord, offers: Iterable[Offer]) -> bool:
     """Whether no job of any queue comes before this one on a machine. `offers` are those of the job's own queue."""
-    turns = [*(other.turn for other in offers), *(turn for turn, _ in machine.promised)]
-    return offer.turn <= min(turns)
+    precedences = [*(other.precedence for other in offers), *(precedence for precedence, _ in machine.promised)]
+    return offer.precedence <= min(precedences)
 
 
 class Rank(NamedTuple):
@@ -145,6 +145,8 @@ class Rank(NamedTuple):
 
 def pack(record: MachineRecord | Offer | Rank) -> bytes:
     fields = record._asdict()
+    if isinstance(record, Offer):
+        fields["turn"] = fields.pop("precedence")  # the stored name, which machines of all versions read
     # With a text for the grant, machines up to version 0.4.0 ignore the offer instead of starting the job.
     if fields.pop("awaits_grant", False):
         fields["grant"] = "awaited"
@@ -174,7 +176,7 @@ def unpack_machine(entry: KeyValue) -> MachineRecord | None:
             "promised": list(promised),
             **more,
         } if entry.key.endswith(FleetKeys(b"").machine(entry.lease)):
-            promised = [(tuple(turn), each) for turn, each in promised]
+            promised = [(tuple(precedence), each) for precedence, each in promised]
             jobs, problem = more.get("jobs"), more.get("problem", "")
             jobs = jobs if isinstance(jobs, int) else None
             return MachineRecord(name, resources, free, queues, pool, promised, jobs, str(problem))
@@ -183,10 +185,10 @@ def unpack_machine(entry: KeyValue) -> MachineRecord | None:
 
 def unpack_offer(entry: KeyValue) -> Offer | None:
     match _fields(entry):
-        case {"job_id": str(job_id), "turn": list(turn), "amounts": dict(amounts), "grant": None | [_, _, _] as grant}:
-            return Offer(job_id, tuple(turn), amounts, None if grant is None else GrantRecord(*grant))
-        case {"job_id": str(job_id), "turn": list(turn), "amounts": dict(amounts), "grant": "awaited" | "left" as why}:
-            return Offer(job_id, tuple(turn), amounts, None, awaits_grant=why == "awaited", has_left=why == "left")
+        case {"job_id": str(job_id), "turn": list(key), "amounts": dict(amounts), "grant": None | [_, _, _] as grant}:
+            return Offer(job_id, tuple(key), amounts, None if grant is None else GrantRecord(*grant))
+        case {"job_id": str(job_id), "turn": list(key), "amounts": dict(amounts), "grant": "awaited" | "left" as why}:
+            return Offer(job_id, tuple(key), amounts, None, awaits_grant=why == "awaited", has_left=why == "left")
     return None
 
 

@@ -6,7 +6,7 @@ import re
 import pytest
 
 from raftkv import InvalidRequest, PoolNotFound
-from raftkv.client.recipes.jobs.fleet.left_room import KEPT_S
+from raftkv.client.recipes.jobs.fleet.lingering_offers import KEPT_S
 from raftkv.client.recipes.jobs.fleet.machine import Machine
 from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
 from raftkv.client.recipes.jobs.placement.records import read_machines

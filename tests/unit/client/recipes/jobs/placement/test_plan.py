@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 from raftkv.client.recipes.jobs.model.resources import has_all
 from raftkv.client.recipes.jobs.placement.amounts import fits, numbers_of, used_by, without
-from raftkv.client.recipes.jobs.placement.plan import BLOCKED_KINDS_MAX, Candidate, Fleet, Turns, plan
-from raftkv.client.recipes.jobs.placement.pool_turns import Answers, PoolTurns, is_kept, turn_in_pool
-from raftkv.client.recipes.jobs.placement.records import TURN_START, Kind, MachineRecord
+from raftkv.client.recipes.jobs.placement.plan import BLOCKED_KINDS_MAX, Candidate, Fleet, JobOrder, plan
+from raftkv.client.recipes.jobs.placement.pool_order import Answers, PoolOrder, is_kept, precedence_in_pool
+from raftkv.client.recipes.jobs.placement.records import PRECEDENCE_START, Kind, MachineRecord
 from raftkv.client.recipes.pool import PoolInfo
 
 SIZES = [{"cpu": 8}, {"cpu": 16, "gpu": 4, "model": "t4"}, {"cpu": 64, "gpu": 8, "model": "a100"}]
@@ -30,9 +30,9 @@ def random_case(chance):
         size = chance.choice(SIZES)
         machines[number] = machine(number, size, {name: chance.randint(0, n) for name, n in numbers_of(size).items()})
     candidates = {}
-    for turn in range(chance.randint(1, 30)):
+    for precedence in range(chance.randint(1, 30)):
         wanted = kind(chance.choice(WISHES), chance.choice([1, 1, 1, 2, 3]))
-        candidates.setdefault(wanted, []).append(Candidate((turn,), str(turn)))
+        candidates.setdefault(wanted, []).append(Candidate((precedence,), str(precedence)))
     return Fleet(machines), candidates
 
 
@@ -41,7 +41,7 @@ def test_machines_agree_with_the_plan_and_the_first_job_has_an_offer():
         fleet, candidates = random_case(Random(seed))
         placements = plan(fleet, candidates, {})
         free = {lease: record.free for lease, record in fleet.machines.items()}
-        for one in sorted(placements, key=lambda one: one.offer.turn):
+        for one in sorted(placements, key=lambda one: one.offer.precedence):
             assert len(set(one.machines)) == one.kind.workers
             assert all(has_all(fleet.machines[lease].resources, dict(one.kind.resources)) for lease in one.machines)
             assert one.fits_now == all(fits(one.offer.amounts, free[lease]) for lease in one.machines), seed
@@ -87,7 +87,7 @@ def test_a_plan_for_a_thousand_idle_machines_places_only_the_first_jobs():
 
 
 def test_kinds_beyond_the_limit_of_reservations_still_start_if_they_fit():
-    class TwoReserve(Turns):
+    class TwoReserve(JobOrder):
         reserving_kinds_max = 2
 
     fleet = Fleet({number: machine(number, SIZES[2], {"cpu": 64, "gpu": 1}) for number in range(40)})
@@ -103,8 +103,8 @@ def gpu_machine(model, gpus, free_gpus):
 def chosen_in_any_order(machines, wishes):
     """For each order of the machines' names: the places in `machines` at which the jobs start at once."""
     candidates = {}
-    for turn, wish in enumerate(wishes):
-        candidates.setdefault(kind(wish), []).append(Candidate((turn,), str(turn)))
+    for precedence, wish in enumerate(wishes):
+        candidates.setdefault(kind(wish), []).append(Candidate((precedence,), str(precedence)))
     for names in permutations(range(len(machines))):
         fleet = Fleet({lease: machine(name, *machines[lease]) for lease, name in enumerate(names)})
         yield [one.machines[0] for one in plan(fleet, candidates, {}) if one.fits_now]
@@ -141,21 +141,22 @@ def test_a_job_does_not_keep_its_turn_against_an_earlier_job_of_its_owner():
     t4, a100 = ({"gpu": 4, "mem_gb": 64, "gpu_model": model} for model in ("t4", "a100"))
     free = [(t4, 4), (t4, 2), (a100, 0)]
     machines = {n: machine(n, size, {"gpu": gpus, "mem_gb": 64}) for n, (size, gpus) in enumerate(free)}
-    fleet = Fleet(machines | {1: machines[1]._replace(promised=[((TURN_START, -1), {"gpu": 1})])})
+    fleet = Fleet(machines | {1: machines[1]._replace(promised=[((PRECEDENCE_START, -1), {"gpu": 1})])})
     pool = PoolInfo("p", {"gpu": 12}, {}, 0, 0, {"classes": {}, "quotas": {}, "share": True})
     gang = kind({"gpu": 2, "mem_gb": 32}, workers=2)._replace(tenant="ann")
 
     def keepers(tenant):
         later = kind({"gpu": 1, "mem_gb": 60, "gpu_model": "t4"})._replace(tenant=tenant)
         candidates = {
-            each: [Candidate(turn_in_pool((TURN_START, 0, age), each, pool), name, awaits_grant=True)]
+            each: [Candidate(precedence_in_pool((PRECEDENCE_START, 0, age), each, pool), name, awaits_grant=True)]
             for age, (name, each) in enumerate({"gang": gang, "later": later}.items())
         }
-        granted = [SimpleNamespace(tenant="ann", demand={"p": {"gpu": 1}})]  # or it would keep its turn for that reason
+        # A tenant that holds nothing would keep its precedence for that reason.
+        granted = [SimpleNamespace(tenant="ann", demand={"p": {"gpu": 1}})]
         granted += [SimpleNamespace(tenant="bob", demand={"p": {"gpu": 5}})]
-        placements = plan(fleet, candidates, {}, PoolTurns(fleet, pool, granted, Answers({}, {}, {}, set()), 7))
+        placements = plan(fleet, candidates, {}, PoolOrder(fleet, pool, granted, Answers({}, {}, {}, set()), 7))
         assert [(one.offer.job_id, one.fits_now) for one in placements] == [("gang", False), ("later", False)]
-        return [one.offer.job_id for one in placements if is_kept(one.offer.turn)]
+        return [one.offer.job_id for one in placements if is_kept(one.offer.precedence)]
 
     assert keepers("ann") == []
     assert keepers("bob") == ["later"]

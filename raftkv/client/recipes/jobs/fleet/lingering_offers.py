@@ -16,7 +16,7 @@ from raftkv.client.recipes.jobs.placement.records import Offer, is_next, unpack_
 KEPT_S: Final = 1.0
 
 
-class LeftRoom:
+class LingeringOffers:
     """The offers of one placer that its plans no longer contain. `changed` is set when the time of one is over."""
 
     def __init__(self, mirror: Mirror, changed: asyncio.Event) -> None:

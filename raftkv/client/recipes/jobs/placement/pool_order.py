@@ -8,15 +8,16 @@ compete for room in the order in which the pool would grant them:
    without a pool.
 2. The jobs of one owner and class that compete for the same resources form a *line*. The first job of each line
    always gets a reservation.
-3. A job can *keep its turn*: it then comes before all shares of its class. Otherwise the jobs whose end it waits for
-   would lower the shares of their tenants, who would take the room back. Such jobs go by when they began to keep it.
-   - A job keeps its turn if it has a grant, or has its room and waits for a grant.
+3. A job can *keep its precedence*: it then comes before all shares of its class. Otherwise the jobs whose end it waits
+   for would lower the shares of their tenants, who would take the room back. Such jobs go by when they began to
+   keep it.
+   - A job keeps its precedence if it has a grant, or has its room and waits for a grant.
    - The first job of a line keeps it once room is idle for it, once it waits for something that shares do not measure,
      or once its tenant holds nothing.
    - The first job of a line does not begin to keep it if it could then take the room that is reserved for an earlier
      job of the same owner and class.
 4. While the pool lets a job wait, the later jobs of its line get no offer. A job that a quota stops, or that the pool
-   passes over for another reason, takes no room either, unless it keeps its turn.
+   passes over for another reason, takes no room either, unless it keeps its precedence.
 """
 
 import math
@@ -26,8 +27,8 @@ from heapq import heappop, heappush
 from typing import Final, Mapping, NamedTuple, Sequence
 
 from raftkv.client.recipes.jobs.placement.amounts import fits, used_by
-from raftkv.client.recipes.jobs.placement.plan import Candidate, Fleet, Head, Placement, Turns
-from raftkv.client.recipes.jobs.placement.records import TURN_START, Kind, Turn
+from raftkv.client.recipes.jobs.placement.plan import Candidate, Fleet, Head, JobOrder, Placement
+from raftkv.client.recipes.jobs.placement.records import PRECEDENCE_START, Kind, Precedence
 from raftkv.client.recipes.pool import PoolInfo, PoolRequest
 from raftkv.common.units import Revision
 
@@ -36,7 +37,7 @@ JOBS: Final = "jobs"
 ASKING_MAX: Final = 16
 """The most jobs of a line that ask at once. Only one asks after the pool has let a request of their owner wait."""
 KEPT: Final = -1
-"""What a job that keeps its turn has in place of a share."""
+"""What a job that keeps its precedence has in place of a share."""
 SHARE_SCALE: Final = 10**9
 
 
@@ -49,18 +50,18 @@ def demand_of(kind: Kind, pool: PoolInfo) -> dict[str, int]:
     return demand
 
 
-def turn_in_pool(turn: Turn, kind: Kind, pool: PoolInfo) -> Turn:
-    """The turn of a job, given its turn without a pool. PoolTurns fills in the share."""
-    return (TURN_START, -pool.settings["classes"].get(kind.priority_class, 0), 0, *turn[1:])
+def precedence_in_pool(precedence: Precedence, kind: Kind, pool: PoolInfo) -> Precedence:
+    """The precedence of a job, given its precedence without a pool. PoolOrder fills in the share."""
+    return (PRECEDENCE_START, -pool.settings["classes"].get(kind.priority_class, 0), 0, *precedence[1:])
 
 
-def kept_turn(turn: Turn, since: Revision) -> Turn:
-    """The turn that a job keeps from a revision on, given the result of `turn_in_pool`."""
-    return (*turn[:2], KEPT, since, *turn[3:])
+def kept_precedence(precedence: Precedence, since: Revision) -> Precedence:
+    """The precedence that a job keeps from a revision on, given the result of `precedence_in_pool`."""
+    return (*precedence[:2], KEPT, since, *precedence[3:])
 
 
-def is_kept(turn: Turn) -> bool:
-    return len(turn) > 2 and turn[0] == TURN_START and turn[2] == KEPT
+def is_kept(precedence: Precedence) -> bool:
+    return len(precedence) > 2 and precedence[0] == PRECEDENCE_START and precedence[2] == KEPT
 
 
 class Answers(NamedTuple):
@@ -76,7 +77,7 @@ class Answers(NamedTuple):
     """The owners whose last request had to wait."""
 
 
-class PoolTurns(Turns):
+class PoolOrder(JobOrder):
     """The order of one plan. `granted` are the grants of a pool with shares or quotas. `revision` is the queue's."""
 
     reserving_kinds_max = ASKING_MAX  # a reservation is the slowest step of a plan, and each line has one anyway
@@ -98,16 +99,16 @@ class PoolTurns(Turns):
         """Half the mean size of the running jobs, weighted by size: a large job also raises a share for longer."""
         self._held = deepcopy(self._granted)
         """What each tenant was granted, and what its jobs in this plan take."""
-        # Each tenant has a heap, because its share rises during the plan. The jobs with a fixed turn are under None.
+        # Each tenant has a heap, because its share rises during the plan. Jobs with a kept precedence are under None.
         self._heaps: dict[str | None, list[Head]] = {}
         self._lines: dict[Kind, object] = {}
         self._reserving: set[object] = set()
-        self._reserved_in_turn: defaultdict[tuple[str, str], set[int]] = defaultdict(set)
-        """By owner and class: the machines that reserve room for jobs which do not keep their turn."""
+        self._reserved_unkept: defaultdict[tuple[str, str], set[int]] = defaultdict(set)
+        """By owner and class: the machines that reserve room for jobs which do not keep their precedence."""
         self._closed: set[object] = set()
         self._asking: Counter[object] = Counter()
         self._is_settled = True
-        """False once a job is about to ask or start. A later job must not take its room by keeping its turn."""
+        """False once a job is about to ask or start. A later job must not take its room by keeping its precedence."""
         self.asking_without_room: set[Kind] = set()
         """The kinds that keep one request although they have no room, because the pool refuses or passes over it."""
         self.notes: dict[str, str] = {}
@@ -115,17 +116,19 @@ class PoolTurns(Turns):
 
     def push(self, head: Head) -> None:
         job, _, kind, _ = head
-        tenant = None if is_kept(job.turn) else self._tenant_of(kind)
+        tenant = None if is_kept(job.precedence) else self._tenant_of(kind)
         heappush(self._heaps.setdefault(tenant, []), head)
 
     def pop(self) -> Head | None:
         while self._heaps:
-            turn, tenant = min(((self._next_turn(tenant), tenant) for tenant in self._heaps), key=lambda one: one[0])
+            precedence, tenant = min(
+                ((self._next_precedence(tenant), tenant) for tenant in self._heaps), key=lambda one: one[0]
+            )
             job, number, kind, rest = heappop(self._heaps[tenant])
             if not self._heaps[tenant]:
                 del self._heaps[tenant]
             if not job.awaits_grant or self._competes(kind, job):
-                return job._replace(turn=turn), number, kind, rest
+                return job._replace(precedence=precedence), number, kind, rest
         return None
 
     def _competes(self, kind: Kind, job: Candidate) -> bool:
@@ -140,7 +143,7 @@ class PoolTurns(Turns):
             self._closed.add(line)
             self.asking_without_room.add(kind)  # only the pool knows whose quota counts for this user
             return False
-        if kind.id not in self._answers.waiting and not is_kept(job.turn) and self._is_stopped_by_quota(kind):
+        if kind.id not in self._answers.waiting and not is_kept(job.precedence) and self._is_stopped_by_quota(kind):
             self._closed.add(line)
             self.notes[kind.id] = "it would exceed the quota of its tenant"
             return False
@@ -148,7 +151,7 @@ class PoolTurns(Turns):
             self._closed.add(line)
         if is_passed_over:
             self.asking_without_room.add(kind)
-        return not is_passed_over or is_kept(job.turn)
+        return not is_passed_over or is_kept(job.precedence)
 
     def _asks_at_once(self, kind: Kind) -> bool:
         """Whether the pool may refuse this kind. It then asks before it takes room, and its owner learns why."""
@@ -186,33 +189,35 @@ class PoolTurns(Turns):
             return placement
         demand = demand_of(kind, self._pool)
         # A reservation counts in the share, or the later jobs of its tenant could use up the share that it waits for.
-        # A job that keeps its turn waits for no share. Counting it would put the later jobs of this queue behind the
-        # tenant's younger jobs in other queues, whose placers do not count it.
-        if placement.fits_now or not is_kept(offer.turn):
+        # A job that keeps its precedence waits for no share. Counting it would put the later jobs of this queue behind
+        # the tenant's younger jobs in other queues, whose placers do not count it.
+        if placement.fits_now or not is_kept(offer.precedence):
             self._held[self._tenant_of(kind)].update(demand)
         if placement.fits_now:
             self._asking[line] += offer.awaits_grant
             if self._asking[line] >= (1 if kind.owner in self._answers.delayed else ASKING_MAX):
                 self._closed.add(line)
-            keeps_turn = kind.id in self._answers.waiting
-            self._is_settled &= keeps_turn
+            keeps_precedence = kind.id in self._answers.waiting
+            self._is_settled &= keeps_precedence
         else:
-            keeps_turn = line not in self._reserving and self._keeps_turn(placement, demand)
+            keeps_precedence = line not in self._reserving and self._keeps_precedence(placement, demand)
             self._reserving.add(line)
-        if keeps_turn and self._is_settled and not is_kept(offer.turn):
-            return placement._replace(offer=offer._replace(turn=kept_turn(offer.turn, self._revision)))
-        if not placement.fits_now and not is_kept(offer.turn):
-            self._reserved_in_turn[kind.owner, kind.priority_class].update(placement.machines)
+        if keeps_precedence and self._is_settled and not is_kept(offer.precedence):
+            return placement._replace(
+                offer=offer._replace(precedence=kept_precedence(offer.precedence, self._revision))
+            )
+        if not placement.fits_now and not is_kept(offer.precedence):
+            self._reserved_unkept[kind.owner, kind.priority_class].update(placement.machines)
         return placement
 
-    def _keeps_turn(self, placement: Placement, demand: Mapping[str, int]) -> bool:
+    def _keeps_precedence(self, placement: Placement, demand: Mapping[str, int]) -> bool:
         """Rule 3, for the first job of a line."""
         kind = placement.kind
-        reserved = self._reserved_in_turn[kind.owner, kind.priority_class]
+        reserved = self._reserved_unkept[kind.owner, kind.priority_class]
         if reserved and not reserved.isdisjoint(self._fleet.able(kind)):
             return False
         if not self._pool.settings.get("share"):
-            return True  # the lines take turns, as their requests would by age
+            return True  # the lines alternate, as their requests would by age
         if not self._granted[self._tenant_of(kind)]:
             return True  # otherwise it could lose every tie with the tenants whose only job has just ended
         counted = {name: amount for name, amount in placement.offer.amounts.items() if name in demand}
@@ -220,10 +225,10 @@ class PoolTurns(Turns):
             return True
         return placement.is_first and any(all(idle.get(name, 0) > 0 for name in counted) for idle in placement.idle)
 
-    def _next_turn(self, tenant: str | None) -> Turn:
-        turn = self._heaps[tenant][0][0].turn
+    def _next_precedence(self, tenant: str | None) -> Precedence:
+        precedence = self._heaps[tenant][0][0].precedence
         if tenant is None or not self._pool.settings.get("share"):
-            return turn
+            return precedence
         weights, capacity = self._pool.settings.get("tenant_weights", {}), self._pool.capacity
         # A tenant's share is lowest when it gets its next job, by half a job on average. Without that half, the tenants
         # with small weights would get too much. A tenant that holds nothing still comes first.
@@ -232,7 +237,7 @@ class PoolTurns(Turns):
             for name, held in self._held[tenant].items()
             if capacity.get(name)
         )
-        return (*turn[:2], max(parts, default=0) // weights.get(tenant, weights.get("*", 1)), *turn[3:])
+        return (*precedence[:2], max(parts, default=0) // weights.get(tenant, weights.get("*", 1)), *precedence[3:])
 
     def _tenant_of(self, kind: Kind) -> str:
         return self._answers.tenants.get((kind.tenant, kind.submitter), kind.owner)
