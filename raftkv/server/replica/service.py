@@ -7,41 +7,38 @@ A put takes these steps:
 4. `on_applied` passes the answers on to the batch's `ResponseSink`.
 
 Linearizable reads and lease requests wait for a ReadIndex round (reads.py). `forward` serves clients that cannot be
-redirected (forwarding.py). system_proposals.py makes the member's own writes.
+redirected (forwarding.py). system_proposals.py makes the member's own writes. admission.py decides what is refused.
 """
 
 from operator import itemgetter
-from typing import Any, Callable, Final, Mapping, NamedTuple, Sequence
+from typing import Any, Callable, Final, NamedTuple, Sequence
 
 from raftkv.common.limits import Limits
 from raftkv.common.units import NO_NODE, Milliseconds, NodeId
 from raftkv.errors import (
     LeadershipLost,
     NoQuorum,
-    NoSpace,
-    NotLeader,
     Overloaded,
     RaftKVError,
     ShuttingDown,
     Unreachable,
     Unsupported,
-    UserEmpty,
 )
 from raftkv.server.raft.effects import ReadReady, RoleChange
 from raftkv.server.raft.messages import ENTRY_COMMANDS, Entry
 from raftkv.server.raft.node import Raft
 from raftkv.server.replica.admission import (
+    Admission,
+    Redirects,
+    VersionGate,
     refusal_of_reads,
-    refusal_of_reserved,
-    refusal_of_user,
-    refusal_of_writes,
     refusals_by_cost,
 )
 from raftkv.server.replica.forwarding import Forwarder, Forwarding
 from raftkv.server.replica.groups import LEADER_ONLY, Group
 from raftkv.server.replica.leader_wait import LeaderWait
 from raftkv.server.replica.lessor import Lessor
-from raftkv.server.replica.no_store import NoStore, StoreCheck
+from raftkv.server.replica.no_store import NoStore
 from raftkv.server.replica.ports import StateMachine
 from raftkv.server.replica.reads import PendingReads, ReadExecutor
 from raftkv.server.replica.reconfiguration import Reconfiguration, Request
@@ -53,15 +50,11 @@ from raftkv.server.replica.watch_service import BARRIER, WatchService
 from raftkv.server.replica.write_queue import OnDropped, ProposedWrites, WriteQueue
 from raftkv.server.replica.writers import Writers
 from raftkv.server.store.auth.access import Access
-from raftkv.wire import causes
 from raftkv.wire.commands import (
     FAILED,
     OK,
     READS,
-    RESERVED,
     SERIALIZABLE,
-    SET_ALARM,
-    SYSTEM_WRITES,
     Answer,
     Command,
     encode_batch,
@@ -71,8 +64,6 @@ from raftkv.wire.commands import (
 from raftkv.wire.identity import MEMBER
 from raftkv.wire.protocol import CHANGE_MEMBERS, REPORT
 from raftkv.wire.settings import LimitsInForce
-from raftkv.wire.users import ISSUE_TOKEN
-from raftkv.wire.versions import FIRST_RELEASE, SINCE, Version, read_version, show_version
 
 
 class ServiceStats(NamedTuple):
@@ -83,99 +74,6 @@ class ServiceStats(NamedTuple):
     read_rounds_slow: int  # ReadIndex rounds repeated because no answer came in time
     read_rounds_failed: int  # ReadIndex rounds that could not be confirmed
     leases_renewed: int
-
-
-class Redirects:
-    """Errors that tell a client which members can serve it instead."""
-
-    __slots__ = ("_bootstrap_names", "_raft", "_state_machine")
-
-    def __init__(self, raft: Raft, state_machine: StateMachine, bootstrap_names: Mapping[NodeId, str]) -> None:
-        """`bootstrap_names` maps member ids to names. It is used until the store has the members' records."""
-        self._raft = raft
-        self._state_machine = state_machine
-        self._bootstrap_names = bootstrap_names
-
-    def leader(self) -> dict[str, Any] | None:
-        """The leader as {id, name, address}; None while none is known."""
-        leader = self._raft.leader
-        if leader == NO_NODE:
-            return None
-        for member in self.members():
-            if member["id"] == leader:
-                return member
-        return {"id": leader, "name": self._bootstrap_names.get(leader, ""), "address": ""}
-
-    def members(self) -> list[dict[str, Any]]:
-        """All members as {id, name, address}, so that a client can try another one."""
-        return [
-            {key: member[key] for key in ("id", "name", "address")} for member in self._state_machine.store.members()
-        ]
-
-    def no_quorum(self) -> NoQuorum:
-        """The error of a member that cannot reach a majority. The request was not executed."""
-        return NoQuorum(details={"members": self.members()})
-
-    def shutting_down(self) -> ShuttingDown:
-        """The error of a member that is shutting down."""
-        return ShuttingDown(details={"leader": self.leader(), "members": self.members()})
-
-    def not_leader_error(self) -> RaftKVError:
-        """NotLeader with hints, or NoQuorum if this member knows no leader and cannot reach a majority."""
-        if self._raft.leader == NO_NODE and not self._raft.has_quorum_contact():
-            return self.no_quorum()
-        return NotLeader(details={"leader": self.leader(), "members": self.members()})
-
-
-class VersionGate:
-    """Refuses writes that some member's version does not know yet, as in the middle of an upgrade.
-
-    Members publish their version through the log (PUBLISH_MEMBER). A member that has published none is ignored: if it
-    is too old, it stops at the first entry that it does not know. `since` maps each kind of write to the version that
-    introduced it.
-    """
-
-    __slots__ = ("_known_to_all", "_since", "_state_machine")
-
-    def __init__(self, state_machine: StateMachine, since: Mapping[int, Version] = SINCE) -> None:
-        self._state_machine = state_machine
-        self._since = since
-        self._known_to_all: Final = frozenset(
-            operation for operation, version in since.items() if version <= FIRST_RELEASE
-        )
-
-    def refusal(self, commands: Sequence[Command]) -> Unsupported | None:
-        """The error if some member's version does not know one of the commands, else None.
-
-        The check is cheap for most commands, because every version knows them.
-        """
-        known_to_all = self._known_to_all
-        for command in commands:
-            if command[0] not in known_to_all:
-                refusal = self._refusal_of(command[0])
-                if refusal is not None:
-                    return refusal
-        return None
-
-    def _refusal_of(self, operation: int) -> Unsupported | None:
-        since = self._since.get(operation)
-        if since is None:
-            return Unsupported(
-                f"operation {operation} is not known to the leader: upgrade every member",
-                details={"cause": causes.UNKNOWN_OPERATION},
-            )
-        behind = []
-        for member in self._state_machine.store.members():
-            version = read_version(member["version"])
-            if version is not None and version < since:
-                behind.append(f"{member['name']} has {member['version']}")
-        if not behind:
-            return None
-        needed = show_version(since)
-        return Unsupported(
-            f"operation {operation} needs version {needed} on every member, {', '.join(behind)}: upgrade first",
-            details={"version": needed},
-        )
 
 
 class _Confirmation:
@@ -214,9 +112,6 @@ OLD_LEADER_GRACE_DIVISOR = 4
 READ_ROUND_TIMEOUT_MS = 500
 # A member refuses a backup if it cannot confirm within this time that it is up to date.
 BACKUP_CONFIRMATION_MS_MAX = 10_000
-# On a full disk, the number of logins is limited to the size of a WAL segment divided by this. A login takes about 200
-# bytes of the log.
-SEGMENT_BYTES_PER_LOGIN = 4_096
 _operation_of: Final = itemgetter(0)
 
 
@@ -243,11 +138,6 @@ class Service:
         self._state_machine = state_machine
         self._limits = limits
         self._redirects = Redirects(raft, state_machine, bootstrap.names)
-        self._store_check = StoreCheck(raft, state_machine)  # Tells whether the store holds the cluster's data yet.
-        # This becomes False for good once the store holds the cluster's data. The hot path checks it first, because
-        # that is cheaper than calling `no_store`.
-        self.may_lack_store = True
-        self._version_gate = VersionGate(state_machine)
         self._shares = Shares()
         self._proposed_writes = ProposedWrites()
         self._pending_reads = PendingReads(first_read_context)
@@ -263,6 +153,18 @@ class Service:
             state_machine, bootstrap, own_record, self.forward, history, limits.quota_bytes
         )
         self.space = SpaceControl(raft, state_machine, limits, self._submit_first, self.ask_member)
+        self.admission = Admission(
+            raft,
+            state_machine,
+            limits,
+            redirects=self._redirects,
+            version_gate=VersionGate(state_machine),
+            space=self.space,
+            write_queue=self._write_queue,
+            proposed_writes=self._proposed_writes,
+            pending_reads=self._pending_reads,
+            read_executor=self._read_executor,
+        )
         self.writers = Writers()  # The protocol handlers do the counting, because they know the client's address.
         self._reconfiguration = Reconfiguration(
             raft,
@@ -283,12 +185,10 @@ class Service:
         # at which a leader was known.
         self._failover_until_ms: Milliseconds = 0
         self._next_sweep_ms: Milliseconds = 0
-        self.is_closing = False
         # New writes fail with this error. The member's main loop sets it while the disk is full.
         self.write_block: RaftKVError | None = None
         # Linearizable reads fail with this error while a full or stalled disk keeps this member from catching up.
         self.read_block: Unreachable | None = None
-        self._logins_while_full = 0
         self.on_leader_change: Callable[[RoleChange], None] = lambda change: None
         self.on_read_confirmed: Callable[[float], None] = lambda seconds: None
         self.answer_report: Callable[[Command], Answer] = lambda command: failure(Unsupported())
@@ -299,9 +199,12 @@ class Service:
     @property
     def no_store(self) -> NoStore | None:
         """Why this member's store does not hold the cluster's data yet (no_store.py); None if it does."""
-        why = self._store_check.why_missing() if self.may_lack_store else None
-        self.may_lack_store = why is not None
-        return why
+        return self.admission.no_store
+
+    @property
+    def is_closing(self) -> bool:
+        """Whether `begin_shutdown` was called."""
+        return self.admission.is_closing
 
     @property
     def is_leaderless(self) -> bool:
@@ -314,43 +217,18 @@ class Service:
         return self._state_machine.store.limits_in_force
 
     def refusal_without_store(self) -> RaftKVError | None:
-        """The error for every request, administration included, while this member has no usable store; else None.
-
-        That is the case while the member is new and has no data yet, or while its store is being rebuilt.
-        """
-        why = self.no_store
-        if why is None:
-            return None
-        details: dict[str, Any] = {"lacks": "store"}
-        if why is NoStore.FOUNDING and self._raft.leader == NO_NODE:
-            # This error has an empty member list, because the store lists no members yet. The empty list tells clients
-            # that the cluster is just starting, so they wait longer.
-            error = self.not_leader_error()
-            error.details.update(details)
-            return error
-        # The error is `unreachable` because it makes clients of all releases try another member. After `overloaded`
-        # they would retry on this member.
-        return Unreachable(why.value, details=details)
+        """The error for every request while this member has no usable store; else None."""
+        return self.admission.refusal_without_store()
 
     def submit_writes(self, group: Group) -> None:
         """Queue a group of writes for the next log entry, or refuse it."""
-        refusal = self._refusal_of_writes(group)
-        store = self._state_machine.store
-        if refusal is None and group.caller.user is None and store.auth.enabled:
-            # Applying the write would refuse it too, but clients that are not logged in must not be able to fill the
-            # log. The members' own writes need no login.
-            refusal = None if group.commands[0][0] in SYSTEM_WRITES else UserEmpty()
-        if refusal is None:
-            refusal = self._version_gate.refusal(group.commands)
-        if refusal is None and store.cluster.alarms and any(command[0] == RESERVED for command in group.commands):
-            refusal = refusal_of_reserved(self._limits, store.db_size_in_use_bytes)
-        if refusal is None and store.auth.quotas and group.caller.user:
-            # Checking a byte quota reads the store, so the store must be readable.
-            refusal = self._state_machine.refusal
+        admission = self.admission
+        refusal = admission.refusal_to_queue(group, self.write_block) or admission.refusal_by_store(group)
         if refusal is not None:
             self._write_queue.on_dropped(group, refusal)
             group.refuse(refusal)
             return
+        store = self._state_machine.store
         operations = set(map(_operation_of, group.commands))
         is_readable = self._state_machine.refusal is None
         refused = refusals_by_cost(store, group.commands, operations) if is_readable else {}
@@ -362,17 +240,7 @@ class Service:
 
     def submit_reads(self, group: Group) -> None:
         """Answer a batch of reads linearizably. Works on any member that can reach the leader."""
-        raft = self._raft
-        refusal: RaftKVError | None = None
-        if self.is_closing:
-            refusal = self._redirects.shutting_down()
-        elif self.may_lack_store and self.no_store is not None:
-            refusal = self.refusal_without_store()
-        elif self.read_block is not None:
-            refusal = self.read_block
-        elif raft.leader == NO_NODE:
-            refusal = self.not_leader_error()
-        refusal = refusal or self._overload_of_reads(group)
+        refusal = self.admission.refusal_to_confirm(self.read_block) or self.admission.overload_of_reads(group)
         if refusal is not None:
             group.refuse(refusal)
             return
@@ -381,7 +249,7 @@ class Service:
 
     def read_now(self, group: Group) -> None:
         """Answer a batch of reads from this member's applied state, which may be old (serializable reads)."""
-        refusal = self.refusal_without_store() or self._overload_of_reads(group)
+        refusal = self.admission.refusal_without_store() or self.admission.overload_of_reads(group)
         if refusal is not None:
             group.refuse(refusal)
             return
@@ -390,7 +258,7 @@ class Service:
     def submit_lease_request(self, group: Group) -> None:
         """Handle KEEP_ALIVE and LEASE_TTL requests. Only the leader answers them; other members refuse and name it."""
         pending = self._pending_reads.lease_commands + self._lessor.pending_commands
-        refusal = self._refusal_on_follower() or refusal_of_reads(self._limits, pending + len(group.commands))
+        refusal = self.admission.refusal_on_follower() or refusal_of_reads(self._limits, pending + len(group.commands))
         if refusal is not None:
             group.refuse(refusal)
             return
@@ -413,7 +281,7 @@ class Service:
         A forwarded request is not forwarded again.
         """
         raft = self._raft
-        if raft.role == LEADER or raft.leader == NO_NODE or self.is_closing:
+        if raft.role == LEADER or raft.leader == NO_NODE or self.admission.is_closing:
             self._submit_forwarded(group)
         else:
             self._forwarding.send(group, raft.leader, self.now_ms)
@@ -584,7 +452,7 @@ class Service:
             # because etcd's Go client retries them. It does not retry a watch.
             if self.is_leaderless:
                 self.watch_service.end_all(self._redirects.no_quorum())
-        if raft.leader != NO_NODE and not self.is_closing and not raft.lacks_store:
+        if raft.leader != NO_NODE and not self.admission.is_closing and not raft.lacks_store:
             self._system_proposals.propose_missing(
                 now_ms,
                 self._clock_ms(),
@@ -607,7 +475,7 @@ class Service:
 
     def begin_shutdown(self) -> None:
         """Refuse new requests; those in flight continue."""
-        self.is_closing = True
+        self.admission.is_closing = True
         self._write_queue.refuse_all(ShuttingDown())
         error = self._redirects.shutting_down()
         self._lessor.step_down(error)
@@ -733,7 +601,7 @@ class Service:
         self._system_proposals.on_leader_change()
         self.on_leader_change(change)
 
-    # Redirects and refusals.
+    # Redirects.
 
     def leader_hint(self) -> dict[str, Any] | None:
         """The leader as {id, name, address}; None while none is known."""
@@ -747,67 +615,16 @@ class Service:
         """The error for a request that only the leader can serve; see Redirects."""
         return self._redirects.not_leader_error()
 
-    def _refusal_on_follower(self) -> RaftKVError | None:
-        """The error with which to refuse a write or lease request.
-
-        It is None if this member leads, has a usable store and is not stopping.
-        """
-        if self.is_closing:
-            return self._redirects.shutting_down()
-        if self._raft.role != LEADER:
-            return self.not_leader_error()
-        return self.refusal_without_store()
-
-    def _refusal_of_writes(self, group: Group) -> RaftKVError | None:
-        raft, limits = self._raft, self._limits
-        if self.is_closing or not raft.is_leader or raft.lacks_store:
-            return self._refusal_on_follower()
-        # The members' own writes are few, and they must get through even when clients overload the member.
-        if group.commands[0][0] in SYSTEM_WRITES:
-            return self._refusal_of_system_write(group.commands[0])
-        if self.write_block is not None:
-            return self.write_block
-        if self.may_lack_store and self.no_store is not None:
-            # This check follows the one for system writes, because the write that bootstraps the cluster needs no
-            # store.
-            return self.refusal_without_store()
-        queue, proposals = self._write_queue, self._proposed_writes
-        commands = proposals.pending_commands + queue.pending_commands + len(group.commands)
-        size_bytes = proposals.pending_bytes + queue.size_bytes + group.size_bytes
-        if commands > limits.pending_writes_max or size_bytes > limits.pending_writes_bytes_max:
-            return refusal_of_writes(limits, commands, size_bytes)
-        user = group.caller.user
-        return refusal_of_user(limits, queue, user, commands, size_bytes) if user else None
-
-    def _refusal_of_system_write(self, command: Command) -> RaftKVError | None:
-        if command[0] == SET_ALARM and command[3] and not self.space.accepts_alarm(command[2]):
-            return NoSpace("no alarm is raised, because a majority of the members is within its quota")
-        if self.write_block is None:
-            self._logins_while_full = 0
-        elif command[0] == ISSUE_TOKEN and isinstance(self.write_block, NoSpace) and self._state_machine.store.has_room:
-            # Logins are allowed on a full disk, because etcd clients cannot read without a token. Each login is a log
-            # entry. Their number is limited, so that most of the preallocated WAL segment stays free for elections.
-            self._logins_while_full += 1
-            if self._logins_while_full <= self._limits.wal_segment_bytes // SEGMENT_BYTES_PER_LOGIN:
-                return None
-        return self.write_block
+    # Proposing log entries.
 
     def _submit_first(self, group: Group) -> None:
         """Queue a lease command or a space-freeing compaction ahead of client writes, so load cannot delay it."""
-        refusal = self._refusal_on_follower() or self.write_block
+        refusal = self.admission.refusal_on_follower() or self.write_block
         if refusal is not None:
             group.refuse(refusal)
             return
         self._write_queue.add_first(group, self.now_ms)
         self.run_queue.schedule(WRITES)
-
-    def _overload_of_reads(self, group: Group) -> Overloaded | None:
-        """The error if too many reads are waiting, whether for ReadIndex, for apply, or for a slow client."""
-        confirming = self._pending_reads.pending_commands - self._pending_reads.lease_commands
-        commands = confirming + self._read_executor.pending_commands + len(group.commands)
-        return refusal_of_reads(self._limits, commands) if commands > self._limits.pending_reads_max else None
-
-    # Proposing log entries.
 
     def _propose_entries(self) -> None:
         """Propose queued writes, one log entry at a time.

@@ -404,7 +404,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         count, start = len(messages), 0
         # Bulk handling does not pay off for one or two messages. It is also skipped while this member's store may still
         # lack the cluster's data, because only `_receive` refuses requests in that state.
-        if count <= 2 or self._service.may_lack_store:
+        if count <= 2 or self._service.admission.may_lack_store:
             for message in messages:
                 self._receive(message)
             return count
@@ -460,7 +460,11 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             if operation != HELLO:
                 raise ProtocolError("the first request of a connection must be HELLO")
             self._greet(request_id, command)
-        elif self._service.may_lack_store and self._service.no_store is not None and operation not in WITHOUT_STORE:
+        elif (
+            self._service.admission.may_lack_store
+            and self._service.no_store is not None
+            and operation not in WITHOUT_STORE
+        ):
             self._refuse_without_store(request_id, operation)
         elif operation in CLIENT_WRITES:
             self._receive_write(request_id, timeout_ms, command)
