@@ -10,11 +10,12 @@ from typing import Final, Sequence
 from raftkv.common.limits import MIB
 from raftkv.errors import RaftKVError, ValueTooLarge
 from raftkv.errors.base import how_to_raise
-from raftkv.server.store.mvcc.records import value_of
 from raftkv.server.store.store import Store
 from raftkv.wire.commands import APPEND, Answer, Command, failure, unwrap
 
-READ_BYTES_MAX: Final = 4 * MIB  # The check blocks the event loop, so it skips the rest of a batch after this much.
+# The size of a value is known only by reading it if its key is long, or if the store has no checksums. That blocks the
+# event loop, so the check skips the rest of a batch after values of this total size.
+READ_BYTES_MAX: Final = 4 * MIB
 
 
 def refusals_of_appends(store: Store, commands: Sequence[Command]) -> dict[int, Answer]:
@@ -30,11 +31,10 @@ def refusals_of_appends(store: Store, commands: Sequence[Command]) -> dict[int, 
             continue
         _, _, key, tail, *_ = append
         try:
-            record = store.quota_use.record_of(key)
+            old_bytes = store.value_bytes(key)
         except RaftKVError as error:
             refusals[position] = failure(error)
             continue
-        old_bytes = 0 if record is None else len(value_of(record))
         read_bytes += old_bytes
         if old_bytes + len(tail) > bytes_max:
             # The size is not named, because the caller's right to the key is checked only in apply.
