@@ -368,8 +368,6 @@ class ReadExecutor:
         # A range that has begun may finish, because its size is limited. That of a pool's listing is not.
         has_begun = unfinished.cursor is not None and not isinstance(unfinished.cursor, QueueCursor)
         is_admitted = unfinished.is_held_back or has_begun
-        answers: list[Answer] = []
-        size_bytes = 0
         takes_answers = group.sink.takes_answers
         if takes_answers is None:
             group.refuse(Unreachable("the client has closed its connection"))
@@ -382,55 +380,67 @@ class ReadExecutor:
         if refusal is not None:
             group.refuse(refusal)
             return
-        if takes_answers:
-            store = self._state_machine.store
-            is_guarded = store.auth.enabled
-            if not is_guarded:  # This is the hot path: with authentication off, GETs are read in bulk.
-                answers, size_bytes = store.read_gets(group.commands[:PORTION_READS_MAX], PORTION_BYTES)
-            for command in group.commands[len(answers) : PORTION_READS_MAX]:
-                if size_bytes >= PORTION_BYTES:
-                    break
-                try:
-                    # Permissions are checked each time a range read resumes, so it ends if they are revoked.
-                    if is_guarded:
-                        store.access.check(command, *group.caller)
-                    if command[0] in _RANGES:
-                        if self._keys_left <= 0:
-                            break
-                        scanned = store.keys_scanned
-                        cursor = unfinished.cursor = unfinished.cursor or store.range_cursor(command)
-                        while steps > 0 and not cursor.step():
-                            steps -= 1
-                        self._keys_left -= store.keys_scanned - scanned + (TXN_KEYS if command[0] == READ_TXN else 0)
-                        if steps <= 0:
-                            break
-                        answer, unfinished.cursor = cursor.answer(), None
-                    elif command[0] in POOL_READS:
-                        if answers:
-                            break  # Reading a scheduling pool is slow, so send the answers collected so far first.
-                        if command[0] in _LISTINGS:
-                            listing = unfinished.cursor = unfinished.cursor or store.queue_cursor(
-                                command, self._clock_ms()
-                            )
-                            if not listing.step():
-                                break
-                            answer, unfinished.cursor = listing.answer(), None
-                        else:
-                            answer = store.read(command, self._clock_ms())
-                        if is_guarded:
-                            answer = store.access.visible_pools(command, answer, *group.caller)
-                    else:
-                        answer = store.read(command)
-                except Corruption:
-                    raise  # The client gets no answer. The error stops this member, and the client asks another one.
-                except RaftKVError as error:
-                    answer, unfinished.cursor = failure(error), None
-                size_bytes += _size_of(command, answer)
-                answers.append(answer)
+        answers, size_bytes = self._read_portion(unfinished, steps) if takes_answers else ([], 0)
         if size_bytes > LARGE_ANSWER_BYTES and not is_admitted and not self.has_room():
             self._deliver_small(unfinished, answers)
         else:
             self._deliver(unfinished, answers)
+
+    def _read_portion(self, unfinished: _Unfinished, steps: int) -> tuple[list[Answer], int]:
+        """The answers to the first reads of a batch, and their size. An incomplete read keeps its cursor."""
+        group = unfinished.group
+        answers: list[Answer] = []
+        size_bytes = 0
+        store = self._state_machine.store
+        is_guarded = store.auth.enabled
+        if not is_guarded:  # This is the hot path: with authentication off, GETs are read in bulk.
+            answers, size_bytes = store.read_gets(group.commands[:PORTION_READS_MAX], PORTION_BYTES)
+        for command in group.commands[len(answers) : PORTION_READS_MAX]:
+            if size_bytes >= PORTION_BYTES:
+                break
+            try:
+                # Permissions are checked each time a range read resumes, so it ends if they are revoked.
+                if is_guarded:
+                    store.access.check(command, *group.caller)
+                if command[0] in _RANGES:
+                    if self._keys_left <= 0:
+                        break
+                    scanned = store.keys_scanned
+                    cursor = unfinished.cursor = unfinished.cursor or store.range_cursor(command)
+                    while steps > 0 and not cursor.step():
+                        steps -= 1
+                    self._keys_left -= store.keys_scanned - scanned + (TXN_KEYS if command[0] == READ_TXN else 0)
+                    if steps <= 0:
+                        break
+                    answer, unfinished.cursor = cursor.answer(), None
+                elif command[0] in POOL_READS:
+                    if answers:
+                        break  # Reading a scheduling pool is slow, so send the answers collected so far first.
+                    listing = self._read_pools(unfinished, command)
+                    if listing is None:
+                        break
+                    answer = listing
+                else:
+                    answer = store.read(command)
+            except Corruption:
+                raise  # The client gets no answer. The error stops this member, and the client asks another one.
+            except RaftKVError as error:
+                answer, unfinished.cursor = failure(error), None
+            size_bytes += _size_of(command, answer)
+            answers.append(answer)
+        return answers, size_bytes
+
+    def _read_pools(self, unfinished: _Unfinished, command: Command) -> Answer | None:
+        """The answer to a read of pools, as far as the caller may see it. None if its listing needs further steps."""
+        store = self._state_machine.store
+        if command[0] in _LISTINGS:
+            cursor = unfinished.cursor = unfinished.cursor or store.queue_cursor(command, self._clock_ms())
+            if not cursor.step():
+                return None
+            answer, unfinished.cursor = cursor.answer(), None
+        else:
+            answer = store.read(command, self._clock_ms())
+        return store.access.visible_pools(command, answer, *unfinished.group.caller) if store.auth.enabled else answer
 
     def _deliver(self, unfinished: _Unfinished, answers: list[Answer]) -> None:
         group = unfinished.group

@@ -9,7 +9,7 @@ compatibility, such a client may still use names that belong to no user or role.
 """
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Mapping
+from typing import TYPE_CHECKING, Any, Collection, Mapping
 
 from raftkv.errors import PermissionDenied
 from raftkv.server.store.auth.permissions import Grants
@@ -74,27 +74,38 @@ def _new_tenant(auth: Auth, all_pools: Pools, grants: Grants, command: Command) 
     is_administrator = all(administers(grants, name) for name in pools)
     if named and is_administrator:
         return named
-    is_nobodys = named not in auth.users and named not in auth.roles and named not in ("", ANY_TENANT, ROOT)
     has_older_right = grants.write.covers_key(grant_key(request_id))
-    if is_nobodys and has_older_right and all(_takes_free_name(pool, named) for pool in pools.values()):
+    if _is_free_name(auth, named) and has_older_right and all(_takes_free_name(pool, named) for pool in pools.values()):
         return named
     allowed = _allowed_tenants(all_pools, grants, pools, named or grants.user)
     if named in allowed:
         return named
     if not named and (allowed or is_administrator):
         return grants.user if grants.user in allowed or not allowed else min(allowed)
+    raise _tenant_denied(auth, grants, pools, named, allowed)
+
+
+def _is_free_name(auth: Auth, tenant: str) -> bool:
+    """Whether a tenant's name is neither reserved nor that of a user or role."""
+    return tenant not in auth.users and tenant not in auth.roles and tenant not in ("", ANY_TENANT, ROOT)
+
+
+def _tenant_denied(
+    auth: Auth, grants: Grants, pools: Mapping[str, Pool], named: str, allowed: Collection[str]
+) -> PermissionDenied:
+    """The error for a request that names none of the `allowed` tenants, with what the user can do."""
     where = f"in pool {' and '.join(map(repr, pools))}"
     if not allowed:
-        raise PermissionDenied(
+        return PermissionDenied(
             f"user {grants.user!r} counts for different tenants {where}: ask for each pool in a request of its own, "
             "or give one of its roles a quota in all of them"
         )
     advice = ""
-    if is_nobodys:
+    if _is_free_name(auth, named):
         advice = f"; or have root create the role {named!r} and grant it (`raftkv role add`, `raftkv user grant-role`)"
     elif named in auth.roles and named not in grants.roles:
         advice = f"; or have root grant the role {named!r} (`raftkv user grant-role`)"
-    raise PermissionDenied(
+    return PermissionDenied(
         f"user {grants.user!r} may not use tenant {named!r} {where}: "
         f"name {' or '.join(map(repr, sorted(allowed)))}, or no tenant{advice}"
     )

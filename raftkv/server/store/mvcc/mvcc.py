@@ -365,21 +365,29 @@ class Mvcc:
             newest = dict.fromkeys(older)
             newest.update(window.items)
             keys, cut = self._overlay(newest, start, stop if cut is None else cut, items_max, cut)
-            records = []
-            history_bytes = 0  # The window's limit on bytes does not cover the versions that are read from history.
-            for key in keys:
-                if history_bytes >= _SLICE_BYTES_MAX:
-                    cut = key
-                    break
-                record = newest[key]
-                if record is None or revision_of(record) > revision:
-                    record = self._superseded(key, revision)
-                    history_bytes += 0 if record is None else len(record)
-                if record is not None:
-                    records.append(record)
+            records, unread = self._records_at(revision, keys, newest)
+            if unread is not None:
+                cut = unread
         passed = window.items if cut is None else window.items[: bisect_left(window.items, (cut, b""))]
         self.bytes_scanned += sum(map(len, map(_record_of, passed)))
         return records, window.resume if cut is None else cut
+
+    def _records_at(
+        self, revision: Revision, keys: Sequence[bytes], newest: dict[bytes, bytes | None]
+    ) -> tuple[list[bytes], bytes | None]:
+        """The records that `keys` had at a past revision, and the first key that is left for the next step, if any."""
+        records: list[bytes] = []
+        history_bytes = 0  # The window's limit on bytes does not cover the versions that are read from history.
+        for key in keys:
+            if history_bytes >= _SLICE_BYTES_MAX:
+                return records, key
+            record = newest[key]
+            if record is None or revision_of(record) > revision:
+                record = self._superseded(key, revision)
+                history_bytes += 0 if record is None else len(record)
+            if record is not None:
+                records.append(record)
+        return records, None
 
     def scan_keys(self, start: bytes, end: bytes | None, items_max: int) -> tuple[int, bytes | None]:
         """Like `list_keys`, but returns the number of keys instead of the keys."""

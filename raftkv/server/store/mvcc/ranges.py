@@ -246,13 +246,23 @@ class RangeCursor:
             return
         if not self._live:
             check_revision(mvcc, self._revision)
-        if self._full and (at_head or (not mvcc.sub and mvcc.revision - self._revision <= COUNTED_REVISIONS_MAX)):
+        is_near_head = at_head or (not mvcc.sub and mvcc.revision - self._revision <= COUNTED_REVISIONS_MAX)
+        if self._full and is_near_head:
             self._count_all(at_head)
             return
         if at_head:
             items_max = HEAD_ITEMS_PER_STEP
         else:
             items_max = RECENT_ITEMS_PER_STEP if mvcc.is_recent(self._revision) else PAST_ITEMS_PER_STEP
+        records = self._scan(self._next, items_max)
+        self._count += len(records)
+        if not self._full:
+            self._add_records(records if self._bounds is None else list(filter(self._within_bounds, records)))
+        if self._full and not self._counted:
+            self._next = None
+
+    def _scan(self, start: bytes, items_max: int) -> list[bytes]:
+        """Read the records that the answer needs among about `items_max` keys from `start` on, and advance `_next`."""
         # The number of records that the answer still needs. One record beyond the limit is read, to find out whether
         # there are more.
         left = None
@@ -260,22 +270,18 @@ class RangeCursor:
             left = self._limit + 1 - self._budget.count
         window = items_max if left is None else min(items_max, left)
         revision, wanted, covered = None if self._live else self._revision, window, window
-        records, self._next = mvcc.scan(self._next, self._end, revision, window)
+        records, self._next = self._mvcc.scan(start, self._end, revision, window)
         while self._next is not None and len(records) < wanted and covered < items_max:
             # The scan returned too few records, because it met recently deleted keys, as at the front of a queue. More
             # of them may follow. So the next scan is enlarged by the number of keys skipped so far, which avoids many
             # short scans.
             window = min(wanted - len(records) + covered - len(records), items_max - covered)
             covered += window
-            following, self._next = mvcc.scan(self._next, self._end, revision, window)
+            following, self._next = self._mvcc.scan(self._next, self._end, revision, window)
             records += following
         if left is not None and not self._counted:
             del records[left:]  # A scan may return more records than requested.
-        self._count += len(records)
-        if not self._full:
-            self._add_records(records if self._bounds is None else list(filter(self._within_bounds, records)))
-        if self._full and not self._counted:
-            self._next = None
+        return records
 
     def _count_all(self, at_head: bool) -> None:
         """Do one step of counting all keys of the range. Writes may be applied between two steps."""

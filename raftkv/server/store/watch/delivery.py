@@ -379,12 +379,7 @@ class WatchHub:
 
     def _catch_up(self, mvcc: Mvcc) -> None:
         """Read some history for the watcher that is furthest behind. Other watchers that need it receive it too."""
-        examined = list(islice(self._lagging, LAGGING_EXAMINED_PER_STEP))
-        for watcher in examined:  # Rotate these watchers to the end, so that the next call examines the others.
-            del self._lagging[watcher]
-            self._lagging[watcher] = None
-        self._cancel_compacted(mvcc, examined)
-        takers = [watcher for watcher in examined if watcher in self._lagging and self._can_catch_up(watcher)]
+        takers = self._next_lagging(mvcc)
         if not takers:
             return
         start = min(watcher.history_position for watcher in takers)
@@ -394,13 +389,36 @@ class WatchHub:
         chosen.sort(key=lambda watcher: watcher.history_position)
         del chosen[LAGGING_PER_STEP:]
         by_range: dict[WatchedRange, list[Event]] = {watcher.watched: [] for watcher in chosen}
+        matched = self._match_history(mvcc, records, by_range)
+        if matched < len(records):
+            records, following = records[:matched], Event(records[matched]).position
+            chosen = [watcher for watcher in chosen if watcher.history_position < following]
+        within = 0  # If `records` ends in the middle of a revision, this is that revision. Otherwise it is 0.
+        if following is not None and records and revision_of(records[-1]) == revision_of(following):
+            within = revision_of(following)
+        shared: dict[tuple[WatchedRange, int, Revision, bytes], list[Batch]] = {}
+        for watcher in chosen:
+            if self._delivered_bytes >= BYTES_PER_STEP:
+                break
+            if watcher in self.watchers:
+                self._deliver_history(watcher, by_range[watcher.watched], following, within, shared)
+
+    def _next_lagging(self, mvcc: Mvcc) -> list[Watcher]:
+        """Examine the next lagging watchers, and return those that can take history now."""
+        examined = list(islice(self._lagging, LAGGING_EXAMINED_PER_STEP))
+        for watcher in examined:  # Rotate these watchers to the end, so that the next call examines the others.
+            del self._lagging[watcher]
+            self._lagging[watcher] = None
+        self._cancel_compacted(mvcc, examined)
+        return [watcher for watcher in examined if watcher in self._lagging and self._can_catch_up(watcher)]
+
+    def _match_history(self, mvcc: Mvcc, records: list[bytes], by_range: dict[WatchedRange, list[Event]]) -> int:
+        """Add the event of each record to the ranges that contain its key. Returns how many records were handled."""
         prev_bytes = 0
         for number, record in enumerate(records):
             # The events of deletions are small, but their previous values need not be. Those end the slice, too.
             if prev_bytes >= HISTORY_BYTES_PER_STEP:
-                records, following = records[:number], Event(record).position
-                chosen = [watcher for watcher in chosen if watcher.history_position < following]
-                break
+                return number
             event: Event | None = None
             for watched in self._index.match(key_of(record)):
                 events = by_range.get(watched)
@@ -411,15 +429,7 @@ class WatchHub:
                         event.prev = mvcc.get_at(key_of(record), before) if before >= mvcc.compact_revision else None
                         prev_bytes += max(len(event.prev or b""), PREV_READ_BYTES_MIN)
                     events.append(event)
-        within = 0  # If `records` ends in the middle of a revision, this is that revision. Otherwise it is 0.
-        if following is not None and records and revision_of(records[-1]) == revision_of(following):
-            within = revision_of(following)
-        shared: dict[tuple[WatchedRange, int, Revision, bytes], list[Batch]] = {}
-        for watcher in chosen:
-            if self._delivered_bytes >= BYTES_PER_STEP:
-                break
-            if watcher in self.watchers:
-                self._deliver_history(watcher, by_range[watcher.watched], following, within, shared)
+        return len(records)
 
     def _deliver_history(
         self,
