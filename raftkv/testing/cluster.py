@@ -292,7 +292,7 @@ class Cluster:
                 self._advance(STEP_S)
                 return
         if not isinstance(machine.monotonic, BuiltinFunctionType):  # freezegun has stopped the loop's timers
-            sleep(POLL_S)  # noqa: ASYNC251 (the other tasks get their turn in the next line)
+            sleep(POLL_S)  # noqa: ASYNC251 (the other tasks run in the next line)
             await asyncio.sleep(0)
         else:
             paused = asyncio.Event()  # asyncio.sleep would count as a sleep of the program

@@ -24,9 +24,9 @@ from raftkv.client.etcd.wait_emulation import WaitEmulation
 from raftkv.client.etcd.writes import (
     contended_key,
     is_write_of_keys,
+    key_lock_timeout_error,
     no_session_error,
     open_session,
-    turn_timeout_error,
 )
 from raftkv.client.options import Options
 from raftkv.client.process import fork
@@ -67,7 +67,7 @@ class BaseEtcdDispatcher(ABC):
         self._key_locks: WeakValueDictionary[bytes, Any] = WeakValueDictionary()
         """A lock for each key that is being incremented or appended to.
 
-        Such calls of one client take turns. If they ran concurrently, all but one would conflict and have to start
+        Such calls of one client run serially. If they ran together, all but one would conflict and have to start
         again.
         """
         fork.register(self)
@@ -181,15 +181,15 @@ class BaseEtcdDispatcher(ABC):
                 self._opening.release()
         program_ = program(sessions, command, self.rotation.current, draw)
         contended = contended_key(command)
-        turn = None if contended is None else self._key_locks.setdefault(contended, self._new_lock())
-        if turn is not None and not await self._acquire(turn, self._left_s(deadline)):
-            raise turn_timeout_error(timeout_s)
+        key_lock = None if contended is None else self._key_locks.setdefault(contended, self._new_lock())
+        if key_lock is not None and not await self._acquire(key_lock, self._left_s(deadline)):
+            raise key_lock_timeout_error(timeout_s)
         try:
             answer: Answer = await self.run(program_, self._left_s(deadline), patient=kind == LONG_READ)
             return answer
         finally:
-            if turn is not None:
-                turn.release()
+            if key_lock is not None:
+                key_lock.release()
 
     async def _end_session(self) -> None:
         """Revoke the session, which deletes its idempotency keys. If no member answers, it expires by itself."""

@@ -213,7 +213,7 @@ def _touches_idempotency_keys(operation: Command) -> bool:
 
 
 def contended_key(command: Command) -> bytes | None:
-    """Return the key of an INCREMENT or APPEND, or None. A client's calls on the same such key take turns."""
+    """Return the key of an INCREMENT or APPEND, or None. A client's calls on the same such key run serially."""
     inner = unwrap(command)
     return bytes(inner[KEY_FIELD]) if inner[0] in (INCREMENT, APPEND) else None
 
@@ -223,7 +223,7 @@ def no_session_error(timeout_s: float) -> Unreachable:
     return Unreachable(f"no member could be reached within {timeout_s:.3g} s: no session could be opened for the write")
 
 
-def turn_timeout_error(timeout_s: float) -> DeadlineExceeded:
+def key_lock_timeout_error(timeout_s: float) -> DeadlineExceeded:
     return DeadlineExceeded(
         f"not sent within {timeout_s:.3g} s: other calls of this client change the same key", may_have_happened=False
     )

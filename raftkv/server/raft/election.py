@@ -227,12 +227,12 @@ def _count_votes(state: State) -> None:
 def on_peer_connected(state: State) -> None:
     """Speed up the first election: a cluster that never had a leader does not wait for an election timeout.
 
-    Its voters take turns in the order of their ids, a heartbeat interval apart, so that they do not split the votes.
+    Its voters campaign in the order of their ids, a heartbeat interval apart, so that they do not split the votes.
     """
     if state.config.fast_failover and state.term == state.log.last_index == 0 and state.may_campaign():
-        turn = 1 + sum(1 for voter in _other_voters(state) if voter < state.node_id)
-        turn_ticks = turn * state.config.heartbeat_ticks
-        state.election_timeout = min(state.election_timeout, state.election_elapsed + turn_ticks)
+        position = 1 + sum(1 for voter in _other_voters(state) if voter < state.node_id)
+        delay_ticks = position * state.config.heartbeat_ticks
+        state.election_timeout = min(state.election_timeout, state.election_elapsed + delay_ticks)
         state.is_timeout_shortened = True
 
 
@@ -243,7 +243,7 @@ def on_peer_reset(state: State, peer: NodeId) -> None:
     leader still works, the pre-vote fails, because the other members still have contact with it.
 
     All followers see the reset at the same time. If they campaigned together, they would split the vote and lose an
-    election timeout. So they take turns, one heartbeat interval apart, which is longer than an election takes. A
+    election timeout. So they campaign one heartbeat interval apart, which is longer than an election takes. A
     pre-vote request that arrived just before the reset is answered now.
     """
     if not state.config.fast_failover or state.role != FOLLOWER or state.leader != peer:
@@ -252,8 +252,8 @@ def on_peer_reset(state: State, peer: NodeId) -> None:
         state.refuse_read(source, context)
     state.contact_tick = NEVER
     if state.may_campaign() and not state.is_stopping:
-        turn_ticks = _turn_after_leader(state, peer) * state.config.heartbeat_ticks
-        state.election_timeout = min(state.election_timeout, state.election_elapsed + turn_ticks)
+        delay_ticks = _position_after_leader(state, peer) * state.config.heartbeat_ticks
+        state.election_timeout = min(state.election_timeout, state.election_elapsed + delay_ticks)
         state.is_timeout_shortened = True
     _answer_early_pre_vote(state)
     if state.is_timeout_shortened and state.election_elapsed >= state.election_timeout:
@@ -273,7 +273,7 @@ def _answer_early_pre_vote(state: State) -> None:
         on_request_vote(state, message)
 
 
-def _turn_after_leader(state: State, leader: NodeId) -> int:
+def _position_after_leader(state: State, leader: NodeId) -> int:
     """This member's position in the order in which followers campaign after `leader` has failed; 0 is first.
 
     The order starts at the next id above the leader's and wraps around. So after successive failovers, the leaders that

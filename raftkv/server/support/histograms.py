@@ -65,15 +65,15 @@ class RecentMaximum:
         self._this = self._last = 0.0
 
     def observe(self, value: float) -> None:
-        self._turn()
+        self._rotate()
         self._this = max(self._this, value)
 
     @property
     def value(self) -> float:
-        self._turn()
+        self._rotate()
         return max(self._this, self._last)
 
-    def _turn(self) -> None:
+    def _rotate(self) -> None:
         minute = int(self._clock() // 60)
         if minute != self._minute:
             self._last = self._this if minute == self._minute + 1 else 0.0

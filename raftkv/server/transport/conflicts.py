@@ -26,10 +26,10 @@ FOREIGN_SECONDS: Final = 30.0
 RETURN_SECONDS: Final = 2.0
 
 
-TURNS_MAX: Final = 4
-# If a member replaces its own open connection TURNS_MAX times within this time, two processes on one host are assumed
+RECONNECTS_MAX: Final = 4
+# If a member replaces its own open connection RECONNECTS_MAX times within this time, two processes on one host are assumed
 # to run as that member. A single process replaces its connection only after a network failure, and less often.
-TURNS_SECONDS: Final = 15.0
+RECONNECTS_SECONDS: Final = 15.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ class Conflicts:
         # For each member that runs twice: the Origin of the process that is refused, and the reason.
         self._copies: dict[NodeId, tuple[Origin, str]] = {}
         # The times at which each member replaced its open connection with a new one from the same origin.
-        self._turns: dict[NodeId, list[float]] = {}
+        self._reconnects: dict[NodeId, list[float]] = {}
         # For each member whose two processes have the same Origin: the error message, and when the conflict was last
         # seen.
         self._twins: dict[NodeId, tuple[str, float]] = {}
@@ -87,7 +87,7 @@ class Conflicts:
         """
         node_id = hello.node_id
         if connected == origin:
-            self._note_turn(hello, origin)
+            self._note_reconnect(hello, origin)
         if connected is None or connected == origin:
             if connected is None and self._copies.get(node_id, (origin, ""))[0] == origin:
                 # The member has no open connection, so at most one process still runs as it. Forget any conflict.
@@ -112,16 +112,16 @@ class Conflicts:
         self._displaced[node_id] = connected, self._now()
         return None
 
-    def _note_turn(self, hello: Hello, origin: Origin) -> None:
+    def _note_reconnect(self, hello: Hello, origin: Origin) -> None:
         """Record that a member reconnected while its connection was still open.
 
         If that happens often, two processes run as this member, and an error is reported. Neither is refused: they have
         the same host and peer address, so they cannot be told apart.
         """
         now, node_id = self._now(), hello.node_id
-        turns = [at for at in self._turns.get(node_id, ()) if now - at < TURNS_SECONDS] + [now]
-        self._turns[node_id] = turns
-        if len(turns) >= TURNS_MAX:
+        reconnects = [at for at in self._reconnects.get(node_id, ()) if now - at < RECONNECTS_SECONDS] + [now]
+        self._reconnects[node_id] = reconnects
+        if len(reconnects) >= RECONNECTS_MAX:
             reason = (
                 f"member {hello.name!r} runs twice at {origin.host}, with copies of one data directory: "
                 "stop the second one and delete its copy"

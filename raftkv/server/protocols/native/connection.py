@@ -161,7 +161,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._part: RequestPart | None = None  # The incomplete request at the end of the last read, if any.
         # The bytes of deferred requests. They wait for a later event loop iteration, or until fewer are in flight.
         self._waiting: bytearray | None = None
-        self._has_turn = False  # A call of `_continue` is scheduled.
+        self._awaits_slice = False  # A call of `_continue` is scheduled.
         self._held_bytes = 0  # The buffered request bytes that count against the shared memory budget.
         self._transport: asyncio.Transport | None = None
         self._descriptor = -1
@@ -365,7 +365,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
 
     def _continue(self) -> None:
         """Carry out the deferred requests, now that this connection gets event loop time again."""
-        self._has_turn = False
+        self._awaits_slice = False
         if self._waiting is None or self._transport is None or self._transport.is_closing() or self._is_full():
             return
         data = self._waiting
@@ -736,8 +736,8 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         # The socket is not read again until the deferred requests have been carried out. They are scheduled only once
         # the connection has sent enough answers to be within its limits.
         if self._waiting is not None:
-            if not must_pause and not self._has_turn:
-                self._has_turn = True
+            if not must_pause and not self._awaits_slice:
+                self._awaits_slice = True
                 self._buffers.turns.wait(self._continue)
             must_pause = True
         if must_pause and not self._reading_paused:

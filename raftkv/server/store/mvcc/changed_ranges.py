@@ -35,14 +35,14 @@ class ChangedCursor(RangeCursor):
         self._event: bytes | None = position_of(self._since)
         self._changed: set[bytes] = set()
         self._left: list[bytes] | None = None  # The changed keys that are still to be read, in descending order.
-        self._is_turn_of_history = False
+        self._is_history_step = False
 
     def _walk(self) -> None:
         if self._left is not None:
             self._read_changed(self._left)
             return
-        self._is_turn_of_history = not self._is_turn_of_history
-        if self._is_turn_of_history and self._event is not None and not self._mvcc.sub:
+        self._is_history_step = not self._is_history_step
+        if self._is_history_step and self._event is not None and not self._mvcc.sub:
             self._read_history(self._event)
         else:
             super()._walk()

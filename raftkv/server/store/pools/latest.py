@@ -186,12 +186,12 @@ class _Bounds:
             if not self._within_quota(requests.lines[name], tenant, rivals):
                 return NEVER_MS
 
-        def turn(one: Request) -> tuple[Any, ...]:
+        def sort_key(one: Request) -> tuple[Any, ...]:
             return requests.lane(one).place(one, 0)
 
         planned: dict[str, list[_Planned]] = {line.name: [] for line in self._lines}
         counted = {line.name: _Counted(line) for line in self._lines if not line.pool.machines}
-        for one in sorted(queue, key=turn):
+        for one in sorted(queue, key=sort_key):
             for name, wanted in one.demand.items():
                 line = requests.lines[name]
                 if name in counted:

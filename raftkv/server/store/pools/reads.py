@@ -129,20 +129,22 @@ def _waiting_rows(
         if name not in decisions:
             decision = explain(requests, requests.linked(name), clock_ms, store_format)
             decisions |= {line.name: decision for line in decision.lines}
-    turns: list[Item] = []
+    sort_keys: list[Item] = []
     for name, decision in decisions.items():
         line = requests.lines[name]
         ranked = set(numbers(line.ranked))
         shares = {number: share for share, _, bits in line.shares for number in numbers(bits)}
-        turns += [decision.turn(line, place, shares.get(place[-1], 0)) for place in line.order if place[-1] in ranked]
+        sort_keys += [
+            decision.sort_key(line, place, shares.get(place[-1], 0)) for place in line.order if place[-1] in ranked
+        ]
     seen = dict.fromkeys(decisions, 0)  # For each pool, how many of the requests visited so far want it.
     # For each pool, the bit set of the requests visited so far that want both it and at least one other pool.
     seen_several = dict.fromkeys(decisions, 0)
-    for turn in sorted(turns):
+    for sort_key in sorted(sort_keys):
         listed = len(rows)
         if listed == waiting_max:
             break
-        request = requests.waiting[turn[-1]]
+        request = requests.waiting[sort_key[-1]]
         names = request.demand
         ahead = several = 0
         for name in names:
@@ -151,7 +153,7 @@ def _waiting_rows(
             if len(names) > 1:  # An earlier request that shares two pools with this one is counted only once.
                 ahead -= (several & seen_several[name]).bit_count()
                 several |= seen_several[name]
-                seen_several[name] |= 1 << turn[-1]
+                seen_several[name] |= 1 << sort_key[-1]
         if not pool or pool in names:
             reason = decisions[min(names)].reason(request, with_figures=listed < FIGURES_ROWS_MAX)
             rows.append((request, ahead, reason))
@@ -166,10 +168,10 @@ def _why(requests: Requests, request: Request, clock_ms: Milliseconds, store_for
     decision = explain(requests, requests.linked(lane.name), clock_ms, store_format)
     number = requests.number_of[request.id]
     share = lane.shares.first(1 << number)[0] if lane.pool.share else 0
-    turn = decision.turn(lane, lane.place(request, number), share)
+    sort_key = decision.sort_key(lane, lane.place(request, number), share)
     before = competing = 0
     for line in decision.lines:
-        before |= decision.before(line, turn)
+        before |= decision.before(line, sort_key)
         if line.name in request.demand:
             competing |= line.order.all
     found = _waiting_map(requests.pools, request, clock_ms, (before & competing).bit_count(), decision.reason(request))

@@ -116,7 +116,7 @@ class Decision:
         self._blocked_count = 0
         self._starts_ms: dict[str, Milliseconds] = {}
         # For each tenant, the demands and options (`_kind`) of its blocked requests. Only the oldest store format
-        # (FIRST_FORMAT) uses this; see `_take_turn`.
+        # (FIRST_FORMAT) uses this; see `_consider`.
         self._blocked_kinds: dict[str, set[Item]] = {}
         self._able = requests.able()
         self._open: Bits = 0  # The requests still to be examined, because they could change the outcome.
@@ -135,7 +135,7 @@ class Decision:
         while self._open & (-1 if self._finds_all_heads else self._hopeful):
             number = self._next()
             self._open ^= 1 << number
-            if self._take_turn(self.requests.waiting[number], number):
+            if self._consider(self.requests.waiting[number], number):
                 self._narrow()
             if pace.ends_step():
                 yield
@@ -178,7 +178,7 @@ class Decision:
 
     # The order in which waiting requests are examined.
 
-    def turn(self, line: Line, place: Item, share: int) -> Item:
+    def sort_key(self, line: Line, place: Item, share: int) -> Item:
         """The sort key that orders requests across pools. `place` is the request's sort key within the pool `line`."""
         lead, at_zero, *age = place
         weight = line.slope * self.now_ms - at_zero
@@ -186,13 +186,13 @@ class Decision:
             return -(weight // _MILLI_POINT), 0, 0, *age
         return lead * HOUR_MS if line.pool.share else -weight, share, -weight, *age
 
-    def before(self, line: Line, turn: Item) -> Bits:
-        """The waiting requests that sort before the key `turn`, assuming that nothing is granted.
+    def before(self, line: Line, sort_key: Item) -> Bits:
+        """The waiting requests that sort before the key `sort_key`, assuming that nothing is granted.
 
         A request may want several pools, but only one of them decides its position in the queue. The result has only
         the requests for which that pool is `line`.
         """
-        primary, share, secondary, *age = turn
+        primary, share, secondary, *age = sort_key
         grown = line.slope * self.now_ms
         if not self.has_teams:
             heavier = line.order.below((0, grown + (primary - 1) * _MILLI_POINT + 1))
@@ -229,11 +229,11 @@ class Decision:
             among &= line.order.below((place[0] + 1,))
             share = line.shares.first(among)[0]
             place = line.order.first(among & line.shares.below((share + 1,)))
-        return self.turn(line, place, share)
+        return self.sort_key(line, place, share)
 
     # Granting or blocking one waiting request.
 
-    def _take_turn(self, request: Request, number: int) -> bool:
+    def _consider(self, request: Request, number: int) -> bool:
         """Grant a request, or hold back resources for it.
 
         Returns whether the caller should now prune the requests that are still to be examined (`_narrow`).

@@ -329,7 +329,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         # The time at which this connection's time slice ends. HTTP/2 frames that are still unprocessed then wait for a
         # later iteration of the event loop.
         self._slice_ends_s = 0.0
-        self._has_turn = False  # True while `_continue` is scheduled to process deferred HTTP/2 frames.
+        self._awaits_slice = False  # True while `_continue` is scheduled to process deferred HTTP/2 frames.
         self._waiting_bytes = 0  # The bytes of unprocessed HTTP/2 frames that are charged to `_buffer_budget`.
         self.http2: Connection[RoutedRequest] = Connection(
             self,
@@ -403,7 +403,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
 
     def _continue(self) -> None:
         """Process the deferred HTTP/2 frames, now that this connection gets event loop time again."""
-        self._has_turn = False
+        self._awaits_slice = False
         if self._transport is None or self._transport.is_closing() or self._is_full():
             return
         self._receive(None, int(self.loop.time() * 1000))
@@ -496,8 +496,8 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         # Deferred HTTP/2 frames must be processed before the socket is read again. Their processing is scheduled only
         # once the connection has sent enough responses to be below its limits (`_is_full`).
         if self.http2.is_suspended:
-            if not must_pause and not self._has_turn:
-                self._has_turn = True
+            if not must_pause and not self._awaits_slice:
+                self._awaits_slice = True
                 self._turns.wait(self._continue)
             must_pause = True
         if must_pause != self._reading_paused:
