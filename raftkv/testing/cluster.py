@@ -35,10 +35,10 @@ from raftkv.server.store.watch.watcher import Batch
 from raftkv.testing import earlier_clients, refusals
 from raftkv.testing.pace import Pace, monotonic
 from raftkv.testing.upkeep import MemoryUpkeep
+from raftkv.wire import builders
 from raftkv.wire.commands import (
     CLIENT_WRITES,
     LEASE_GRANT,
-    LEASE_REVOKE,
     LEASE_TTL,
     OK,
     READS,
@@ -51,7 +51,6 @@ from raftkv.wire.commands import (
     failure,
 )
 from raftkv.wire.layouts import KeepAliveCommand, LeaseGrantAnswer, view
-from raftkv.wire.pools import POOL_TICK
 from raftkv.wire.protocol import KEEP_ALIVE, MEMBERS, PING, STATUS, WAIT, WATCH_CREATE, WATCH_EVENTS
 from raftkv.wire.validate import validate
 
@@ -243,7 +242,7 @@ class Cluster:
     def end_lease(self, lease_id: int) -> int:
         """Revoke a lease without notifying its client. Returns the number of keys that were deleted."""
         self._deadlines.pop(lease_id, None)
-        return int(self._apply([LEASE_REVOKE, 0, lease_id])[2]) if lease_id in self.store.leases else 0
+        return int(self._apply(builders.lease_revoke(lease_id))[2]) if lease_id in self.store.leases else 0
 
     # Methods for the engines.
 
@@ -390,7 +389,7 @@ class Cluster:
                 self.expect(deadline_s)
         pool_deadline_ms = self.store.pool_deadline_ms
         if pool_deadline_ms is not None and pool_deadline_ms <= 1000 * (self.started_at + self.now_s) + 1:
-            self._apply([POOL_TICK, 0])
+            self._apply(builders.pool_tick())
         if self._upkeep is not None:
             lost_keys = list(self.store.leases.lost_keys)
             self.store.leases.lost_keys.clear()

@@ -1,15 +1,16 @@
-"""Makes the commands of commands.py, users.py and protocol.py from named arguments, so callers need not know layouts.
+"""Makes commands from named arguments, for clients and members alike. layouts.py has the views for reading them.
 
-Nothing is converted or checked here: validate.py refuses an invalid command. Writes are built with the session
-sequence number 0, which means no session. A command without arguments, such as [STATUS], needs no builder. Code on
-the hot path builds its command lists directly.
+Nothing is converted or checked here: client/sansio/ converts a caller's arguments, and validate.py refuses an invalid
+command. Writes are built with the session sequence number 0, which means no session. A command without arguments, such
+as [STATUS], needs no builder. A member's hot path builds its command lists directly.
 """
 
-from typing import Any, Mapping, Sequence
+from typing import Any, Iterable, Mapping, Sequence
 
 from raftkv.common.units import Milliseconds, NodeId, Revision, Term
 from raftkv.wire.commands import (
     ALARM,
+    APPEND,
     CHECKPOINT_LEASES,
     COMPACT,
     COMPARE_CREATE,
@@ -21,7 +22,11 @@ from raftkv.wire.commands import (
     EXPIRE_SESSIONS,
     FORGET_MEMBER,
     GET,
+    GUARDED,
+    INCREMENT,
     LEASE_GRANT,
+    LEASE_REVOKE,
+    LEASE_TTL,
     PUBLISH_MEMBER,
     PUT,
     RANGE,
@@ -30,8 +35,10 @@ from raftkv.wire.commands import (
     SET_ALARM,
     SORT_KEY,
     SORT_NONE,
+    TAKE,
     TXN,
     UNCOUNTED,
+    WITH_KEYS,
     Command,
 )
 from raftkv.wire.pools import POOL_TICK
@@ -59,6 +66,7 @@ from raftkv.wire.users import (
     ROLE_GET,
     ROLE_GRANT_PERMISSION,
     ROLE_REVOKE_PERMISSION,
+    ROLE_SET_QUOTA,
     USER_ADD,
     USER_CHANGE_PASSWORD,
     USER_DELETE,
@@ -83,38 +91,70 @@ def range_(
     revision: Revision = 0,
     sort_order: int = SORT_NONE,
     sort_target: int = SORT_KEY,
+    min_mod: Revision = 0,
+    min_create: Revision = 0,
     max_create: Revision = 0,
+    flags: int = 0,
     counted: bool = True,
 ) -> Command:
     """Read one key, or [key, range_end). With `counted=False`, keys past `limit` are not counted, which is faster."""
-    flags = 0 if counted else UNCOUNTED
-    return [RANGE, flags, key, range_end, limit, revision, sort_order, sort_target, 0, 0, 0, max_create]
+    flags |= 0 if counted else UNCOUNTED
+    return [RANGE, flags, key, range_end, limit, revision, sort_order, sort_target, min_mod, 0, min_create, max_create]
 
 
-def put(key: bytes, value: bytes, *, lease: int = 0) -> Command:
-    return [PUT, 0, key, value, lease, 0]
+def put(key: bytes, value: bytes, *, lease: int = 0, flags: int = 0) -> Command:
+    return [PUT, 0, key, value, lease, flags]
 
 
-def delete(key: bytes) -> Command:
-    return [DELETE_RANGE, 0, key, b"", 0]
+def delete(key: bytes, range_end: bytes = b"", *, flags: int = 0) -> Command:
+    return [DELETE_RANGE, 0, key, range_end, flags]
+
+
+def increment(key: bytes, delta: int, *, lease: int | None = None) -> Command:
+    return [INCREMENT, 0, key, delta, *([] if lease is None else [lease])]
+
+
+def append(key: bytes, value: bytes, *, lease: int | None = None) -> Command:
+    return [APPEND, 0, key, value, *([] if lease is None else [lease])]
+
+
+def guarded(guards: Iterable[tuple[bytes, Revision]], inner: Command) -> Command:
+    return [GUARDED, 0, [list(guard) for guard in guards], inner]
+
+
+def take(guards: Iterable[tuple[bytes, Revision]], prefix: bytes, limit: int, new_prefix: bytes) -> Command:
+    return [TAKE, 0, [list(guard) for guard in guards], prefix, limit, new_prefix]
 
 
 def txn(compares: Sequence[list[Any]], success: Sequence[Command], failure: Sequence[Command] = ()) -> Command:
     return [TXN, 0, list(compares), list(success), list(failure)]
 
 
+def compare(result: int, target: int, key: bytes, operand: int | bytes | None, range_end: bytes = b"") -> list[Any]:
+    """A compare for `txn`."""
+    return [result, target, key, operand, range_end]
+
+
 def created_at(key: bytes, revision: Revision) -> list[Any]:
     """A compare for `txn`: the key was created at this revision. With 0, the key does not exist."""
-    return [EQUAL, COMPARE_CREATE, key, revision, b""]
+    return compare(EQUAL, COMPARE_CREATE, key, revision)
 
 
 def compact(revision: Revision) -> Command:
     return [COMPACT, 0, revision]
 
 
-def lease_grant(ttl_ms: Milliseconds) -> Command:
-    """Grant a lease with a random id that the cluster chooses."""
-    return [LEASE_GRANT, 0, 0, ttl_ms]
+def lease_grant(ttl_ms: Milliseconds, *, lease: int = 0) -> Command:
+    """Grant a lease. If `lease` is 0, the cluster chooses a random id."""
+    return [LEASE_GRANT, 0, lease, ttl_ms]
+
+
+def lease_revoke(lease: int) -> Command:
+    return [LEASE_REVOKE, 0, lease]
+
+
+def lease_ttl(lease: int, *, with_keys: bool) -> Command:
+    return [LEASE_TTL, WITH_KEYS if with_keys else 0, lease]
 
 
 def keep_alive(lease_ids: list[int]) -> Command:
@@ -126,8 +166,12 @@ def watch(key: bytes, range_end: bytes, *, start_revision: Revision = 0, flags: 
     return [WATCH_CREATE, key, range_end, start_revision, flags]
 
 
+def wait(condition: int, keys: list[bytes], *, needs_all: bool = True, after: Revision = 0) -> Command:
+    return [WAIT, condition, needs_all, keys, after]
+
+
 def wait_until_all_exist(keys: list[bytes]) -> Command:
-    return [WAIT, UNTIL_EXISTS, True, keys, 0]
+    return wait(UNTIL_EXISTS, keys)
 
 
 # Connections and administration.
@@ -143,7 +187,11 @@ def authenticate(user: str, password: str) -> Command:
 
 
 def change_members(change: Mapping[str, Any]) -> Command:
-    """Change the cluster's membership. The CHANGE_MEMBERS row in protocol.py lists the keys of `change`."""
+    """Change the cluster's membership. Only the leader does it.
+
+    `change` has any of: `add` (a list of `new_member`), `promote`, `demote` and `remove` (lists of names), `move`
+    (a list of [name, peer address]), and `force`.
+    """
     return [CHANGE_MEMBERS, change]
 
 
@@ -155,7 +203,7 @@ def new_member(
 
 
 def move_leader(target: str) -> Command:
-    """Transfer leadership to `target`, the name or the id of a member."""
+    """Transfer leadership to `target`, the name or the id of a member. With "", the leader chooses the best."""
     return [MOVE_LEADER, target]
 
 
@@ -173,7 +221,7 @@ def downgrade(version: str) -> Command:
     return [DOWNGRADE, 0, version]
 
 
-# Users and roles.
+# Users and roles. In a read, the 0 stands for its flags, which may have SERIALIZABLE.
 
 
 def auth_enable() -> Command:
@@ -189,6 +237,7 @@ def auth_status() -> Command:
 
 
 def user_add(user: str, password_hash: str, *, no_password: bool) -> Command:
+    """`password_hash` comes from passwords.py, or is "" for none. With `no_password`, the user can never have one."""
     return [USER_ADD, 0, user, password_hash, no_password]
 
 
@@ -233,11 +282,17 @@ def role_delete(role: str) -> Command:
 
 
 def role_grant_permission(role: str, kind: int | None, key: bytes, range_end: bytes) -> Command:
+    """`kind` is READ, WRITE or READWRITE, or None if it was not given."""
     return [ROLE_GRANT_PERMISSION, 0, role, kind, key, range_end]
 
 
 def role_revoke_permission(role: str, key: bytes, range_end: bytes) -> Command:
     return [ROLE_REVOKE_PERMISSION, 0, role, key, range_end]
+
+
+def role_set_quota(role: str, limits: Mapping[str, int | None]) -> Command:
+    """`limits` maps some of QUOTAS to a limit, or to None to remove it. Other quotas are unchanged."""
+    return [ROLE_SET_QUOTA, 0, role, limits]
 
 
 # Commands that only members send.
@@ -286,10 +341,15 @@ def checkpoint_leases(term: Term, rows: list[list[int]]) -> Command:
 
 
 def pool_tick() -> Command:
+    """The leader proposes this when a pool's deadline has passed in replicated time."""
     return [POOL_TICK, 0]
 
 
 def issue_token(user: str | None, auth_revision: int, token_digest: bytes) -> Command:
+    """Make the token with this BLAKE2b digest valid on every member. `auth_revision` is that of the login.
+
+    A logout issues the inverted digest (server/member/auth/tokens.py).
+    """
     return [ISSUE_TOKEN, 0, user, auth_revision, token_digest]
 
 

@@ -12,11 +12,11 @@ from raftkv.client.etcd.rpcs import Program
 from raftkv.client.sansio.requests import is_met, is_wait_over
 from raftkv.common.units import Revision
 from raftkv.errors import Compacted
+from raftkv.wire import builders
 from raftkv.wire.commands import OK, Answer, Command, KeyValueItems
 from raftkv.wire.etcd import kv_pb2
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.layouts import WaitCommand
-from raftkv.wire.protocol import WATCH_CREATE
 
 
 class WaitEmulation:
@@ -50,7 +50,7 @@ class WaitEmulation:
     def requests(self, seen: Answer) -> list[Any]:
         """Return one watch request per key, starting after the revision of `seen`."""
         return [
-            watch_request([WATCH_CREATE, key, b"", seen[1] + 1, 0], watch_id=number)
+            watch_request(builders.watch(key, b"", start_revision=seen[1] + 1), watch_id=number)
             for number, key in enumerate(dict.fromkeys(self._keys), 1)
         ]
 

@@ -29,6 +29,7 @@ from raftkv.errors import (
     SessionExpired,
     Unreachable,
 )
+from raftkv.wire import builders
 from raftkv.wire.commands import (
     APPEND,
     DELETE_RANGE,
@@ -165,7 +166,7 @@ def _read_modify_write(
     while True:
         old = KeyValueFields(key, 0, 0, 0, change.lease, b"") if kv is None else KeyValueFields(*kv)
         value = _new_value(command, old.value, kv is not None)
-        put = [PUT, 0, key, value, old.lease, 0]
+        put = builders.put(key, value, lease=old.lease)
         done = yield from attempt(session, idempotency_key, Request(guards, (), [put], (), (key, old.mod_revision)))
         if isinstance(done, Applied):
             # An attempt whose answer was lost wrote the same value, because it had the same condition.

@@ -7,14 +7,11 @@ from typing import Final, Iterator, Literal, NamedTuple, TypeAlias
 from raftkv.client.sansio.requests import Bytes, bounds
 from raftkv.common.input_text import without_password
 from raftkv.errors import InvalidRequest, UserNotFound
+from raftkv.wire import builders
 from raftkv.wire.commands import Answer, Command
 from raftkv.wire.users import (
     READ,
     READWRITE,
-    ROLE_GRANT_PERMISSION,
-    ROLE_REVOKE_PERMISSION,
-    ROLE_SET_QUOTA,
-    USER_ADD,
     WRITE,
 )
 
@@ -50,7 +47,7 @@ class AuthStatus(NamedTuple):
 
 def user_add(name: str, password_hash: str | None) -> Command:
     """The command that adds a user. If `password_hash` is None, the user can never have a password."""
-    return [USER_ADD, 0, name, password_hash or "", password_hash is None]
+    return builders.user_add(name, password_hash or "", no_password=password_hash is None)
 
 
 def grant_permission(
@@ -59,17 +56,17 @@ def grant_permission(
     """Raises InvalidRequest."""
     if kind not in _KINDS:
         raise InvalidRequest(f"a permission must be {', '.join(_KINDS)}, not {kind!r}")
-    return [ROLE_GRANT_PERMISSION, 0, role, _KINDS[kind], *bounds(key, range_end, prefix)]
+    return builders.role_grant_permission(role, _KINDS[kind], *bounds(key, range_end, prefix))
 
 
 def revoke_permission(role: str, key: Bytes | None, range_end: Bytes | None, prefix: Bytes | None) -> Command:
     """Raises InvalidRequest."""
-    return [ROLE_REVOKE_PERMISSION, 0, role, *bounds(key, range_end, prefix)]
+    return builders.role_revoke_permission(role, *bounds(key, range_end, prefix))
 
 
 def set_quota(role: str, **limits: int | EllipsisType | None) -> Command:
     """Quotas whose limit is `...` stay as they are."""
-    return [ROLE_SET_QUOTA, 0, role, {kind: limit for kind, limit in limits.items() if limit is not ...}]
+    return builders.role_set_quota(role, {kind: limit for kind, limit in limits.items() if limit is not ...})
 
 
 def quotas(answer: Answer) -> dict[str, Quota]:

@@ -1,4 +1,4 @@
-"""Builds the commands of the client's verbs: pure functions from arguments to the flat lists of wire/commands.py.
+"""Builds the commands of the client's verbs: pure functions that check and convert arguments for wire/builders.py.
 
 A write has the sequence number 0 here; the session fills it in when the write is opened. Pager turns the answer for
 one page of a range into the request for the next page.
@@ -11,26 +11,18 @@ from typing import Any, Final, Literal, Protocol, Sequence, TypeAlias, TypeVar
 from raftkv.client.results import KeyValue, RangeResult, range_result
 from raftkv.common.units import Revision
 from raftkv.errors import DeadlineExceeded, InvalidRequest, LeaseTtlTooLarge, RaftKVError
+from raftkv.wire import builders
 from raftkv.wire.commands import (
-    APPEND,
-    COMPACT,
     COMPARE_VALUE,
     COMPARE_VERSION,
     COUNT_ONLY,
-    DELETE_RANGE,
     EQUAL,
-    GET,
     GUARDED,
     IGNORE_LEASE,
     IGNORE_VALUE,
-    INCREMENT,
     KEYS_ONLY,
-    LEASE_GRANT,
-    LEASE_REVOKE,
-    LEASE_TTL,
     LEASES,
     PREV_KV,
-    PUT,
     RANGE,
     SERIALIZABLE,
     SORT_ASCEND,
@@ -41,17 +33,14 @@ from raftkv.wire.commands import (
     SORT_NONE,
     SORT_VALUE,
     SORT_VERSION,
-    TAKE,
     TAKE_KEYS_MAX,
-    TXN,
     UNCOUNTED,
-    WITH_KEYS,
     Answer,
     Command,
     prefix_range_end,
 )
 from raftkv.wire.layouts import GuardedCommand, KeyValueFields, RangeCommand, WaitCommand
-from raftkv.wire.protocol import CHANGE_MEMBERS, KEEP_ALIVE, WAIT, WAIT_VALUES
+from raftkv.wire.protocol import WAIT_VALUES
 from raftkv.wire.watching import UNTIL_CHANGED, UNTIL_DELETED, UNTIL_DIFFERS, UNTIL_EXISTS
 
 T = TypeVar("T")
@@ -167,25 +156,27 @@ def renamed_argument(name: str, value: T, old_name: str, old_value: T) -> T:
 
 
 def put(key: Bytes, value: Bytes, lease: LeaseId = 0, prev_kv: bool = False) -> Command:
-    return [PUT, 0, as_bytes(key), as_bytes(value), as_lease_id(lease) if lease else 0, PREV_KV if prev_kv else 0]
+    return builders.put(
+        as_bytes(key), as_bytes(value), lease=as_lease_id(lease) if lease else 0, flags=PREV_KV if prev_kv else 0
+    )
 
 
 def put_keeping_lease(key: Bytes, value: Bytes) -> Command:
     """A put that leaves the key on its lease. The key must exist."""
-    return [PUT, 0, as_bytes(key), as_bytes(value), 0, IGNORE_LEASE]
+    return builders.put(as_bytes(key), as_bytes(value), flags=IGNORE_LEASE)
 
 
 def put_keeping_value(key: Bytes) -> Command:
     """A put that raises the key's version without sending its value. The key must exist, and gets no lease."""
-    return [PUT, 0, as_bytes(key), b"", 0, IGNORE_VALUE]
+    return builders.put(as_bytes(key), b"", flags=IGNORE_VALUE)
 
 
 def get(key: Bytes, stale: bool = False) -> Command:
-    return [GET, SERIALIZABLE if stale else 0, as_bytes(key)]
+    return builders.get(as_bytes(key), serializable=stale)
 
 
 def delete(key: Bytes, range_end: Bytes = b"", prev_kv: bool = False) -> Command:
-    return [DELETE_RANGE, 0, as_bytes(key), as_bytes(range_end), PREV_KV if prev_kv else 0]
+    return builders.delete(as_bytes(key), as_bytes(range_end), flags=PREV_KV if prev_kv else 0)
 
 
 def check_prefix(prefix: Bytes) -> None:
@@ -196,12 +187,12 @@ def check_prefix(prefix: Bytes) -> None:
 
 def increment(key: Bytes, delta: int = 1, lease: LeaseId = 0) -> Command:
     """`lease` is attached to the key if it is created."""
-    return [INCREMENT, 0, as_bytes(key), delta, *([as_lease_id(lease)] if lease else [])]
+    return builders.increment(as_bytes(key), delta, lease=as_lease_id(lease) if lease else None)
 
 
 def append(key: Bytes, value: Bytes, lease: LeaseId = 0) -> Command:
     """`lease` is attached to the key if it is created."""
-    return [APPEND, 0, as_bytes(key), as_bytes(value), *([as_lease_id(lease)] if lease else [])]
+    return builders.append(as_bytes(key), as_bytes(value), lease=as_lease_id(lease) if lease else None)
 
 
 def lease_grant(ttl: float, lease_id: int = 0) -> Command:
@@ -214,19 +205,19 @@ def lease_grant(ttl: float, lease_id: int = 0) -> Command:
         raise InvalidRequest(f"the TTL of a lease must be a number of seconds above 0, not {ttl!r}")
     if ttl >= LEASE_TTL_S_MAX + 1:
         raise LeaseTtlTooLarge(f"the TTL of a lease must be at most {LEASE_TTL_S_MAX} seconds")
-    return [LEASE_GRANT, 0, as_lease_id(lease_id), -int(-ttl * 1000 // 1)]
+    return builders.lease_grant(-int(-ttl * 1000 // 1), lease=as_lease_id(lease_id))
 
 
 def lease_revoke(lease_id: LeaseId) -> Command:
-    return [LEASE_REVOKE, 0, as_lease_id(lease_id)]
+    return builders.lease_revoke(as_lease_id(lease_id))
 
 
 def keep_alive(lease_ids: "list[LeaseId]") -> Command:
-    return [KEEP_ALIVE, [as_lease_id(lease_id) for lease_id in lease_ids]]
+    return builders.keep_alive([as_lease_id(lease_id) for lease_id in lease_ids])
 
 
 def lease_ttl(lease_id: LeaseId, keys: bool = False) -> Command:
-    return [LEASE_TTL, WITH_KEYS if keys else 0, as_lease_id(lease_id)]
+    return builders.lease_ttl(as_lease_id(lease_id), with_keys=keys)
 
 
 def leases() -> Command:
@@ -259,7 +250,7 @@ def guarded(guards: Sequence[Guard], command: Command) -> Command:
     if command[0] == GUARDED:
         outer = GuardedCommand(*command)
         guards, command = [*guards, *((key, revision) for key, revision in outer.guards)], outer.inner
-    return [GUARDED, 0, [list(guard) for guard in dict.fromkeys(guards)], command]
+    return builders.guarded(dict.fromkeys(guards), command)
 
 
 def take(guards: Sequence[Guard], prefix: Bytes, limit: int, move_to: Bytes | None) -> Command:
@@ -275,21 +266,21 @@ def take(guards: Sequence[Guard], prefix: Bytes, limit: int, move_to: Bytes | No
         raise InvalidRequest(f"limit must be 1 to {TAKE_KEYS_MAX} keys, not {limit}")
     if move_to is not None and (start.startswith(new_prefix) or new_prefix.startswith(start)):
         raise InvalidRequest(f"neither of prefix and move_to may begin with the other: {prefix!r} and {move_to!r}")
-    return [TAKE, 0, [list(guard) for guard in guards], start, limit, new_prefix]
+    return builders.take(guards, start, limit, new_prefix)
 
 
 def compact(revision: Revision) -> Command:
-    return [COMPACT, 0, revision]
+    return builders.compact(revision)
 
 
 def compare_and_set(key: Bytes, expected: Bytes | None, value: Bytes) -> Command:
     """The transaction for `compare_and_set`. If `expected` is None, the key must not exist."""
     name = as_bytes(key)
     if expected is None:
-        compare = [EQUAL, COMPARE_VERSION, name, 0, b""]
+        compare = builders.compare(EQUAL, COMPARE_VERSION, name, 0)
     else:
-        compare = [EQUAL, COMPARE_VALUE, name, as_bytes(expected), b""]
-    return [TXN, 0, [compare], [put(name, value)], []]
+        compare = builders.compare(EQUAL, COMPARE_VALUE, name, as_bytes(expected))
+    return builders.txn([compare], [put(name, value)])
 
 
 def range_(
@@ -323,8 +314,19 @@ def range_(
             raise InvalidRequest(f"sort_by of a range must be one of {', '.join(_SORT_TARGETS)}, not {sort_by!r}")
         order, target = SORT_DESCEND if descending else SORT_ASCEND, _SORT_TARGETS[sort_by or "key"]
     flags = (SERIALIZABLE if stale else 0) | (KEYS_ONLY if keys_only else 0) | (COUNT_ONLY if count_only else 0)
-    flags |= 0 if counted else UNCOUNTED
-    return [RANGE, flags, start, end, limit, revision, order, target, min_mod, 0, min_create, max_create]
+    return builders.range_(
+        start,
+        end,
+        limit=limit,
+        revision=revision,
+        sort_order=order,
+        sort_target=target,
+        min_mod=min_mod,
+        min_create=min_create,
+        max_create=max_create,
+        flags=flags,
+        counted=counted,
+    )
 
 
 def first_written(prefix: Bytes, after: Revision) -> Command:
@@ -368,7 +370,7 @@ def wait(keys: Sequence[Bytes], until: Until, any_of_them: bool, after: Revision
         raise InvalidRequest(f"until must be one of {', '.join(_WAIT_CONDITIONS)}, not {until!r}")
     if isinstance(keys, (str, bytes)) or not keys:
         raise InvalidRequest("wait_for needs a list of at least one key")
-    return [WAIT, condition, not any_of_them, [key if type(key) is bytes else as_bytes(key) for key in keys], after]
+    return builders.wait(condition, [as_bytes(key) for key in keys], needs_all=not any_of_them, after=after)
 
 
 def wait_values(prefix: bytes, joined_names: bytes) -> Command:
@@ -378,7 +380,7 @@ def wait_values(prefix: bytes, joined_names: bytes) -> Command:
 
 def look_once(command: Command) -> Command:
     """A WAIT for the same keys that is answered at once: every key is either absent or was written after revision 0."""
-    return [WAIT, UNTIL_DIFFERS, True, WaitCommand(*command).keys, 0]
+    return builders.wait(UNTIL_DIFFERS, WaitCommand(*command).keys)
 
 
 def is_wait_over(command: Command, kvs: Sequence[Sequence[Any] | None]) -> bool:
@@ -428,9 +430,9 @@ def change_members(
     for names in (promote, demote, remove):
         if isinstance(names, str):
             raise TypeError("members must be a sequence of names")
-    new_members = [[name, peer_address, learner, None] for name, peer_address, learner in add]
+    new_members = [builders.new_member(name, peer_address, learner=learner) for name, peer_address, learner in add]
     lists = {"promote": list(promote), "demote": list(demote), "remove": list(remove)}
-    return [CHANGE_MEMBERS, {"add": new_members, **lists, "force": force}]
+    return builders.change_members({"add": new_members, **lists, "force": force})
 
 
 class Pager:

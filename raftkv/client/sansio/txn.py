@@ -12,6 +12,7 @@ from raftkv.client.sansio import requests
 from raftkv.client.sansio.requests import Bytes, Guard, LeaseId, SortBy, as_bytes
 from raftkv.common.units import Revision
 from raftkv.errors import TooManyOperations
+from raftkv.wire import builders
 from raftkv.wire.commands import (
     COMPARE_CREATE,
     COMPARE_LEASE,
@@ -22,7 +23,6 @@ from raftkv.wire.commands import (
     GREATER,
     LESS,
     NOT_EQUAL,
-    TXN,
     TXN_DEPTH_MAX,
     Command,
     prefix_range_end,
@@ -63,7 +63,7 @@ class _Operand:
         self._range_end = prefix_range_end(self._key) if prefix else b""
 
     def _compare(self, result: int, operand: bytes | int) -> Compare:
-        return Compare([result, self._target, self._key, operand, self._range_end])
+        return Compare(builders.compare(result, self._target, self._key, operand, self._range_end))
 
 
 class Value(_Operand):
@@ -373,7 +373,7 @@ class Txn(Generic[Result_co]):
                     commands.append(operation._command_at(depth + 1, inner_guards))
                 else:
                     commands.append(list(operation.command))
-        return [TXN, 0, [compare.items for compare in self._compares], success, failure]
+        return builders.txn([compare.items for compare in self._compares], success, failure)
 
     def commit(self, *, timeout: float | None = None) -> Result_co:
         """Send the transaction, which the cluster applies atomically.
@@ -406,7 +406,7 @@ BranchItem: TypeAlias = Operation | Txn[Any]
 
 def nested(compares: Sequence[Compare], operations: Sequence[Operation]) -> Operation:
     """A nested transaction, for recipes that build many of them. It skips the builder's checks of the arguments."""
-    return Operation([TXN, 0, [each.items for each in compares], [each.command for each in operations], []])
+    return Operation(builders.txn([each.items for each in compares], [each.command for each in operations]))
 
 
 def _check_kind(arguments: tuple[Any, ...], kinds: tuple[type, ...], wanted: str) -> None:

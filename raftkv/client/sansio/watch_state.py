@@ -14,6 +14,7 @@ from raftkv.client.sansio.protocol import failure_of
 from raftkv.client.sansio.retry import BACKOFF_S_MAX, BACKOFF_S_MIN, REFUSED_LOGINS, ROUND_BACKOFF_S_MAX, STALE_LOGINS
 from raftkv.common.units import NO_NODE, Revision
 from raftkv.errors import ClusterMismatch, InvalidRequest, ProtocolError, RaftKVError, WatchCompacted
+from raftkv.wire import builders
 from raftkv.wire.commands import OK, Answer, Command
 from raftkv.wire.layouts import WatchCommand
 from raftkv.wire.protocol import WATCH_CREATE, WATCH_EVENTS
@@ -89,7 +90,7 @@ def watch_command(
         raise InvalidRequest(f"only must be 'put' or 'delete', not {only!r}")
     flags = WATCH_PROGRESS_NOTIFY | (WATCH_PREV_KV if prev_kv else 0)
     flags |= {"put": NO_DELETE, "delete": NO_PUT}.get(only or "", 0)
-    return [WATCH_CREATE, key, range_end, start_revision, flags]
+    return builders.watch(key, range_end, start_revision=start_revision, flags=flags)
 
 
 class WatchState:

@@ -208,7 +208,7 @@ class VersionGate:
 
 
 class Admission:
-    """Decides whether this member takes a batch of requests. Each check returns the error to refuse it with, or None."""
+    """Decides whether this member takes a batch of requests. Each check returns its refusal, or None."""
 
     def __init__(
         self,

@@ -27,8 +27,8 @@ RETURN_SECONDS: Final = 2.0
 
 
 RECONNECTS_MAX: Final = 4
-# If a member replaces its own open connection RECONNECTS_MAX times within this time, two processes on one host are assumed
-# to run as that member. A single process replaces its connection only after a network failure, and less often.
+# If a member replaces its own open connection RECONNECTS_MAX times within this time, two processes on one host are
+# assumed to run as that member. A single process replaces its connection only after a network failure, and less often.
 RECONNECTS_SECONDS: Final = 15.0
 
 
