@@ -3,9 +3,10 @@
 The answer to a command on the cluster is a Header, unless its class says what follows that.
 """
 
-from typing import Any, NamedTuple
+from typing import Any, Mapping, NamedTuple
 
 from raftkv.common.units import NodeId, Revision, Term
+from raftkv.wire.rows import RequestRow
 
 # Clients send these. LIMITS has only `op` and `flags` (SERIALIZABLE), and its answer has {name: value}.
 
@@ -106,19 +107,54 @@ class LeaderLeasesCommand(NamedTuple):
     leases: list[Any]
 
 
-# Pools and users. The headers of pools.py and users.py describe all their commands.
+# Pools and users. POOLS has only `op` and `flags` (SERIALIZABLE). builders.py has the other commands on users.
 
 
 class NamedCommand(NamedTuple):
-    """The beginning of each command on one pool, pool request, user or role. Read it with `view`."""
+    """The beginning of each command on one pool, pool request, user or role. Read it with `view`.
+
+    It is the whole of POOL_WHY, and of POOL_DELETE, whose pool must have no grants and no waiting requests.
+    """
 
     op: int
     sequence_or_flags: int
     name: str
 
 
+class PoolSetCommand(NamedTuple):
+    """POOL_SET and POOL_CONFIGURE.
+
+    POOL_CONFIGURE also has the flag REPLACE, and the settings `machines`, `share`, `tenant_weights` and `weight_max`
+    (pool_changes.py).
+    """
+
+    op: int
+    sequence: int
+    pool: str
+    flags: int  # With CREATE the pool must not exist. Otherwise it must.
+    settings: Mapping[str, Any]  # These are the ones to change.
+
+
+class PoolMachinesCommand(NamedTuple):
+    """POOL_SET_MACHINES: as POOL_SET, with machines in the place of the capacity."""
+
+    op: int
+    sequence: int
+    pool: str
+    flags: int
+    settings: Mapping[str, Any]
+    machines: Mapping[str, Mapping[str, int] | None]  # Each has the amount of each resource. None removes it.
+
+
 class PoolRequestCommand(NamedTuple):
-    """POOL_REQUEST, POOL_ASK and POOL_ASK_EXTENDED."""
+    """POOL_REQUEST, POOL_ASK and POOL_ASK_EXTENDED. Repeating the same request is idempotent.
+
+    POOL_ASK also has the option `avoid`, a list of machines, and gives a request that exists the new options.
+
+    POOL_ASK_EXTENDED can avoid more than FIRST_MACHINES_MAX machines, and has two further options for the pools'
+    administrators. With `for_user`, the tenant is chosen and checked as if that user asked. With `restart`, the request
+    must be granted, and its run limit counts from now.
+    """
 
     op: int
     sequence: int
@@ -126,6 +162,15 @@ class PoolRequestCommand(NamedTuple):
     lease: int
     demand: dict[str, dict[str, int]]  # The amount of each resource, by pool.
     options: dict[str, Any]
+
+
+class PoolReleaseCommand(NamedTuple):
+    """POOL_RELEASE."""
+
+    op: int
+    sequence: int
+    request_id: str
+    token: Revision  # It is the grant's token. 0 withdraws a waiting request.
 
 
 class PoolQueueCommand(NamedTuple):
@@ -138,8 +183,29 @@ class PoolQueueCommand(NamedTuple):
 
 
 class ListAnswer(NamedTuple):
-    """For the reads that list pools, their requests, users, roles or permissions."""
+    """For the reads that list pools, their requests, users, roles or permissions.
+
+    POOLS has a PoolRow for each pool. POOL_QUEUE and POOL_QUEUE_HEAD have a RequestRow for each request: the granted
+    ones first, then in the order of the queue. USER_GET has the user's roles.
+    """
 
     status: int
     revision: Revision
     rows: list[Any]
+
+
+class GrantAnswer(NamedTuple):
+    """For a PoolRequestCommand. The answer to any other write on pools is a Header."""
+
+    status: int
+    revision: Revision
+    token: Revision  # It is 0 while the request waits.
+    machines: dict[str, str] | None = None  # The machine by pool. It is sent only for a grant in a pool with machines.
+
+
+class WhyAnswer(NamedTuple):
+    """For POOL_WHY."""
+
+    status: int
+    revision: Revision
+    row: RequestRow

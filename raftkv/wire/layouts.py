@@ -1,4 +1,4 @@
-"""The fields of the commands on keys and leases, and of their answers. admin_layouts.py has those of other commands.
+"""The fields of the commands and answers that every client needs. Others: admin_layouts.py, control_layouts.py.
 
 Lists are sent and stored (commands.py). These classes are views for reading one: `TakeCommand(*command).new_prefix`.
 Make a view only of a valid command. A hot path unpacks the list into variables with these names instead.
@@ -327,3 +327,37 @@ class LeasesAnswer(NamedTuple):
     status: int
     revision: Revision
     leases: list[int]  # They are in any order.
+
+
+class KeepAliveAnswer(NamedTuple):
+    """For KEEP_ALIVE."""
+
+    status: int
+    revision: Revision
+    ttls_ms: list[int]  # Each is the full TTL, counted from before the request, or 0 if there is no such lease.
+
+
+class WaitAnswer(NamedTuple):
+    """For WAIT."""
+
+    status: int
+    revision: Revision
+    kvs: list[list[Any] | None]  # There is one for each key.
+
+
+class AuthStatusAnswer(NamedTuple):
+    """For AUTH_STATUS."""
+
+    status: int
+    revision: Revision
+    enabled: bool
+    auth_revision: int
+
+
+class RoleAnswer(NamedTuple):
+    """For ROLE_GET. The last field is sent only if the role has quotas."""
+
+    status: int
+    revision: Revision
+    permissions: list[list[Any]]  # Each has a kind, a key and a range_end.
+    quotas: dict[str, list[Any]] | None = None  # Each has the limit, and the usage or None while that is being counted.

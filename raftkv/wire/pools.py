@@ -1,35 +1,10 @@
 """The commands of scheduling pools: their operation numbers and their stateless validation.
 
-| command | items |
-|---|---|
-| POOL_SET | op, seq, pool, flags (with CREATE the pool must not exist, otherwise it must), settings: a map of the settings to change |
-| POOL_DELETE | op, seq, pool, which must have no grants and no waiting requests |
-| POOL_SET_MACHINES | op, seq, pool, flags (CREATE), settings as in POOL_SET without the capacity, machines {name: {resource: amount}, or None to remove it} |
-| POOL_CONFIGURE | op, seq, pool, flags (CREATE, REPLACE), changes: a map of settings, also `machines`, `share`, `tenant_weights` and `weight_max`; see pool_changes.py |
-| POOL_REQUEST | PoolRequestCommand in admin_layouts.py. Repeating the same request is idempotent |
-| POOL_ASK | as POOL_REQUEST, also with the option `avoid`: [machine, ...]. A request that exists gets the new options |
-| POOL_ASK_EXTENDED | as POOL_ASK. It can avoid more than FIRST_MACHINES_MAX machines, and has two options for the pools' administrators. `for_user`: the tenant is chosen and checked as if that user asked. `restart`: the request must be granted, and its run limit counts from now |
-| POOL_RELEASE | op, seq, request id, token of the grant (0: withdraw a waiting request) |
-| POOL_TICK | op, 0 (proposed by the leader only): a deadline of replicated time has passed |
-| POOLS | op, flags (SERIALIZABLE) |
-| POOL_QUEUE, POOL_QUEUE_HEAD | PoolQueueCommand |
-| POOL_WHY | op, flags (SERIALIZABLE), request id |
-
-| answer | items after the status 0 |
-|---|---|
-| POOL_SET, POOL_SET_MACHINES, POOL_CONFIGURE, POOL_DELETE, POOL_RELEASE, POOL_TICK | revision |
-| POOL_REQUEST, POOL_ASK, POOL_ASK_EXTENDED | revision, token of the grant (0: it waits), {pool: machine} if one of the pools has machines and it was granted |
-| POOLS | revision, [a map per pool: its settings, used, granted, waiting, and for one with machines `machines_used`] |
-| POOL_QUEUE, POOL_QUEUE_HEAD | revision, [a map per request, the granted ones first, then in the order of the queue] |
-| POOL_WHY | revision, the map of the request, with why it waits and, from 0.3.2 on, `latest_start` |
-
-If the latest start is known, `latest_start` has `wait_ms` (the upper bound of `waited_ms`) and the request's
-`max_wait_ms`. Otherwise it has `unknown` with the cause. For NO_RUN_LIMIT, it also has the id of the `grant` or
-`waiting` request that lacks a run limit, if that is in one of the request's pools.
+admin_layouts.py names the fields of the commands and answers, and rows.py those of the maps that reads return.
 
 Amounts, weights and times are integers, so that every member computes the same result. Weights are in points, or in
 points per hour if they depend on time.
-"""  # noqa: E501 (a row of a table cannot be wrapped)
+"""
 
 import re
 from typing import Any, Callable, Final, Mapping, Sequence

@@ -7,41 +7,12 @@ answers come in any order.
     notice    [0, 0, [ACK, ack_below]]      once per burst of writes, before them; never answered
     answer    [id, answer]                  answer as in wire/layouts.py
 
-Control commands (everything else is in wire/layouts.py):
+The control commands are listed below, each with what its answer has after the status. control_layouts.py and
+builders.py name their fields. All other commands are in commands.py.
 
-| command | items | answer after the status |
-|---|---|---|
-| HELLO | op, options: protocol, cluster_name or None, session (16 bytes) or None, client (a name for logs) | a mapping: protocol, version, cluster_id, cluster_name, member_id, member_name, incarnation, leader, members, limits |
-| ACK | op, ack_below, register | none |
-| STATUS | op, optionally WITH_USAGE | a mapping, see `status -o json` in docs/reference/cli.md; from 0.3.2 on with `usage`, if asked for |
-| MEMBERS | op | [{id, name, address, peer_address, voter, learner, version}, ...] |
-| MOVE_LEADER | op, target name or "" for the best | {leader: {...}} |
-| CHANGE_MEMBERS | op, mapping: any of add [[name, peer_address, learner or None, incarnation or None], ...], promote, demote, remove [name, ...], move [[name, peer_address], ...], force | {members, ids: {name: id}, cluster_id}; only the leader does it |
-| FORWARD | op, session, register, ack_below, command | the answer of that command, from the leader: one hop, never retried |
-| PING | op | nothing |
-| WATCH_CREATE | WatchCommand in wire/layouts.py | WATCH_CREATE, revision: the watch has started. Then any number of answers with its id: WATCH_EVENTS, revision, more, events. A failure ends it |
-| WATCH_CANCEL | op, id of the WATCH_CREATE | whether the watch existed; no further answers with its id |
-| WATCH_PROGRESS | op | revision, once all watches of this connection have received everything up to it |
-| WAIT | WaitCommand | revision, key-values or None, one per key, once the condition holds; `deadline_exceeded` at the timeout |
-| WAIT_VALUES | op, prefix, names with a zero byte between them | revision, [value, ...], once the keys prefix + name all exist. As WAIT, but cheap when a thousand ranks each ask for a thousand keys. Older members answer `unsupported` |
-| BACKUP_OPEN | op | a mapping: id, size_bytes, checksum (CRC-32), index, revision, cluster_id, cluster_name; once a quorum has confirmed that this member is current, and its store is copied |
-| BACKUP_OPEN | op, options: stale (ask no quorum), confirms (the client will say whether it has saved the backup) | as BACKUP_WAIT. Members up to 0.3.0 ignore the options, ask no quorum, and answer when the store is copied |
-| BACKUP_WAIT | op, id | the mapping of BACKUP_OPEN once the store is copied; until then, after half a second, a mapping: id, copied_bytes, expected_bytes |
-| BACKUP_READ | op, id, offset, size | bytes, at most 1 MiB; empty after the end |
-| BACKUP_CLOSE | op, id | nothing |
-| BACKUP_CLOSE | op, id, whether it was saved | nothing. Only if the mapping of BACKUP_OPEN has `confirms`: members up to 0.4.0 refuse this form |
-| DEFRAGMENT | op | a mapping: before_bytes, after_bytes, seconds; after this member's store was copied to a file without free pages |
-| AUTHENTICATE | op, name, password | the auth revision. Later requests of this connection belong to this user, earlier ones are not affected |
-| KEEP_ALIVE | KeepAliveCommand | revision, [ttl_ms, ...]: the full TTL, counted from before the request; 0 for a lease that does not exist |
-
-An event is [kind (0 put, 1 delete), key-value, previous key-value or None]; after a deletion, the key-value has only
-key and mod_revision. `more` means that more events of the last revision follow. An answer without events means that
-everything up to `revision` was sent.
-
-A member is the mapping {id, name, address}; `leader` is one of those or None. A HELLO that pins another cluster name is
-refused with `cluster_mismatch` and the connection is closed. A connection that sends anything but such arrays is
-closed too.
-"""  # noqa: E501 (a row of a table cannot be wrapped)
+A HELLO that pins another cluster name is refused with `cluster_mismatch` and the connection is closed. A connection
+that sends anything but such arrays is closed too.
+"""
 
 from typing import TYPE_CHECKING, Any, Final, Mapping
 
@@ -55,27 +26,42 @@ if TYPE_CHECKING:  # Importing limits loads dataclasses, which would slow the co
 PREFACE: Final = b"RKV1"
 PROTOCOL_VERSION: Final = 1
 
+# The answer is a map: protocol, version, cluster_id, cluster_name, member_id, member_name, incarnation, limits, leader
+# (a MemberHint of rows.py, or None) and members (a list of those).
 HELLO: Final = 96
-ACK: Final = 97
+ACK: Final = 97  # It is never answered.
+# The answer is the map of `status -o json` (docs/reference/cli.md). From 0.3.2 on it has `usage`, if asked for.
 STATUS: Final = 98
 WITH_USAGE: Final = "usage"  # This argument asks STATUS to include usage figures. Older members ignore it.
-MEMBERS: Final = 99
-MOVE_LEADER: Final = 100
-FORWARD: Final = 101
-PING: Final = 102
-CHANGE_MEMBERS: Final = 103
-WATCH_CREATE: Final = 110
+MEMBERS: Final = 99  # The answer is [{id, name, address, peer_address, voter, learner, version}, ...].
+MOVE_LEADER: Final = 100  # The answer is {leader: MemberHint}.
+FORWARD: Final = 101  # The answer is the leader's to the inner command.
+PING: Final = 102  # The answer is empty.
+CHANGE_MEMBERS: Final = 103  # The answer is {members, ids: {name: id}, cluster_id}.
+WATCH_CREATE: Final = 110  # WatchStarted answers it, then any number of WatchEvents. A failure ends the watch.
+# Its argument is the id of a WATCH_CREATE, which gets no further answers. The answer says whether the watch existed.
 WATCH_CANCEL: Final = 111
+# The answer is a revision, once all watches of this connection have received everything up to it.
 WATCH_PROGRESS: Final = 112
 WATCH_EVENTS: Final = 113
-WAIT: Final = 114
-WAIT_VALUES: Final = 115
-KEEP_ALIVE: Final = 117
+WAIT: Final = 114  # The answer is a WaitAnswer once the condition holds, or `deadline_exceeded` at the timeout.
+WAIT_VALUES: Final = 115  # The answer is the revision and [value, ...]. Older members answer `unsupported`.
+KEEP_ALIVE: Final = 117  # The answer is a KeepAliveAnswer.
+# Once a quorum has confirmed that this member is current, and its store is copied, the answer is a map: id, size_bytes,
+# checksum (CRC-32), index, revision, cluster_id, cluster_name. With a map of options as its argument, it is answered
+# like BACKUP_WAIT. They are `stale` (ask no quorum) and `confirms` (the client will say whether it has saved the
+# backup). Members up to 0.3.0 ignore the options, ask no quorum, and answer when the store is copied.
 BACKUP_OPEN: Final = 118
-BACKUP_READ: Final = 119
+BACKUP_READ: Final = 119  # The answer is at most 1 MiB of bytes, and none after the end.
+# Its argument is the backup's id, and the answer is empty. If the map of BACKUP_OPEN has `confirms`, a second argument
+# may say whether the backup was saved. Members up to 0.4.0 refuse that form.
 BACKUP_CLOSE: Final = 120
+# The answer is {before_bytes, after_bytes, seconds}, after this member's store was copied to a file without free pages.
 DEFRAGMENT: Final = 121
+# Its argument is the backup's id. The answer is the map of BACKUP_OPEN once the store is copied. Until then it is {id,
+# copied_bytes, expected_bytes}, after half a second.
 BACKUP_WAIT: Final = 122
+# The answer is the auth revision. Later requests of this connection belong to this user; earlier ones are not affected.
 AUTHENTICATE: Final = 125
 # REPORT asks another member about its own state, and is forwarded like a write. Its items are op and the question
 # (server/api/reports.py). Clients cannot send it. Older members refuse it like any unknown write.
@@ -120,7 +106,7 @@ def _unpack_options(limits: "Limits") -> dict[str, Any]:
 def hello_options(
     *, cluster_name: str | None, session: bytes | None, client: str, extra: Mapping[str, Any] | None = None
 ) -> dict[str, Any]:
-    """The options of a HELLO."""
+    """The options of a HELLO. `session` has SESSION_ID_BYTES, and `client` is a name for logs."""
     return {
         "protocol": PROTOCOL_VERSION,
         "cluster_name": cluster_name,

@@ -1,31 +1,9 @@
 """The commands of users, roles and logins: their operation numbers and their stateless validation.
 
-| command | items |
-|---|---|
-| AUTH_ENABLE, AUTH_DISABLE | op, seq |
-| USER_ADD | op, seq, name, password hash (wire/passwords.py; "": none), no_password (can never have one) |
-| USER_DELETE | op, seq, name |
-| USER_CHANGE_PASSWORD | op, seq, name, password hash |
-| USER_GRANT_ROLE, USER_REVOKE_ROLE | op, seq, user, role |
-| ROLE_ADD, ROLE_DELETE | op, seq, role |
-| ROLE_GRANT_PERMISSION | op, seq, role, kind (READ, WRITE, READWRITE; None: not given), key, range_end |
-| ROLE_REVOKE_PERMISSION | op, seq, role, key, range_end |
-| ROLE_SET_QUOTA | op, seq, role, {one of QUOTAS: limit, or None to remove it}; other quotas are unchanged |
-| ISSUE_TOKEN | op, 0, user, auth revision of the login, BLAKE2b of the token (proposed by members only): the token is valid on every member from this entry on. A logout issues the inverted digest (server/member/auth/tokens.py) |
-| AUTH_STATUS | op, flags (SERIALIZABLE) |
-| USER_GET, ROLE_GET | op, flags (SERIALIZABLE), name |
-| AUTH_LIST | op, flags (SERIALIZABLE), LIST_USERS or LIST_ROLES |
-
-| answer | items after the status 0 |
-|---|---|
-| all writes | revision |
-| AUTH_STATUS | revision, enabled, auth revision |
-| USER_GET | revision, [role, ...] |
-| ROLE_GET | revision, [[kind, key, range_end], ...][, {one of QUOTAS: [limit, usage, or None while it is still being counted]} if it has any] |
-| AUTH_LIST | revision, [name, ...] |
-
-Ranges are as in wire/layouts.py. No command contains a cleartext password.
-"""  # noqa: E501 (a row of a table cannot be wrapped)
+builders.py names the fields of each command. The answer to a write is a Header. Those to reads are AuthStatusAnswer and
+RoleAnswer (layouts.py), and for USER_GET and AUTH_LIST a ListAnswer with names (admin_layouts.py). Ranges are as in
+layouts.py. No command contains a cleartext password.
+"""
 
 from typing import Any, Callable, Final, Sequence
 

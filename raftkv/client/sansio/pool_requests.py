@@ -1,8 +1,16 @@
-"""The operations on pools as commands: pure functions from arguments to the flat lists of wire/pools.py."""
+"""The operations on pools as commands: pure functions from arguments to the flat lists of wire/admin_layouts.py."""
 
 from typing import Any, Mapping
 
 from raftkv.common.units import Revision
+from raftkv.wire.admin_layouts import (
+    NamedCommand,
+    PoolMachinesCommand,
+    PoolQueueCommand,
+    PoolReleaseCommand,
+    PoolRequestCommand,
+    PoolSetCommand,
+)
 from raftkv.wire.commands import Command
 from raftkv.wire.pools import (
     CREATE,
@@ -28,35 +36,39 @@ Demands = dict[str, dict[str, int]]
 
 def configure(pool: str, changes: Mapping[str, Any], *, create: bool, replace: bool) -> Command:
     """Creates a pool, or changes the entries named in `changes` (wire/pool_changes.py). Times are in milliseconds."""
-    return [POOL_CONFIGURE, 0, pool, (CREATE if create else 0) | (REPLACE if replace else 0), changes]
+    return list(
+        PoolSetCommand(POOL_CONFIGURE, 0, pool, (CREATE if create else 0) | (REPLACE if replace else 0), changes)
+    )
 
 
 def set_pool(pool: str, settings: Mapping[str, Any], machines: Mapping[str, Any] | None, *, create: bool) -> Command:
     """Creates a pool or replaces its settings, on members before 0.3.2. If `machines` is None, they stay unchanged."""
     flags = CREATE if create else 0
     if machines is None:
-        return [POOL_SET, 0, pool, flags, settings]
-    return [POOL_SET_MACHINES, 0, pool, flags, settings, machines]
+        return list(PoolSetCommand(POOL_SET, 0, pool, flags, settings))
+    return list(PoolMachinesCommand(POOL_SET_MACHINES, 0, pool, flags, settings, machines))
 
 
 def delete_pool(pool: str) -> Command:
-    return [POOL_DELETE, 0, pool]
+    return list(NamedCommand(POOL_DELETE, 0, pool))
 
 
-def request(request_id: str, lease_id: int, demands: Demands, options: Mapping[str, Any]) -> Command:
+def request(request_id: str, lease_id: int, demands: Demands, options: dict[str, Any]) -> Command:
     """Requests a grant. Members of every version know this command."""
-    return [POOL_REQUEST, 0, request_id, lease_id, demands, options]
+    return list(PoolRequestCommand(POOL_REQUEST, 0, request_id, lease_id, demands, options))
 
 
-def ask(request_id: str, lease_id: int, demands: Demands, options: Mapping[str, Any]) -> Command:
+def ask(request_id: str, lease_id: int, demands: Demands, options: dict[str, Any]) -> Command:
     """As `request`, but it accepts the option `avoid`, and an existing request gets the new options."""
     is_extended = len(options.get("avoid", ())) > FIRST_MACHINES_MAX or "for_user" in options or "restart" in options
-    return [POOL_ASK_EXTENDED if is_extended else POOL_ASK, 0, request_id, lease_id, demands, options]
+    return list(
+        PoolRequestCommand(POOL_ASK_EXTENDED if is_extended else POOL_ASK, 0, request_id, lease_id, demands, options)
+    )
 
 
 def release(request_id: str, token: Revision = 0) -> Command:
     """Releases the grant with this token. Token 0 withdraws a request that still waits."""
-    return [POOL_RELEASE, 0, request_id, token]
+    return list(PoolReleaseCommand(POOL_RELEASE, 0, request_id, token))
 
 
 def pools() -> Command:
@@ -70,8 +82,8 @@ def queue(pool: str = "") -> Command:
 
 def queue_head(pool: str, waiting_max: int) -> Command:
     """Lists the grants of a pool, and its first waiting requests."""
-    return [POOL_QUEUE_HEAD, 0, pool, waiting_max]
+    return list(PoolQueueCommand(POOL_QUEUE_HEAD, 0, pool, waiting_max))
 
 
 def why(request_id: str) -> Command:
-    return [POOL_WHY, 0, request_id]
+    return list(NamedCommand(POOL_WHY, 0, request_id))

@@ -41,7 +41,7 @@ class Batch(Protocol):
     encoded: dict[str, Any]
 
     def items(self) -> list[list[Any]]:
-        """[kind, key-value, previous key-value or None] per event, as in wire/protocol.py."""
+        """[kind, key-value, previous key-value or None] per event, as in wire/control_layouts.py."""
         ...
 
 

@@ -27,7 +27,7 @@ class Event:
         self.prev: bytes | None = None
 
     def items(self, with_prev: bool) -> list[Any]:
-        """The event as in wire/protocol.py. A delete has only key and mod_revision.
+        """The event as in wire/control_layouts.py. A delete has only key and mod_revision.
 
         A put that creates its key has no previous key-value, even if the same transaction has deleted the key before.
         """
@@ -57,7 +57,7 @@ class Batch:
     encoded: dict[str, Any] = field(default_factory=dict)
 
     def items(self) -> list[list[Any]]:
-        """[kind, key-value, previous key-value or None] per event, as in wire/protocol.py."""
+        """[kind, key-value, previous key-value or None] per event, as in wire/control_layouts.py."""
         return [event.items(self.with_prev) for event in self.events]
 
 
