@@ -44,7 +44,9 @@ from raftkv.errors import (
     RaftKVError,
     Unsupported,
 )
+from raftkv.wire.admin_layouts import GrantAnswer, ListAnswer, WhyAnswer
 from raftkv.wire.commands import Answer
+from raftkv.wire.layouts import view
 from raftkv.wire.pool_changes import changed_settings
 from raftkv.wire.pools import (
     FIRST_MACHINES_MAX,
@@ -56,6 +58,7 @@ from raftkv.wire.pools import (
     grant_key,
     request_key,
 )
+from raftkv.wire.rows import PoolRow, RequestRow
 
 if TYPE_CHECKING:
     import asyncio
@@ -269,15 +272,15 @@ def _needs_upgrade(what: str, refusal: Unsupported) -> Unsupported:
 _NOT_SETTINGS = ("name", "used", "granted", "waiting", "machines_used")
 
 
-def pool_info(row: Mapping[str, Any]) -> PoolInfo:
-    rest = {name: value for name, value in row.items() if name not in _NOT_SETTINGS}
+def pool_info(row: PoolRow) -> PoolInfo:
+    rest: dict[str, Any] = {name: value for name, value in row.items() if name not in _NOT_SETTINGS}
     settings = {
         name.removesuffix("_ms"): value / 1000 if name.endswith("_ms") else value for name, value in rest.items()
     }
     return PoolInfo(row["name"], row["capacity"], row["used"], row["granted"], row["waiting"], settings)
 
 
-def pool_machines(row: Mapping[str, Any], requests: Sequence[PoolRequest]) -> list[PoolMachine]:
+def pool_machines(row: PoolRow, requests: Sequence[PoolRequest]) -> list[PoolMachine]:
     """List the machines of a pool, sorted by name, from the pool's row and its granted requests."""
     holders: dict[str | None, list[str]] = {}
     for request in requests:
@@ -293,10 +296,10 @@ def first_requests(requests: list[PoolRequest], limit: int | None) -> list[PoolR
     return requests if limit is None else requests[: sum(1 for request in requests if request.token) + limit]
 
 
-def pool_request(row: Mapping[str, Any]) -> PoolRequest:
+def pool_request(row: RequestRow) -> PoolRequest:
     weight = row.get("weight_milli")
     machines = {"machines": row["machines"]} if row.get("machines") else {}
-    explained = {name: row[name] for name in ("shares", "latest_start") if row.get(name)}
+    explained = {name: value for name in ("shares", "latest_start") if (value := row.get(name))}
     return PoolRequest(
         row["id"],
         row["state"],
@@ -450,7 +453,8 @@ class AsyncGrant(AsyncClaimBase):
 
 
 def _granted(answer: Answer) -> Granted:
-    return answer[2], answer[3] if len(answer) > 3 else {}
+    grant = view(GrantAnswer, answer)
+    return grant.token, grant.machines or {}
 
 
 class AsyncPool(PickledByArguments):
@@ -561,7 +565,7 @@ class AsyncPool(PickledByArguments):
         self, changes: dict[str, Any], refusal: Unsupported, *, create: bool, replace: bool
     ) -> None:
         """Configure the pool on members before 0.3.2. They replace whole maps, so the changes are merged here."""
-        current: dict[str, Any] = {}
+        current: Mapping[str, Any] = {}
         if not create and any(changes.get(name) for name in _MAPS):
             try:
                 current = await self._row()
@@ -615,7 +619,7 @@ class AsyncPool(PickledByArguments):
             return []
         return pool_machines(row, await self.queue(limit=0))
 
-    async def _row(self) -> dict[str, Any]:
+    async def _row(self) -> PoolRow:
         for row in await pool_rows(self._kv):
             if row["name"] == self._name:
                 return row
@@ -640,9 +644,9 @@ class AsyncPool(PickledByArguments):
         if limit is not None:
             with suppress(Unsupported):  # members before 0.3.2 can only list all
                 answer = await self._kv._read(pool_requests.queue_head(self._name, limit), False, None)
-                return [pool_request(row) for row in answer[2]]
+                return [pool_request(row) for row in view(ListAnswer, answer).rows]
         answer = await self._kv._read(pool_requests.queue(self._name), False, None)
-        return first_requests([pool_request(row) for row in answer[2]], limit)
+        return first_requests([pool_request(row) for row in view(ListAnswer, answer).rows], limit)
 
     async def explain(self, request_id: str) -> PoolRequest:
         """Explain why a request waits, and when it starts at the latest.
@@ -659,7 +663,7 @@ class AsyncPool(PickledByArguments):
             PoolRequestNotFound: No request has this id.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        return pool_request((await self._kv._read(pool_requests.why(request_id), False, None))[2])
+        return pool_request(view(WhyAnswer, await self._kv._read(pool_requests.why(request_id), False, None)).row)
 
     why = explain
     """The older name of `explain`."""
@@ -876,10 +880,9 @@ class AsyncPool(PickledByArguments):
         return False
 
 
-async def pool_rows(kv: ClientOperations) -> list[dict[str, Any]]:
+async def pool_rows(kv: ClientOperations) -> list[PoolRow]:
     """Read the rows of all pools, sorted by name, in the form in which the cluster sends them."""
-    rows: list[dict[str, Any]] = (await kv._read(pool_requests.pools(), False, None))[2]
-    return rows
+    return view(ListAnswer, await kv._read(pool_requests.pools(), False, None)).rows
 
 
 async def list_pools(kv: ClientOperations) -> list[PoolInfo]:
@@ -889,4 +892,4 @@ async def list_pools(kv: ClientOperations) -> list[PoolInfo]:
 
 async def list_requests(kv: ClientOperations) -> list[PoolRequest]:
     """The requests of all pools: the granted ones, then the waiting ones in order."""
-    return [pool_request(row) for row in (await kv._read(pool_requests.queue(), False, None))[2]]
+    return [pool_request(row) for row in view(ListAnswer, await kv._read(pool_requests.queue(), False, None)).rows]

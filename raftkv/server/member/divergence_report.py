@@ -5,12 +5,13 @@ three members run, no member stops, and this report is the only sign of the prob
 """
 
 import logging
-from typing import Any, Callable, Mapping, Sequence
+from typing import Callable, Sequence
 
 from raftkv.common.units import NodeId
 from raftkv.server.raft.node import Raft
 from raftkv.server.replica.digests import Digests, Mismatch
 from raftkv.server.replica.reconfiguration import name_of
+from raftkv.wire.rows import MemberRecord
 
 log = logging.getLogger("raftkv.agreement")
 
@@ -18,7 +19,7 @@ log = logging.getLogger("raftkv.agreement")
 class DivergenceReporter:
     """Reports members whose stores differ. Only the leader reports, as only it receives the others' store digests."""
 
-    def __init__(self, raft: Raft, digests: Digests, members: Callable[[], Sequence[Mapping[str, Any]]]) -> None:
+    def __init__(self, raft: Raft, digests: Digests, members: Callable[[], Sequence[MemberRecord]]) -> None:
         self._raft = raft
         self._digests = digests
         self._members = members

@@ -6,7 +6,7 @@ requests for them: with the new leader, or with an error that says what happened
 
 import asyncio
 import logging
-from typing import Any, Callable, Mapping, NamedTuple, Sequence
+from typing import Callable, NamedTuple, Sequence
 
 from raftkv.common.units import NO_NODE, NodeId
 from raftkv.errors import OutcomeUnknown, RaftKVError, TransferRefused
@@ -17,6 +17,7 @@ from raftkv.server.replica.leader_transfer import LeaderPriorityPolicy, Unhealth
 from raftkv.server.replica.reconfiguration import name_of
 from raftkv.server.replica.service import LEADER, Service
 from raftkv.wire.commands import OK, Answer, failure
+from raftkv.wire.rows import MemberRecord
 
 log = logging.getLogger("raftkv.leadership")
 
@@ -43,7 +44,7 @@ class Leadership:
         service: Service,
         *,
         now: Callable[[], float],
-        members: Callable[[], Sequence[Mapping[str, Any]]],
+        members: Callable[[], Sequence[MemberRecord]],
         is_stopped: Callable[[], bool],
     ) -> None:
         self._raft = raft

@@ -39,6 +39,7 @@ from raftkv.wire import causes
 from raftkv.wire.admin_layouts import SetAlarmCommand
 from raftkv.wire.commands import APPEND, GUARDED, RESERVED, SET_ALARM, SYSTEM_WRITES, TXN, Answer, Command
 from raftkv.wire.layouts import view
+from raftkv.wire.rows import MemberHint
 from raftkv.wire.users import ISSUE_TOKEN
 from raftkv.wire.versions import FIRST_RELEASE, SINCE, Version, read_version, show_version
 
@@ -125,8 +126,8 @@ class Redirects:
         self._state_machine = state_machine
         self._bootstrap_names = bootstrap_names
 
-    def leader(self) -> dict[str, Any] | None:
-        """The leader as {id, name, address}; None while none is known."""
+    def leader(self) -> MemberHint | None:
+        """The leader; None while none is known."""
         leader = self._raft.leader
         if leader == NO_NODE:
             return None
@@ -135,10 +136,11 @@ class Redirects:
                 return member
         return {"id": leader, "name": self._bootstrap_names.get(leader, ""), "address": ""}
 
-    def members(self) -> list[dict[str, Any]]:
-        """All members as {id, name, address}, so that a client can try another one."""
+    def members(self) -> list[MemberHint]:
+        """All members, so that a client can try another one."""
         return [
-            {key: member[key] for key in ("id", "name", "address")} for member in self._state_machine.store.members()
+            {"id": member["id"], "name": member["name"], "address": member["address"]}
+            for member in self._state_machine.store.members()
         ]
 
     def no_quorum(self) -> NoQuorum:

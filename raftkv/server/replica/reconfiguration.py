@@ -8,7 +8,7 @@ before anything is recorded. Requests can be repeated: steps that are done alrea
 
 import re
 from dataclasses import dataclass, field
-from typing import Any, Callable, Final, Mapping, Sequence
+from typing import Any, Callable, Final, Sequence
 
 from raftkv.common.limits import Limits
 from raftkv.common.units import Index, Milliseconds, NodeId
@@ -31,6 +31,7 @@ from raftkv.server.store.auth.access import Access
 from raftkv.wire import builders
 from raftkv.wire.commands import FAILED, OK, Answer, Command, error_of, failure
 from raftkv.wire.names import NAME_RULE, is_name
+from raftkv.wire.rows import MemberRecord
 
 SIZE_BYTES: Final = 256  # The assumed size of each command that a membership change proposes.
 NAME_BYTES_MAX: Final = 256
@@ -129,7 +130,7 @@ def _read_new_member(item: Any) -> NewMember:
     return NewMember(name, peer_address, learner, incarnation)
 
 
-def _check_free(peer_address: str, table: Sequence[Mapping[str, Any]], but: NodeId | None) -> None:
+def _check_free(peer_address: str, table: Sequence[MemberRecord], but: NodeId | None) -> None:
     """Raises PeerAddressTaken if a member other than `but` has this address."""
     for other in table:
         if other["peer_address"] == peer_address and other["id"] != but:
@@ -141,7 +142,7 @@ def _is_name(value: Any) -> bool:
     return type(value) is str and 0 < len(value) <= NAME_BYTES_MAX and value.isprintable()
 
 
-def name_of(node_id: NodeId, members: Sequence[Mapping[str, Any]]) -> str:
+def name_of(node_id: NodeId, members: Sequence[MemberRecord]) -> str:
     """The name of a member for messages, or its id if it has no name yet."""
     return next((member["name"] for member in members if member["id"] == node_id), "") or str(node_id)
 
@@ -245,7 +246,7 @@ class Reconfiguration:
             self._raft.check_change(change, force=request.force)
         return _Job(request, done, deadline_ms, change, ids, commands)
 
-    def _record_of(self, new_member: NewMember, table: Sequence[Mapping[str, Any]]) -> Mapping[str, Any] | None:
+    def _record_of(self, new_member: NewMember, table: Sequence[MemberRecord]) -> MemberRecord | None:
         """The record of `new_member` in the member table, if an earlier request made one. Raises MembershipRefused."""
         record = next((member for member in table if new_member.name and member["name"] == new_member.name), None)
         if record is None and new_member.name:

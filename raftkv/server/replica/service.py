@@ -63,6 +63,7 @@ from raftkv.wire.commands import (
 )
 from raftkv.wire.identity import MEMBER
 from raftkv.wire.protocol import CHANGE_MEMBERS, REPORT
+from raftkv.wire.rows import MemberHint
 from raftkv.wire.settings import LimitsInForce
 
 
@@ -603,12 +604,12 @@ class Service:
 
     # Redirects.
 
-    def leader_hint(self) -> dict[str, Any] | None:
-        """The leader as {id, name, address}; None while none is known."""
+    def leader_hint(self) -> MemberHint | None:
+        """The leader; None while none is known."""
         return self._redirects.leader()
 
-    def member_hints(self) -> list[dict[str, Any]]:
-        """All members as {id, name, address}, so that a client can try another one. Empty without a store."""
+    def member_hints(self) -> list[MemberHint]:
+        """All members, so that a client can try another one. Empty without a store."""
         return self._redirects.members() if self.no_store is None else []
 
     def not_leader_error(self) -> RaftKVError:

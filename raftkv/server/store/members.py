@@ -22,6 +22,7 @@ from raftkv.wire.admin_layouts import (
 )
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import PRIORITY_MAX, Command
+from raftkv.wire.rows import MemberRecord
 from raftkv.wire.settings import Settings, settings_from
 from raftkv.wire.versions import FIRST_FORMAT
 
@@ -41,7 +42,7 @@ class Cluster:
         self.cluster_name = ""
         self.settings = settings
         self.format = FIRST_FORMAT  # The format version of the store (wire/versions.py).
-        self.members: dict[NodeId, dict[str, Any]] = {}
+        self.members: dict[NodeId, MemberRecord] = {}
         self.removed: dict[NodeId, None] = {}  # ids of former members, in the order of their removal
         # Pairs of member id and alarm kind. The kind is OVER_QUOTA, or one that an operator has raised.
         self.alarms: set[tuple[int, int]] = set()
@@ -271,17 +272,17 @@ def _member(
     version: str,
     *,
     pending: bool = False,
-) -> dict[str, Any]:
+) -> MemberRecord:
     return {
         "id": node_id,
         "name": name,
         "address": client_address,
         "peer_address": peer_address,
         "version": version,
-        "priority": 0,  # The member's priority for leadership.
+        "priority": 0,
         "incarnation": incarnation,
-        "pending": pending,  # True while the node is recorded but not yet in a configuration.
-        "wants_vote": False,  # True if the node is to be promoted to a voter once it has caught up.
+        "pending": pending,
+        "wants_vote": False,
     }
 
 

@@ -48,6 +48,7 @@ from raftkv.server.support.checksums import crc32
 from raftkv.wire.admin_layouts import PoolQueueCommand
 from raftkv.wire.commands import GET, LEASES, LIMITS, OK, RANGE, READ_TXN, Answer, Command, decode_batch
 from raftkv.wire.pools import POOL_QUEUE, POOL_QUEUE_HEAD, POOL_READS
+from raftkv.wire.rows import MemberRecord
 from raftkv.wire.settings import LimitsInForce, settings_of
 from raftkv.wire.users import AUTH_READS
 from raftkv.wire.validate import validate
@@ -246,13 +247,13 @@ class Store:
         """The data of the last applied ENTRY_CONFIGURATION. Empty before the first one."""
         return self._state.cluster.configuration
 
-    def members(self) -> list[dict[str, Any]]:
+    def members(self) -> list[MemberRecord]:
         """The member records in order of id.
 
         `incarnation` identifies a member's data directory. It is None until the member has recorded it in the log.
         """
         members = self._state.cluster.members
-        return [dict(members[node_id]) for node_id in sorted(members)]
+        return [members[node_id].copy() for node_id in sorted(members)]
 
     @property
     def full_members(self) -> frozenset[NodeId]:

@@ -21,6 +21,7 @@ from raftkv.wire.admin_layouts import NamedCommand, PoolQueueCommand
 from raftkv.wire.commands import OK, Answer
 from raftkv.wire.layouts import view
 from raftkv.wire.pools import POOL_QUEUE, POOL_WHY, POOLS
+from raftkv.wire.rows import RequestRow, ShareRow
 
 # A listing of a pool's queue can say how much of a resource a waiting request wants, and how much is free. For requests
 # that wait behind another one, only the first FIGURES_ROWS_MAX rows have these figures.
@@ -63,7 +64,8 @@ def read_pools(
 
 def listing_bytes(answer: Answer) -> int:
     """The encoded size of a successful answer to POOLS, POOL_QUEUE or POOL_WHY."""
-    rows = answer[2] if type(answer[2]) is list else [answer[2]]
+    _, _, found = answer
+    rows = found if type(found) is list else [found]
     return sum(map(len, map(msgpack.Packer().pack, rows)))
 
 
@@ -91,7 +93,7 @@ class QueueCursor:
         granted = [request for request in requests.granted.values() if not pool or pool in request.demand]
         self._listed = sorted(granted, key=lambda held: (held.token, held.id))
         self._waiting = _waiting_rows(requests, pool, clock_ms, store_format, waiting_max)
-        self._rows: list[dict[str, Any]] = []
+        self._rows: list[RequestRow] = []
 
     def step(self) -> bool:
         """Build the next STEP_ROWS rows of the listing. Returns True when the answer is complete."""
@@ -160,7 +162,7 @@ def _waiting_rows(
     return rows
 
 
-def _why(requests: Requests, request: Request, clock_ms: Milliseconds, store_format: int) -> dict[str, Any]:
+def _why(requests: Requests, request: Request, clock_ms: Milliseconds, store_format: int) -> RequestRow:
     lane = requests.lane(request)
     if not request.waits:
         found = _request_map(request, clock_ms)
@@ -186,7 +188,7 @@ def _why(requests: Requests, request: Request, clock_ms: Milliseconds, store_for
     return found
 
 
-def _share_map(line: Line, tenant: str) -> dict[str, Any]:
+def _share_map(line: Line, tenant: str) -> ShareRow:
     used = line.tenants[tenant].used
     resource = line.dominant(tenant, used)[1]
     return {
@@ -200,17 +202,16 @@ def _share_map(line: Line, tenant: str) -> dict[str, Any]:
 
 def _waiting_map(
     pools: Mapping[str, Pool], request: Request, clock_ms: Milliseconds, ahead: int, reason: Reason
-) -> dict[str, Any]:
+) -> RequestRow:
     found = _request_map(request, clock_ms)
-    found["state"] = "waiting"
     found["weight_milli"] = weight_milli(request, pools, clock_ms)
     found["ahead"] = ahead
     found["reason"], found["details"] = reason
     return found
 
 
-def _request_map(request: Request, clock_ms: Milliseconds) -> dict[str, Any]:
-    found: dict[str, Any] = {
+def _request_map(request: Request, clock_ms: Milliseconds) -> RequestRow:
+    found: RequestRow = {
         "id": request.id,
         "lease": request.lease,
         "demand": request.demand,
@@ -219,6 +220,7 @@ def _request_map(request: Request, clock_ms: Milliseconds) -> dict[str, Any]:
         "token": request.token,
         "machines": request.machines,
         "waited_ms": (clock_ms if request.waits else request.granted_ms) - request.submitted_ms,
+        "state": "waiting",
     }
     if not request.waits:
         found |= {
