@@ -11,7 +11,7 @@ from typing import Any, Callable, Final, NamedTuple, TypeAlias
 from raftkv.common.units import NodeId, Revision
 from raftkv.errors import LeaseNotFound, ProtocolError
 from raftkv.wire.commands import DELETE_RANGE, PUT, RANGE, TXN, Answer, KeyValueItems
-from raftkv.wire.layouts import LeaseGrantAnswer, view
+from raftkv.wire.layouts import KeepAliveAnswer, LeaseGrantAnswer, WaitAnswer, view
 
 
 class KeyValue(NamedTuple):
@@ -206,28 +206,28 @@ class LeaseInfo(NamedTuple):
     keys: list[bytes]
 
 
-_new: Final = tuple.__new__
-"""Builds a named tuple in half the time of `KeyValue(*items)`, which matters for long lists and transactions."""
-
-
 def key_value_or_none(items: KeyValueItems | None) -> KeyValue | None:
     return KeyValue(*items) if items else None
 
 
 def put_result(answer: Answer) -> PutResult:
-    return _new(PutResult, (answer[1], KeyValue(*answer[2]) if answer[2] else None))
+    _, revision, previous = answer[:3]
+    return PutResult(revision, key_value_or_none(previous))
 
 
 def delete_result(answer: Answer) -> DeleteResult:
-    return _new(DeleteResult, (answer[1], answer[2], [KeyValue(*items) for items in answer[3]] if answer[3] else []))
+    _, revision, deleted, previous = answer[:4]
+    return DeleteResult(revision, deleted, [KeyValue(*items) for items in previous or ()])
 
 
 def range_result(answer: Answer) -> RangeResult:
-    return RangeResult([_new(KeyValue, items) for items in answer[2]], answer[3], answer[4], answer[1])
+    _, revision, kvs, more, total = answer[:5]
+    return RangeResult(list(map(KeyValue._make, kvs)), more, total, revision)
 
 
 def wait_result(answer: Answer) -> WaitResult:
-    return WaitResult(answer[1], [_new(KeyValue, items) if items else None for items in answer[2]])
+    found = view(WaitAnswer, answer)
+    return WaitResult(found.revision, [key_value_or_none(items) for items in found.kvs])
 
 
 def granted_lease(answer: Answer) -> GrantedLease:
@@ -237,9 +237,10 @@ def granted_lease(answer: Answer) -> GrantedLease:
 
 def renewed_ttl(answer: Answer, lease_id: int) -> float:
     """Raises LeaseNotFound."""
-    if not answer[2][0]:
+    ttl_ms = view(KeepAliveAnswer, answer).ttls_ms[0]
+    if not ttl_ms:
         raise LeaseNotFound(f"lease {lease_id} does not exist")
-    return float(answer[2][0]) / 1000
+    return ttl_ms / 1000
 
 
 def lease_info(answer: Answer, lease_id: int) -> LeaseInfo:
@@ -252,13 +253,14 @@ def lease_info(answer: Answer, lease_id: int) -> LeaseInfo:
 
 def txn_result(answer: Answer) -> TxnResult:
     """Raises ProtocolError for an operation that this client does not know."""
+    _, revision, succeeded, answers = answer[:4]
     responses: list[OperationResult] = []
-    for items in answer[3]:
+    for items in answers:
         parse = _OPERATION_RESULTS.get(items[0])
         if parse is None:
             raise ProtocolError(f"a transaction answered with operation {items[0]}, which this client does not know")
         responses.append(parse(items))
-    return _new(TxnResult, (answer[2], responses, answer[1]))
+    return TxnResult(succeeded, responses, revision)
 
 
 # The result of an operation in a transaction has the layout of a plain answer, with the operation in place of the

@@ -42,15 +42,15 @@ from raftkv.wire.commands import (
     LEASE_TTL,
     OK,
     READS,
-    RESERVED,
     WITH_KEYS,
     Answer,
     Command,
     encode_batch,
     error_of,
     failure,
+    unwrap,
 )
-from raftkv.wire.layouts import KeepAliveCommand, LeaseGrantAnswer, view
+from raftkv.wire.layouts import KeepAliveCommand, LeaseGrantAnswer, NumberAnswer, view
 from raftkv.wire.protocol import KEEP_ALIVE, MEMBERS, PING, STATUS, WAIT, WATCH_CREATE, WATCH_EVENTS
 from raftkv.wire.validate import validate
 
@@ -242,7 +242,9 @@ class Cluster:
     def end_lease(self, lease_id: int) -> int:
         """Revoke a lease without notifying its client. Returns the number of keys that were deleted."""
         self._deadlines.pop(lease_id, None)
-        return int(self._apply(builders.lease_revoke(lease_id))[2]) if lease_id in self.store.leases else 0
+        if lease_id not in self.store.leases:
+            return 0
+        return int(view(NumberAnswer, self._apply(builders.lease_revoke(lease_id))).number)
 
     # Methods for the engines.
 
@@ -360,7 +362,7 @@ class Cluster:
         at_ms = round(1000 * (self.started_at + self.now_s))
         data = encode_batch(at_ms, [[session, register, ack_below, None, 0, [command]]])
         ((answer,),) = self.store.apply(Entry(self.store.applied_index + 1, 1, ENTRY_COMMANDS, data))
-        if (command[2] if command[0] == RESERVED else command)[0] == LEASE_GRANT and answer[0] == OK:
+        if answer[0] == OK and unwrap(command)[0] == LEASE_GRANT:
             self._renew(view(LeaseGrantAnswer, answer).lease)
         if (pool_deadline_ms := self.store.pool_deadline_ms) is not None:
             self.expect(pool_deadline_ms / 1000 - self.started_at)

@@ -35,7 +35,7 @@ def _check_alarm(command: list[Any], bounds: "Limits | Settings") -> int:
 def _check_downgrade(command: list[Any], bounds: "Limits | Settings") -> int:
     if len(command) != 3:
         raise InvalidRequest(f"DOWNGRADE must have 3 items, not {len(command)}")
-    target = command[2]
+    _, _, target = command
     if type(target) is not str or len(target) > _VERSION_CHARACTERS_MAX or not target.isprintable():
         raise InvalidRequest("DOWNGRADE needs a version as text")
     return 0

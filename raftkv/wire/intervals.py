@@ -9,7 +9,7 @@ from bisect import bisect_right
 from typing import Any, Iterable, Sequence
 
 from raftkv.errors import DuplicateKey
-from raftkv.wire.commands import DELETE_RANGE, PUT, RANGE, TXN
+from raftkv.wire.commands import DELETE_RANGE, KEY_FIELD, PUT, RANGE, TXN
 
 
 class Intervals:
@@ -61,19 +61,22 @@ def check_intervals(operations: Sequence[Any]) -> tuple[set[bytes], Intervals]:
     for operation in operations:
         kind = operation[0]
         if kind == PUT:
-            own_puts.append(operation[2])
+            own_puts.append(operation[KEY_FIELD])
         elif kind == TXN:
             nested.append(operation)
-        elif kind == DELETE_RANGE and operation[3]:
-            deletes.add(operation[2], operation[3])
         elif kind == DELETE_RANGE:
-            deletes.keys.add(operation[2])
+            _, _, key, range_end, _ = operation
+            if range_end:
+                deletes.add(key, range_end)
+            else:
+                deletes.keys.add(key)
     puts: set[bytes] = set()
     for operation in nested:
-        puts_then, deletes_then = check_intervals(operation[3])
+        _, _, _, success, failure = operation
+        puts_then, deletes_then = check_intervals(success)
         # Only one of the two branches runs, so they may share keys. Neither may put a key that was written before.
-        if not _only_ranges(operation[4]):
-            puts_else, deletes_else = check_intervals(operation[4])
+        if not _only_ranges(failure):
+            puts_else, deletes_else = check_intervals(failure)
             puts_then |= puts_else
             deletes_then.update(deletes_else)
         _add_puts(puts, puts_then, deletes)

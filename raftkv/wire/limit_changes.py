@@ -64,9 +64,10 @@ def check_name(name: Any) -> None:
 
 def check_limits_set(command: Any, bounds: Limits | Settings) -> int:
     """Check the shape of a LIMITS_SET for validate.py. Raises InvalidRequest."""
-    if len(command) != 3 or type(command[2]) is not dict or not command[2]:
+    limits = command[2] if len(command) == 3 else None
+    if type(limits) is not dict or not limits:
         raise InvalidRequest("LIMITS_SET needs at least one limit with its value")
-    for name, value in command[2].items():
+    for name, value in limits.items():
         check_name(name)
         if type(value) is not int or not 0 < value < 2**63:
             raise InvalidRequest(f"{name} must be a positive integer of at most 63 bits")

@@ -306,7 +306,8 @@ def _without_removals(setting: Any, value: Any) -> Any:
 
 
 def _check_delete(command: Sequence[Any], bounds: Bounds) -> int:
-    check_pool_name(_fields(command, 3)[2])
+    _, _, pool = _fields(command, 3)
+    check_pool_name(pool)
     return 0
 
 
@@ -336,19 +337,22 @@ def _check_list(command: Sequence[Any], bounds: Bounds) -> int:
 
 
 def _check_queue(command: Sequence[Any], bounds: Bounds) -> int:
-    if _fields(command, 3)[2] != "":
-        check_pool_name(command[2])
+    _, _, pool = _fields(command, 3)
+    if pool != "":
+        check_pool_name(pool)
     return _read(command)
 
 
 def _check_queue_head(command: Sequence[Any], bounds: Bounds) -> int:
-    _amount(_fields(command, 4)[3], "the limit", 0, AMOUNT_MAX)
-    check_pool_name(command[2])
+    _, _, pool, waiting_max = _fields(command, 4)
+    _amount(waiting_max, "the limit", 0, AMOUNT_MAX)
+    check_pool_name(pool)
     return _read(command)
 
 
 def _check_why(command: Sequence[Any], bounds: Bounds) -> int:
-    check_request_id(_fields(command, 3)[2])
+    _, _, request_id = _fields(command, 3)
+    check_request_id(request_id)
     return _read(command)
 
 

@@ -53,7 +53,8 @@ def _check_bare(command: Sequence[Any], bounds: Bounds) -> int:
 
 
 def _check_name(command: Sequence[Any], bounds: Bounds) -> int:
-    return _name_bytes(_fields(command, 3)[2])
+    _, _, name = _fields(command, 3)
+    return _name_bytes(name)
 
 
 def _check_user_add(command: Sequence[Any], bounds: Bounds) -> int:
@@ -111,11 +112,13 @@ def _check_status(command: Sequence[Any], bounds: Bounds) -> int:
 
 
 def _check_get(command: Sequence[Any], bounds: Bounds) -> int:
-    return _read(_fields(command, 3)) + _name_bytes(command[2])
+    _, _, name = _fields(command, 3)
+    return _read(command) + _name_bytes(name)
 
 
 def _check_list(command: Sequence[Any], bounds: Bounds) -> int:
-    if type(_fields(command, 3)[2]) is not int or command[2] not in (LIST_USERS, LIST_ROLES):
+    _, _, listed = _fields(command, 3)
+    if type(listed) is not int or listed not in (LIST_USERS, LIST_ROLES):
         raise InvalidRequest("AUTH_LIST must ask for users or roles")
     return _read(command)
 

@@ -36,6 +36,7 @@ from raftkv.wire.commands import (
     IGNORE_LEASE,
     IGNORE_VALUE,
     INCREMENT,
+    KEY_FIELD,
     KEYS_ONLY,
     LEASE_GRANT,
     LEASE_REVOKE,
@@ -311,14 +312,13 @@ def _check_get(command: Sequence[Any], bounds: Limits | Settings) -> int:
 
 
 def _check_range(command: Sequence[Any], bounds: Limits | Settings, known_flags: int = _RANGE_FLAGS) -> int:
-    _fields(command, 12, "RANGE")
-    if command[1] & ~known_flags:
+    _, flags, key, range_end, _, _, sort_order, sort_target, _, _, _, _ = _fields(command, 12, "RANGE")
+    if flags & ~known_flags:
         raise InvalidRequest("RANGE has unknown flags")
     for number in command[4:]:
         if type(number) is not int or (number and not _is_int64(number)):  # 0 is common, so it skips the call.
             raise InvalidRequest("limit, revision, sorting and bounds of RANGE must be 64-bit integers")
-    key_bytes = _range_bytes(command[2], command[3], bounds)
-    sort_order, sort_target = command[6], command[7]
+    key_bytes = _range_bytes(key, range_end, bounds)
     if not 0 <= sort_order <= SORT_DESCEND or not 0 <= sort_target <= SORT_VALUE:
         raise InvalidRequest("invalid sort option")
     return key_bytes
@@ -337,7 +337,8 @@ def _check_txn(command: Sequence[Any], bounds: Limits | Settings) -> int:
     check = _TxnCheck(bounds, _RANGE_FLAGS)
     total = check.txn_bytes(command, bounds.txn_operations_max, 0)
     if check.may_write_a_key_twice():
-        for branch in (command[3], command[4]):
+        _, _, _, success, failure = command
+        for branch in (success, failure):
             check_intervals(branch)
     return total
 
@@ -399,8 +400,7 @@ class _TxnCheck:
         The operation limit of a nested transaction is its parent's limit minus the parent's longest list of compares or
         operations. This bounds the recursion.
         """
-        _fields(command, 5, "TXN")
-        compares, success, failure = command[2], command[3], command[4]
+        _, _, compares, success, failure = _fields(command, 5, "TXN")
         if type(compares) is not list or type(success) is not list or type(failure) is not list:
             raise InvalidRequest("compares and branches of TXN must be lists")
         # The calls are nested because mypyc optimizes `max` only if it has two arguments.
@@ -495,11 +495,13 @@ class _TxnCheck:
             return _check_range(operation, self.bounds, self.range_flags)
         total = _CHECKS[kind](operation, self.bounds)
         if kind == PUT:
-            self.puts.append(operation[2])
-        elif operation[3]:
+            self.puts.append(operation[KEY_FIELD])
+            return total
+        _, _, key, range_end, _ = operation
+        if range_end:
             self.deletes_ranges = True
         else:
-            self.deletes.append(operation[2])
+            self.deletes.append(key)
         return total
 
 

@@ -6,6 +6,7 @@ etcd has the same operations and errors as raftkv. Passwords are sent unhashed, 
 from typing import Any, Callable, Final
 
 from raftkv.client.etcd.rpcs import AUTH, Program, Rpc
+from raftkv.wire.admin_layouts import NamedCommand
 from raftkv.wire.commands import OK, Command
 from raftkv.wire.etcd import auth_pb2
 from raftkv.wire.etcd import rpc_pb2 as rpc
@@ -74,18 +75,19 @@ def _status(command: Command) -> Program:
 
 
 def _user(command: Command) -> Program:
-    response = yield Rpc(AUTH + "UserGet", rpc.AuthUserGetRequest(name=command[2]), safe=True)
+    response = yield Rpc(AUTH + "UserGet", rpc.AuthUserGetRequest(name=NamedCommand(*command).name), safe=True)
     return [OK, response.header.revision, list(response.roles)]
 
 
 def _role(command: Command) -> Program:
-    response = yield Rpc(AUTH + "RoleGet", rpc.AuthRoleGetRequest(role=command[2]), safe=True)
+    response = yield Rpc(AUTH + "RoleGet", rpc.AuthRoleGetRequest(role=NamedCommand(*command).name), safe=True)
     permissions = [[one.permType, one.key, one.range_end] for one in response.perm]
     return [OK, response.header.revision, permissions]
 
 
 def _list(command: Command) -> Program:
-    if command[2] == LIST_USERS:
+    _, _, listed = command
+    if listed == LIST_USERS:
         users = yield Rpc(AUTH + "UserList", rpc.AuthUserListRequest(), safe=True)
         return [OK, users.header.revision, list(users.users)]
     roles = yield Rpc(AUTH + "RoleList", rpc.AuthRoleListRequest(), safe=True)

@@ -9,6 +9,7 @@ from raftkv.common.input_text import without_password
 from raftkv.errors import InvalidRequest, UserNotFound
 from raftkv.wire import builders
 from raftkv.wire.commands import Answer, Command
+from raftkv.wire.layouts import AuthStatusAnswer, RoleAnswer, view
 from raftkv.wire.users import (
     READ,
     READWRITE,
@@ -71,15 +72,16 @@ def set_quota(role: str, **limits: int | EllipsisType | None) -> Command:
 
 def quotas(answer: Answer) -> dict[str, Quota]:
     """Older members and etcd have no quotas, and answer as for a role without any."""
-    return {kind: Quota(*items) for kind, items in answer[3].items()} if len(answer) > 3 else {}
+    return {kind: Quota(*items) for kind, items in (view(RoleAnswer, answer).quotas or {}).items()}
 
 
 def permissions(answer: Answer) -> list[Permission]:
-    return [Permission(_NAMES[kind], key, range_end) for kind, key, range_end in answer[2]]
+    return [Permission(_NAMES[kind], key, range_end) for kind, key, range_end in view(RoleAnswer, answer).permissions]
 
 
 def auth_status(answer: Answer) -> AuthStatus:
-    return AuthStatus(answer[2], answer[3])
+    found = view(AuthStatusAnswer, answer)
+    return AuthStatus(found.enabled, found.auth_revision)
 
 
 @contextmanager

@@ -21,12 +21,14 @@ from raftkv.wire.commands import (
     COMPARE_VERSION,
     EQUAL,
     GREATER,
+    KEY_FIELD,
     LESS,
     NOT_EQUAL,
     TXN_DEPTH_MAX,
     Command,
     prefix_range_end,
 )
+from raftkv.wire.layouts import CompareFields
 
 Result_co = TypeVar("Result_co", covariant=True)
 
@@ -47,7 +49,8 @@ class Compare:
         raise TypeError("the cluster evaluates the comparison: pass it to if_(), several as several arguments")
 
     def __repr__(self) -> str:
-        return f"<compare {self.items[2]!r} {_SYMBOLS[self.items[0]]} {self.items[3]!r}>"
+        fields = CompareFields(*self.items)
+        return f"<compare {fields.key!r} {_SYMBOLS[fields.result]} {fields.operand!r}>"
 
 
 class _Operand:
@@ -175,7 +178,7 @@ class Operation:
         self.command = command
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.command[2]!r}>"
+        return f"<{type(self).__name__} {self.command[KEY_FIELD]!r}>"
 
 
 class Put(Operation):

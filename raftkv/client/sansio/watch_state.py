@@ -16,7 +16,8 @@ from raftkv.common.units import NO_NODE, Revision
 from raftkv.errors import ClusterMismatch, InvalidRequest, ProtocolError, RaftKVError, WatchCompacted
 from raftkv.wire import builders
 from raftkv.wire.commands import OK, Answer, Command
-from raftkv.wire.layouts import WatchCommand
+from raftkv.wire.control_layouts import WatchStarted
+from raftkv.wire.layouts import WatchCommand, view
 from raftkv.wire.protocol import WATCH_CREATE, WATCH_EVENTS
 from raftkv.wire.watching import NO_DELETE, NO_PUT, WATCH_PREV_KV, WATCH_PROGRESS_NOTIFY
 
@@ -124,7 +125,7 @@ class WatchState:
                 raise _refusal(failure_of(answer), self.next_revision)
             if answer[1] == WATCH_CREATE:
                 self.began = True
-                self.next_revision = self.next_revision or answer[2] + 1
+                self.next_revision = self.next_revision or view(WatchStarted, answer).revision + 1
                 return []
             if answer[1] != WATCH_EVENTS:
                 raise ValueError(f"kind {answer[1]!r}")

@@ -16,6 +16,7 @@ from raftkv.server.api.local import LocalApi
 from raftkv.server.replica.reconfiguration import read_request
 from raftkv.server.storage.backups import PIECE_BYTES_MAX
 from raftkv.wire.commands import OK, Answer, Command, failure
+from raftkv.wire.control_layouts import BackupReadCommand
 from raftkv.wire.identity import Caller
 from raftkv.wire.protocol import (
     BACKUP_CLOSE,
@@ -36,9 +37,10 @@ Done: TypeAlias = Callable[[Answer], None]
 
 def answer_bytes(command: Command) -> int:
     """The expected size of the answer, for the connection's in-flight limit. It is 0 except for a BACKUP_READ."""
-    if command[0] != BACKUP_READ or len(command) != 4 or type(command[3]) is not int:
+    if command[0] != BACKUP_READ or len(command) != 4:
         return 0
-    return max(0, min(command[3], PIECE_BYTES_MAX))
+    _, _, _, size_bytes = command
+    return max(0, min(size_bytes, PIECE_BYTES_MAX)) if type(size_bytes) is int else 0
 
 
 class AdminRequest(NamedTuple):
@@ -174,8 +176,9 @@ def _read_backup(api: LocalApi, request: AdminRequest) -> None:
     command = request.command
     if len(command) != 4 or not all(type(item) is int and item >= 0 for item in command[1:]):
         raise ProtocolError("BACKUP_READ needs id, offset and size")
-    api.backups.note_client(command[1], request.is_disconnected)
-    api.backups.read(command[1], command[2], command[3], request.done)
+    read = BackupReadCommand(*command)
+    api.backups.note_client(read.backup_id, request.is_disconnected)
+    api.backups.read(read.backup_id, read.offset, read.size_bytes, request.done)
 
 
 def _close_backup(api: LocalApi, request: AdminRequest) -> None:

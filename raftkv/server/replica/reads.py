@@ -18,6 +18,7 @@ from raftkv.server.store.mvcc.txn_cursor import TxnCursor
 from raftkv.server.store.pools.reads import QueueCursor, listing_bytes
 from raftkv.server.store.store import Cursor
 from raftkv.wire.commands import FAILED, GET, LEASES, RANGE, READ_TXN, TXN, Answer, Command, failure
+from raftkv.wire.layouts import LeasesAnswer
 from raftkv.wire.pools import POOL_QUEUE, POOL_QUEUE_HEAD, POOL_READS
 from raftkv.wire.protocol import KEEP_ALIVE
 
@@ -476,20 +477,26 @@ def _size_of(command: Command, answer: Answer) -> int:
     if answer[0] == FAILED:
         return 0
     if command[0] == GET:
-        return 0 if answer[2] is None else len(answer[2][5])
+        _, _, kv = answer
+        if kv is None:
+            return 0
+        _, _, _, _, _, value = kv
+        return len(value)
     if command[0] in POOL_READS:
         return listing_bytes(answer)
     if command[0] == LEASES:
-        return 9 * len(answer[2])
+        return 9 * len(LeasesAnswer(*answer).leases)
     if command[0] == RANGE:
-        return _data_bytes(answer[2])
-    return _bytes_of(answer[3]) if command[0] == READ_TXN else 0
+        return _range_bytes(answer)
+    return _txn_bytes(answer) if command[0] == READ_TXN else 0
 
 
-def _bytes_of(responses: Sequence[Answer]) -> int:
-    """The size of the keys and values in the responses of a READ_TXN, nested transactions included."""
-    return sum(_bytes_of(response[3]) if response[0] == TXN else _data_bytes(response[2]) for response in responses)
+def _txn_bytes(answer: Answer) -> int:
+    """The size of the keys and values in the answer to a READ_TXN, nested transactions included."""
+    _, _, _, responses = answer
+    return sum(_txn_bytes(response) if response[0] == TXN else _range_bytes(response) for response in responses)
 
 
-def _data_bytes(key_values: Sequence[Answer]) -> int:
-    return sum(len(key_value[0]) + len(key_value[5]) for key_value in key_values)
+def _range_bytes(answer: Answer) -> int:
+    _, _, kvs, _, _ = answer
+    return sum(len(key) + len(value) for key, _, _, _, _, value in kvs)

@@ -50,9 +50,11 @@ def _contains(command: Command, kinds: frozenset[int]) -> bool:
         return False
     kind = command[0]
     if kind == GUARDED and len(command) == 4:
-        return _contains(command[3], kinds)
+        _, _, _, inner = command
+        return _contains(inner, kinds)
     if kind == TAKE and len(command) == 6:
-        return (PUT if command[5] else DELETE_RANGE) in kinds
+        _, _, _, _, _, new_prefix = command
+        return (PUT if new_prefix else DELETE_RANGE) in kinds
     if kind == TXN and len(command) == 5:
         branches = [branch for branch in command[3:] if isinstance(branch, list)]
         return any(_contains(inner, kinds) for branch in branches for inner in branch)

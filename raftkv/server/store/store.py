@@ -46,7 +46,7 @@ from raftkv.server.store.steps import KEYS_PER_STEP, Steps
 from raftkv.server.store.watch.delivery import WatchHub
 from raftkv.server.support.checksums import crc32
 from raftkv.wire.admin_layouts import PoolQueueCommand
-from raftkv.wire.commands import GET, LEASES, LIMITS, OK, RANGE, READ_TXN, Answer, Command, decode_batch
+from raftkv.wire.commands import GET, KEY_FIELD, LEASES, LIMITS, OK, RANGE, READ_TXN, Answer, Command, decode_batch
 from raftkv.wire.pools import POOL_QUEUE, POOL_QUEUE_HEAD, POOL_READS
 from raftkv.wire.rows import MemberRecord
 from raftkv.wire.settings import LimitsInForce, settings_of
@@ -413,7 +413,7 @@ class Store:
         for command in commands:
             if command[0] != GET or size_bytes >= bytes_max:
                 break
-            key = command[2]
+            key = command[KEY_FIELD]
             if type(key) is not bytes or not key:
                 break
             record = mvcc.get(key)

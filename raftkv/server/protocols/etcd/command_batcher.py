@@ -34,6 +34,7 @@ from raftkv.wire.commands import (
     DELETE_RANGE,
     FAILED,
     GET,
+    KEY_FIELD,
     RANGE,
     READ_TXN,
     READS,
@@ -46,6 +47,7 @@ from raftkv.wire.commands import (
 )
 from raftkv.wire.etcd.statuses import Status, status_of
 from raftkv.wire.identity import ANONYMOUS, Caller
+from raftkv.wire.layouts import RangeAnswer
 from raftkv.wire.validate import is_plain_put, plain_value_bytes_max
 
 
@@ -147,7 +149,7 @@ class CommandBatcher:
             self._plain_value_bytes_max = plain_value_bytes_max(limits)
         # A get or put without options and within the size limits skips validation and auditing, because it needs
         # neither.
-        if not (operation == GET and 0 < len(command[2]) <= self._key_bytes_max) and not is_plain_put(
+        if not (operation == GET and 0 < len(command[KEY_FIELD]) <= self._key_bytes_max) and not is_plain_put(
             command, self._key_bytes_max, self._plain_value_bytes_max
         ):
             try:
@@ -246,12 +248,11 @@ class CommandBatcher:
                 del pending[tag]
                 responses.on_failure(tag, self._server.status_of_refusal(error_of(answer)))
                 continue
-            if (
-                command[0] == RANGE
-                and (answer[3] or call.long_range is not None or len(answer[2]) > KEYS_PER_TURN)
-                and self._start_page(tag, call, command, answer)
-            ):
-                continue
+            if command[0] == RANGE:
+                _, _, kvs, more, _ = answer
+                is_long = more or call.long_range is not None or len(kvs) > KEYS_PER_TURN
+                if is_long and self._start_page(tag, call, command, answer):
+                    continue
             if command[0] in (TXN, READ_TXN, DELETE_RANGE):
                 long = long_answer(command[0], answer, ids, self._encoding)
                 if long is not None:
@@ -314,7 +315,7 @@ class CommandBatcher:
             self._fail(tag, status_of(error))
             return True
         if call.long_range is None:
-            if following is None and len(answer[2]) <= KEYS_PER_TURN:
+            if following is None and len(RangeAnswer(*answer).kvs) <= KEYS_PER_TURN:
                 return False
             if following is not None and call.turn is None:
                 call.turn = self._server.answer_budget.take_turn()

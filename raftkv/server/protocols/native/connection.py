@@ -51,6 +51,7 @@ from raftkv.wire.commands import (
     failure,
     plain_puts_bytes,
 )
+from raftkv.wire.control_layouts import AuthenticateCommand
 from raftkv.wire.identity import ANONYMOUS, Caller, at_address
 from raftkv.wire.protocol import (
     ACK,
@@ -567,7 +568,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             self._lease_requests.add(request_id, command, timeout_ms)
 
     def _receive_login(self, request_id: int, command: Command) -> None:
-        if len(command) != 3 or type(command[1]) is not str or type(command[2]) is not str:
+        if len(command) != 3 or any(type(text) is not str for text in command[1:]):
             raise ProtocolError("AUTHENTICATE needs a name and a password")
         if self._is_logging_in:
             raise ProtocolError("another login is in progress on this connection")
@@ -588,7 +589,8 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             self._caller = at_address(found, self._address)
             self._answer_now(request_id, [OK, found.auth_revision])
 
-        self._api.authenticator.begin_login(command[1], command[2], done, self._address)
+        login = AuthenticateCommand(*command)
+        self._api.authenticator.begin_login(login.user, login.password, done, self._address)
 
     def _receive_ack(self, command: Command) -> None:
         if len(command) != 3 or type(command[1]) is not int or type(command[2]) is not bool:
@@ -597,8 +599,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             # Each batch of writes is submitted with the current `_ack_below` and `_register`, which this ACK changes.
             # The writes that arrived before it must use the old values, so they are submitted first.
             self._submit_writes()
-        self._ack_below = command[1]
-        self._register = command[2]
+        _, self._ack_below, self._register = command
 
     def _receive_forward(self, request_id: int, timeout_ms: int, command: Command) -> None:
         if len(command) != 5 or type(command[3]) is not int or type(command[4]) is not list or not command[4]:

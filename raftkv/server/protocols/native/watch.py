@@ -18,6 +18,7 @@ from raftkv.server.replica.watch_service import Batch, Waiter
 from raftkv.server.store.watch.waits import WaitAnswer
 from raftkv.wire import builders
 from raftkv.wire.commands import OK, Answer, Command, failure
+from raftkv.wire.control_layouts import WaitValuesCommand
 from raftkv.wire.identity import ANONYMOUS
 from raftkv.wire.protocol import WAIT, WAIT_VALUES, WATCH_CANCEL, WATCH_CREATE, WATCH_EVENTS, WATCH_PROGRESS, new_packer
 from raftkv.wire.watching import check_wait, check_watch
@@ -107,8 +108,9 @@ class NativeWatches:
         wants_values = command[0] == WAIT_VALUES
         if not wants_values:
             check_wait(command, self.limits)
-        elif len(command) == 3 and type(command[1]) is type(command[2]) is bytes:
-            command = _wait_for_all(command[1], command[2], self.limits)
+        elif len(command) == 3 and all(type(item) is bytes for item in command[1:]):
+            asked = WaitValuesCommand(*command)
+            command = _wait_for_all(asked.prefix, asked.joined_names, self.limits)
         else:
             raise InvalidRequest("WAIT_VALUES needs a prefix and names, as bytes")
         self._check_limits(request_id)

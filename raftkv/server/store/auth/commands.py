@@ -315,7 +315,7 @@ def read_auth(state: "State", command: Sequence[Any]) -> Answer:
     auth, revision, kind = state.auth, state.mvcc.revision, command[0]
     if kind == AUTH_STATUS:
         return [OK, revision, auth.enabled, auth.revision]
-    name = command[2]
+    _, _, name = command
     if kind == USER_GET:
         return [OK, revision, list(_user(state, name).roles)]
     if kind == ROLE_GET:

@@ -16,7 +16,9 @@ from raftkv.server.store.auth.permissions import Coverage, Grants
 from raftkv.server.store.members import Cluster
 from raftkv.server.store.pools.model import Request
 from raftkv.server.store.pools.pools import Pools
+from raftkv.wire.admin_layouts import NamedCommand
 from raftkv.wire.commands import Answer, prefix_range_end
+from raftkv.wire.layouts import view
 from raftkv.wire.pools import (
     GRANT_PREFIX,
     KEY_PREFIX,
@@ -134,15 +136,16 @@ class PoolGrants(Grants):
 
         For a read of all pools, one visible pool is enough: `PoolRights.visible` removes the others from the answer.
         """
+        name = "" if command[0] == POOLS else view(NamedCommand, command).name
         pools: Iterable[str] = ()
         if command[0] == POOL_WHY:
-            request = self._pools.requests.get(command[2])
+            request = self._pools.requests.get(name)
             pools = () if request is None else request.demand
-        elif command[0] != POOLS and command[2]:
-            pools = (command[2],)
+        elif name:
+            pools = (name,)
         if not (any(map(self.sees, pools)) if pools else self.sees_any):
             # The message must not reveal the pool of another user's request.
-            pool = "" if command[0] in (POOLS, POOL_WHY) else command[2]
+            pool = "" if command[0] == POOL_WHY else name
             what = f"pool {pool!r}" if pool else "the pool of this request" if pools else "any pool"
             raise PermissionDenied(
                 f"user {self.user!r} may not see {what}: it needs read on {pool_key(pool or 'NAME').decode()}"
@@ -246,6 +249,7 @@ class PoolRights:
             return answer
         pools = self._pools.pools
         seen = set(filter(grants.sees, pools)) if isinstance(grants, PoolGrants) else set(pools)
+        status, revision, rows = answer
         if command[0] != POOLS:
-            return [*answer[:2], [row for row in answer[2] if not seen.isdisjoint(row["demand"])]]
-        return [*answer[:2], [row for row in answer[2] if row["name"] in seen]]
+            return [status, revision, [row for row in rows if not seen.isdisjoint(row["demand"])]]
+        return [status, revision, [row for row in rows if row["name"] in seen]]

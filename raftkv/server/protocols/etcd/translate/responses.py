@@ -49,8 +49,8 @@ def range_response(request: rpc.RangeRequest, answer: Answer, ids: HeaderIds) ->
 def read_response(request: rpc.RangeRequest, answer: Answer, ids: HeaderIds) -> rpc.RangeResponse:
     """The response to a GET or a RANGE."""
     if len(answer) == 3:
-        found = answer[2]
-        answer = [answer[0], answer[1], [] if found is None else [found], False, int(found is not None)]
+        status, revision, found = answer
+        answer = [status, revision, [] if found is None else [found], False, int(found is not None)]
     return range_response(request, answer, ids)
 
 
