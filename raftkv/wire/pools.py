@@ -31,7 +31,8 @@ POOL_WRITES: Final = frozenset(
 )
 POOL_READS: Final = frozenset({POOLS, POOL_QUEUE, POOL_WHY, POOL_QUEUE_HEAD})
 
-# These texts say why a request for resources waits. Job queue clients compare them, so they must not change.
+# Why a request for resources waits. Each value is the cause's code on the wire, though it reads like a phrase: members
+# of all releases send it, and clients compare it for equality. So none may be reworded.
 FITS: Final = "granted now"
 TOO_LARGE: Final = "larger than the pool"
 BELOW_THRESHOLD: Final = "below the threshold"
@@ -39,6 +40,8 @@ OVER_QUOTA: Final = "over the quota of its tenant"
 BEHIND_OWN: Final = "behind an earlier request of its tenant"
 HEAD: Final = "first in line, does not fit yet"
 BEHIND: Final = "behind another one"
+# A request that waits for one of these causes does not keep the pool from other tenants (store/pools/schedule.py).
+PASSED_OVER: Final = frozenset({OVER_QUOTA, BEHIND_OWN, BELOW_THRESHOLD})
 
 # These codes say why no upper bound on a request's waiting time (`latest_start`) can be given.
 NO_RUN_LIMIT: Final = "no_run_limit"

@@ -40,14 +40,12 @@ from raftkv.errors import (
     RaftKVError,
     Unsupported,
 )
-from raftkv.wire.pools import BEHIND_OWN, BELOW_THRESHOLD, OVER_QUOTA, grant_key
+from raftkv.wire.pools import PASSED_OVER, grant_key
 
 REFUSED_S: Final = 10.0
 """How long the placer waits after a refusal until it asks again for that kind."""
 EXPLAIN_S: Final = 10.0
 """How often the placer reads why a request waits."""
-PASSED_OVER: Final = (OVER_QUOTA, BEHIND_OWN, BELOW_THRESHOLD)
-"""The reasons of a request that does not keep the pool from other tenants (server/store/pools/schedule.py)."""
 
 T = TypeVar("T")
 
