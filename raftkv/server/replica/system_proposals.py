@@ -155,8 +155,14 @@ class SystemProposals:
         node_id, *own = self._own_record()
         for member in self._state_machine.store.members():
             if member["id"] == node_id:
-                keys = ("name", "incarnation", "address", "peer_address", "version", "priority")
-                return [member[key] for key in keys] == own
+                return own == [
+                    member["name"],
+                    member["incarnation"],
+                    member["address"],
+                    member["peer_address"],
+                    member["version"],
+                    member["priority"],
+                ]
         return False
 
     def on_leader_change(self) -> None:
