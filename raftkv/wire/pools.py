@@ -41,7 +41,7 @@ BEHIND_OWN: Final = "behind an earlier request of its tenant"
 HEAD: Final = "first in line, does not fit yet"
 BEHIND: Final = "behind another one"
 # A request that waits for one of these causes does not keep the pool from other tenants (store/pools/schedule.py).
-PASSED_OVER: Final = frozenset({OVER_QUOTA, BEHIND_OWN, BELOW_THRESHOLD})
+PASSED_OVER: Final = (OVER_QUOTA, BEHIND_OWN, BELOW_THRESHOLD)
 
 # These codes say why no upper bound on a request's waiting time (`latest_start`) can be given.
 NO_RUN_LIMIT: Final = "no_run_limit"

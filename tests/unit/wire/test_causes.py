@@ -8,7 +8,6 @@ import ssl
 import pytest
 
 from raftkv.client.backup import is_of_another_cluster
-from raftkv.client.recipes.jobs.fleet.grants import PASSED_OVER
 from raftkv.client.recipes.rendezvous.round import round_ended
 from raftkv.client.recipes.rendezvous.torchrun.rules import read_note
 from raftkv.client.sansio.retry import (
@@ -24,6 +23,7 @@ from raftkv.server.support.repairs import without_repair
 from raftkv.server.wal.segment import corruption
 from raftkv.wire import causes, protocol
 from raftkv.wire.commands import error_of, failure
+from raftkv.wire.pools import PASSED_OVER
 
 
 def reworded(error):

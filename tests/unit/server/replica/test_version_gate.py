@@ -6,8 +6,8 @@ import pytest
 
 from raftkv.common.limits import Limits
 from raftkv.errors import Corruption, Unsupported
+from raftkv.server.replica.admission import VersionGate
 from raftkv.server.replica.groups import Group
-from raftkv.server.replica.service import VersionGate
 from raftkv.server.store import apply
 from raftkv.wire.commands import PUT
 from raftkv.wire.versions import SINCE
