@@ -171,7 +171,7 @@ class Server:
                 config.grpc_keepalive_interval_ms, config.grpc_keepalive_timeout_ms, config.grpc_keepalive_ms_min
             )
             leader_wait_ms = LEADER_WAIT_ELECTION_TIMEOUTS * config.election_timeout_ms
-            grpc_server = GrpcServer(etcd_server, leader_wait_ms, keepalive, buffers.budget, buffers.turns)
+            grpc_server = GrpcServer(etcd_server, leader_wait_ms, keepalive, buffers.budget, buffers.time_slices)
         http_server = build_http_server(
             api.view,
             self.metrics_text,

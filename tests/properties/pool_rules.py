@@ -30,7 +30,7 @@ class Rules:
         self.keepers = {one.id for one in self.blocked if has_teams and self.starts_to_keep_turn(one)}
 
     def starts_to_keep_turn(self, request: Request) -> bool:
-        if request.keeps_turn or not self.pools[self.lane(request)].share:
+        if request.is_promoted or not self.pools[self.lane(request)].share:
             return False
         return any(
             self.head(name, place) is request and covers(self.free(name, place), dict.fromkeys(wanted, 1))
@@ -85,11 +85,11 @@ class Rules:
         pool, weight = self.pools[name], self.weight(request, name)
         if not pool.share:
             return -weight, 0, -weight, request.order
-        if request.keeps_turn:
+        if request.is_promoted:
             return -pool.classes.get(request.klass, 0), -1, -weight, request.order
         grants = [one for one in self.running if one.tenant == request.tenant and name in one.demand]
         own = [one for one in self.waiting if one.tenant == request.tenant and self.lane(one) == name]
-        own = [one for one in own if not one.keeps_turn]
+        own = [one for one in own if not one.is_promoted]
         if request is min(filter(self.is_able, own), key=lambda one: self.seniority(one, name), default=None):
             grants = [
                 one

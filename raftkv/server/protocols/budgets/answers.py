@@ -32,7 +32,7 @@ class AnswerHolder:
         raise NotImplementedError
 
 
-class ListTurn:
+class ListPermit:
     """The exclusive right to build a long list (a range response of several pages). It works like a lock.
 
     The right is released when the last reference to this object is dropped, however the call ends.
@@ -69,8 +69,8 @@ class AnswerBudget:
         self._holders: WeakKeyDictionary[AnswerHolder, tuple[int, float]] = WeakKeyDictionary()
         self._held_bytes = 0  # The unread bytes at the last `_count`, plus the answers added since.
         self._next_count_s = 0.0
-        self._turn: ref[ListTurn] | None = None
-        self._waiting_lists: deque[Callable[[ListTurn], None]] = deque()
+        self._permit: ref[ListPermit] | None = None
+        self._waiting_lists: deque[Callable[[ListPermit], None]] = deque()
 
     def hold(self, holder: AnswerHolder, size_bytes: int) -> None:
         """Count a large answer against the budget until the holder's client has read it."""
@@ -90,8 +90,8 @@ class AnswerBudget:
         return self._has_room(self._list_bytes_max)
 
     def _has_room(self, bytes_max: int) -> bool:
-        turn = None if self._turn is None else self._turn()
-        built_bytes = 0 if turn is None else turn.built_bytes
+        permit = None if self._permit is None else self._permit()
+        built_bytes = 0 if permit is None else permit.built_bytes
         if built_bytes + self._held_bytes < bytes_max:
             return True
         now_s = asyncio.get_running_loop().time()
@@ -127,27 +127,27 @@ class AnswerBudget:
         shortage = self.shortage() if built_bytes >= BUILT_BYTES_WHEN_SHORT else None
         return None if shortage is None else Status(RESOURCE_EXHAUSTED, shortage.message)
 
-    # Only one range response of several pages (a "list") is built at a time. The others wait for their turn.
+    # Only one range response of several pages (a "list") is built at a time. The others wait for the permit.
 
-    def take_turn(self) -> ListTurn | None:
+    def take_permit(self) -> ListPermit | None:
         """Try to take the exclusive right to build a range response of several pages.
 
-        Returns None while another call holds that right or waits for it. Then call `wait_for_turn`.
+        Returns None while another call holds that right or waits for it. Then call `wait_for_permit`.
         """
-        if self._turn is not None or self._waiting_lists:
+        if self._permit is not None or self._waiting_lists:
             return None
-        return self._new_turn()
+        return self._new_permit()
 
-    def wait_for_turn(self, start: Callable[[ListTurn], None]) -> None:
-        """Queue `start`. It is called with the ListTurn once all earlier range responses are built."""
+    def wait_for_permit(self, start: Callable[[ListPermit], None]) -> None:
+        """Queue `start`. It is called with the ListPermit once all earlier range responses are built."""
         self._waiting_lists.append(start)
 
-    def _new_turn(self) -> ListTurn:
-        turn, loop = ListTurn(), asyncio.get_running_loop()
-        self._turn = ref(turn, lambda _: loop.is_closed() or loop.call_soon_threadsafe(self._next_turn))
-        return turn
+    def _new_permit(self) -> ListPermit:
+        permit, loop = ListPermit(), asyncio.get_running_loop()
+        self._permit = ref(permit, lambda _: loop.is_closed() or loop.call_soon_threadsafe(self._next_permit))
+        return permit
 
-    def _next_turn(self) -> None:
-        self._turn = None
+    def _next_permit(self) -> None:
+        self._permit = None
         if self._waiting_lists:
-            self._waiting_lists.popleft()(self._new_turn())
+            self._waiting_lists.popleft()(self._new_permit())

@@ -16,7 +16,7 @@ from raftkv.common.units import Milliseconds
 from raftkv.errors import RaftKVError
 from raftkv.server.api import audit
 from raftkv.server.api.local import check_command
-from raftkv.server.protocols.budgets.answers import POLL_S, ListTurn
+from raftkv.server.protocols.budgets.answers import POLL_S, ListPermit
 from raftkv.server.protocols.etcd.handlers import Reply
 from raftkv.server.protocols.etcd.server import EtcdServer
 from raftkv.server.protocols.etcd.translate.encoding import Headers
@@ -88,7 +88,7 @@ class _Pending:
     caller: Caller
     long_range: LongRange | None = None  # The pages of a long range response that were read so far.
     # A member builds only one range response of several pages at a time. The call holds this lock while it does so.
-    turn: ListTurn | None = None
+    permit: ListPermit | None = None
 
 
 class CommandBatcher:
@@ -317,22 +317,22 @@ class CommandBatcher:
         if call.long_range is None:
             if following is None and len(RangeAnswer(*answer).kvs) <= KEYS_PER_TURN:
                 return False
-            if following is not None and call.turn is None:
-                call.turn = self._server.answer_budget.take_turn()
+            if following is not None and call.permit is None:
+                call.permit = self._server.answer_budget.take_permit()
                 # Only one long range response is built at a time, and another call is building one. Keeping this page
                 # would take memory, so it is dropped and read again later.
-                if call.turn is None:
-                    self._server.answer_budget.wait_for_turn(partial(self._start_list, tag, call, command))
+                if call.permit is None:
+                    self._server.answer_budget.wait_for_permit(partial(self._start_list, tag, call, command))
                     return True
             call.long_range = LongRange(answer, self._server.header_ids(), self._encode_part)
         call.long_range.add_page(answer)
         asyncio.get_running_loop().call_soon(self._encode_page, tag, call, call.long_range, following)
         return True
 
-    def _start_list(self, tag: int, call: _Pending, command: Command, turn: ListTurn) -> None:
+    def _start_list(self, tag: int, call: _Pending, command: Command, permit: ListPermit) -> None:
         """Start reading a long range that had to wait for earlier ones, unless the call was cancelled."""
         if self._pending.get(tag) is call:
-            call.turn = turn
+            call.permit = permit
             self._read_page(tag, call, command)
 
     def _read_page(self, tag: int, call: _Pending, command: Command) -> None:
@@ -344,8 +344,8 @@ class CommandBatcher:
             return
         loop, budget = asyncio.get_running_loop(), self._server.answer_budget
         is_encoded = not long_range.encode_some()
-        if call.turn is not None:
-            call.turn.built_bytes = long_range.size_bytes
+        if call.permit is not None:
+            call.permit.built_bytes = long_range.size_bytes
         if not is_encoded:
             loop.call_soon(self._encode_page, tag, call, long_range, following)
         elif following is not None:

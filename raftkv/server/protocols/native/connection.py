@@ -28,7 +28,7 @@ from raftkv.server.api.local import LocalApi
 from raftkv.server.protocols.budgets.answers import AnswerBudget, AnswerHolder
 from raftkv.server.protocols.budgets.buffers import SMALL_BYTES, BufferBudget, BufferingConnection
 from raftkv.server.protocols.budgets.request_part import NATIVE_ITEMS_MIN, RequestPart
-from raftkv.server.protocols.budgets.turns import RequestTurns
+from raftkv.server.protocols.budgets.time_slices import TimeSlices
 from raftkv.server.protocols.native.watch import WATCHING, NativeWatches
 from raftkv.server.replica.groups import BATCH_COMMANDS_MAX, LEADER_ONLY, Group
 from raftkv.server.replica.reads import LARGE_ANSWER_BYTES
@@ -100,7 +100,7 @@ CLOSE_TIMEOUT_S = 1.0  # A closing connection is aborted after this time if its 
 _DECODED_MAX: Final = 1024
 # After this many requests that were handled one by one, `_receive_all` checks whether it must defer the remaining ones.
 _SINGLES_PER_CHECK: Final = 16
-# In each event loop iteration, all connections share a limited time for handling requests (budgets/turns.py). Handling
+# In each event loop iteration, all connections share a limited time for handling requests (budgets/time_slices.py). Handling
 # the data of one socket read counts against that time if the data has at least this size.
 _LARGE_READ_BYTES: Final = 32 * 1024
 
@@ -128,13 +128,13 @@ class RequestBuffers:
         self,
         limits: Limits,
         budget: BufferBudget | None = None,
-        turns: RequestTurns | None = None,
+        time_slices: TimeSlices | None = None,
         answer_budget: AnswerBudget | None = None,
     ) -> None:
         self._limits = limits  # The limits with which the spare unpackers were made.
         self.answer_budget = answer_budget or AnswerBudget()
         self.budget = budget or BufferBudget(limits.http2_partial_bytes_total_max)
-        self.turns = turns or RequestTurns()
+        self.time_slices = time_slices or TimeSlices()
         self.pack = new_packer().pack  # Each packer has a buffer of 256 KiB.
         self.spare: tuple[msgpack.Unpacker, msgpack.Unpacker] | None = None
         self.last_sender = 0  # The `id()` of the connection that received data last.
@@ -253,7 +253,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             finally:
                 run_queue.turn()
             return
-        if self._part is None and buffers.turns.is_over and buffers.budget.has_room(len(data)):
+        if self._part is None and buffers.time_slices.is_over and buffers.budget.has_room(len(data)):
             # Route 4: `data` is large, and the connections have used up their time in this event loop iteration. The
             # bytes are deferred, and reading pauses until `_continue` has handled them.
             self._wait(data)
@@ -266,7 +266,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             data = self._complete_part(self._part, data)
         if data:
             self._receive_requests(data)
-        buffers.turns.use(began_s)
+        buffers.time_slices.use(began_s)
 
     def _complete_part(self, part: RequestPart, data: bytes) -> bytes:
         """Add `data` to the incomplete request. If that completes it, carry it out and return the bytes after it."""
@@ -373,7 +373,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._release()
         began_s = perf_counter()
         self._receive_requests(data)
-        self._buffers.turns.use(began_s)
+        self._buffers.time_slices.use(began_s)
 
     def _count_held(self, size_bytes: int) -> None:
         added_bytes, self._held_bytes = size_bytes - self._held_bytes, size_bytes
@@ -438,7 +438,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             start = end
             if singles >= _SINGLES_PER_CHECK:
                 singles = 0
-                if self._is_full() or perf_counter() - began_s > self._buffers.turns.slice_s:
+                if self._is_full() or perf_counter() - began_s > self._buffers.time_slices.slice_s:
                     break
         return start
 
@@ -739,7 +739,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         if self._waiting is not None:
             if not must_pause and not self._awaits_slice:
                 self._awaits_slice = True
-                self._buffers.turns.wait(self._continue)
+                self._buffers.time_slices.wait(self._continue)
             must_pause = True
         if must_pause and not self._reading_paused:
             self._reading_paused = True

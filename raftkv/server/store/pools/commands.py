@@ -329,7 +329,7 @@ def _decide(state: "State", now_ms: Milliseconds, new_id: str) -> Steps[list[Req
     """Make the grants and return them.
 
     The queue may be ordered by the tenants' fair shares. To keep a blocked request from starving, the scheduler can
-    move it ahead of that order (`keeps_turn`, rule 7 of schedule.py). The scheduler then runs again.
+    move it ahead of that order (`is_promoted`, rule 7 of schedule.py). The scheduler then runs again.
     """
     granted: list[Request] = []
     requests = state.pools.requests
@@ -343,7 +343,7 @@ def _decide(state: "State", now_ms: Milliseconds, new_id: str) -> Steps[list[Req
         if not keepers:
             return granted
         for request in sorted(keepers, key=lambda one: one.id):
-            state.pools.set_request(replace(request, keeps_turn=True))
+            state.pools.set_request(replace(request, is_promoted=True))
             if requests.pace.ends_step():
                 yield
 

@@ -60,7 +60,7 @@ class Line:
         self.over_quota: Bits = 0
         # The requests that wait behind a request of their own tenant that is currently over the quota.
         self.held: Bits = 0
-        # The requests that were moved ahead of the fair-share order so that they do not starve (`Request.keeps_turn`).
+        # The requests that were moved ahead of the fair-share order so that they do not starve (`Request.is_promoted`).
         self.keeping: Bits = 0
         self.shares = Ladder(bits_of=int)  # The fair-share order: (share of the pool, tenant, its requests).
         self.tenants: dict[str, Tenant] = {}
@@ -114,7 +114,7 @@ class Line:
             self.avoiders[machine] = self.avoiders.get(machine, 0) | bit
         self._tenant(request.tenant).waiting |= bit
         self._link(request, 1)
-        if request.keeps_turn:
+        if request.is_promoted:
             self.keeping |= bit
         wanted, quota = request.demand[self.name], self.pool.quota_of(request.tenant)
         if self.pool.machines:

@@ -83,7 +83,7 @@ class Request:
     user: str = ""
     # If True, the request comes first in its class, regardless of its tenant's fair share. The scheduler sets this so
     # that the request cannot starve (rule 7 of schedule.py).
-    keeps_turn: bool = False
+    is_promoted: bool = False
 
     def pack(self) -> bytes:
         return _pack(astuple(self), 15)

@@ -19,7 +19,7 @@ Rules marked (T) apply from store format 2 (TEAMS_FORMAT) on. tests/properties/p
    granted if enough is left for all requests ahead of it, and (T) fewer than BACKFILL_DEPTH of them want each of its
    resources. (T) With `share`, this second case needs no `backfill`. So a request that waits for another pool keeps
    only the amounts that it wants idle in this one.
-7. (T) A head that is ordered by shares gets `keeps_turn` once some of each resource that it wants stays idle in a pool
+7. (T) A head that is ordered by shares gets `is_promoted` once some of each resource that it wants stays idle in a pool
    or machine that it blocks. It then comes first in its class whatever the shares, and the decision is repeated.
    Otherwise each release would lower another tenant's share, and that tenant would take the freed resources back.
 
@@ -90,7 +90,7 @@ class Decision:
     `run` only chooses grants: it undoes its own changes to `requests` before it ends. Nobody else may use `requests`
     between its steps.
 
-    `explains` must be set if `reason` will be called. `keepers` are the blocked requests that get `keeps_turn`, which
+    `explains` must be set if `reason` will be called. `keepers` are the blocked requests that get `is_promoted`, which
     moves them ahead of the fair-share order (rule 7). `is_settled` is true if the passing of time alone cannot lead to
     a grant or to a new entry in `keepers`.
     """
@@ -163,7 +163,7 @@ class Decision:
     def _find_keepers(self) -> None:
         for line in self.lines:
             for head, kept in self._blocked[line.name].heads:
-                if not head.keeps_turn and self.requests.lane(head).pool.share:
+                if not head.is_promoted and self.requests.lane(head).pool.share:
                     some = dict.fromkeys(head.demand[line.name], 1)
                     if line.machines.free.enough(some, kept) if kept else all(self.free(line, one) > 0 for one in some):
                         self.keepers[head.id] = head

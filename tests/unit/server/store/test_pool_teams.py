@@ -183,7 +183,7 @@ def crowded(machines: int, store_format: int) -> Requests:
     keepers: list[Request] = []
     assert grants_of(requests, 0, store_format, keepers) == []
     for keeper in keepers:
-        requests.set(replace(keeper, keeps_turn=True))
+        requests.set(replace(keeper, is_promoted=True))
     assert grants_of(requests, 0, store_format) == []
     return requests
 

@@ -71,11 +71,11 @@ if TYPE_CHECKING:
 
 # A closing connection is aborted after this time if its client does not read the last responses.
 CLOSE_TIMEOUT_S: Final = 1.0
-# A gRPC connection may process requests for this many time slices (budgets/turns.py) before it yields to the event
+# A gRPC connection may process requests for this many time slices (budgets/time_slices.py) before it yields to the event
 # loop. gRPC calls take longer than requests of raftkv's native protocol, and gain more from being batched.
 SLICES: Final = 4
 # The time spent on a socket read of at least this size counts against the time slice that all connections share
-# (budgets/turns.py).
+# (budgets/time_slices.py).
 LARGE_READ_BYTES: Final = 32 * 1024
 _SERVICES: Final = frozenset(path[1:].partition("/")[0] for path in PROCEDURES)
 _NO_MESSAGE: Final = Status(INTERNAL, "a request message is expected")
@@ -325,7 +325,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             limits.http2_partial_bytes_max, grpc_server.buffer_budget, name="http2_partial_bytes_max"
         )
         self._inflate_budget = grpc_server.inflate_budget
-        self._turns = grpc_server.turns
+        self._time_slices = grpc_server.time_slices
         # The time at which this connection's time slice ends. HTTP/2 frames that are still unprocessed then wait for a
         # later iteration of the event loop.
         self._slice_ends_s = 0.0
@@ -397,7 +397,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         # Connections share a time slice in each event loop iteration. Once it is used up, a large read is only
         # buffered, and `_continue` processes it in a later iteration. If the buffer budget has no room for the data, it
         # is processed now.
-        if len(data) >= LARGE_READ_BYTES and self._turns.is_over and self._buffer_budget.has_room(len(data)):
+        if len(data) >= LARGE_READ_BYTES and self._time_slices.is_over and self._buffer_budget.has_room(len(data)):
             self.http2.suspend()
         self._receive(data, int(now * 1000))
 
@@ -411,7 +411,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
     def _receive(self, data: bytes | None, now_ms: Milliseconds) -> None:
         """Process `data`, or the deferred frames if `data` is None. Then submit the commands and write the output."""
         began_s = perf_counter()
-        self._slice_ends_s = began_s + SLICES * self._turns.slice_s
+        self._slice_ends_s = began_s + SLICES * self._time_slices.slice_s
         self._is_receiving = True
         if data is None:
             self.http2.resume(now_ms)
@@ -427,7 +427,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         # All connections share one time slice per event loop iteration. Only the time spent on deferred frames and on
         # large socket reads is charged to it.
         if data is None or len(data) >= LARGE_READ_BYTES:
-            self._turns.use(began_s)
+            self._time_slices.use(began_s)
 
     def _count_waiting(self) -> None:
         """Charge the bytes of unprocessed HTTP/2 frames to the buffer budget.
@@ -498,7 +498,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         if self.http2.is_suspended:
             if not must_pause and not self._awaits_slice:
                 self._awaits_slice = True
-                self._turns.wait(self._continue)
+                self._time_slices.wait(self._continue)
             must_pause = True
         if must_pause != self._reading_paused:
             self._reading_paused = must_pause

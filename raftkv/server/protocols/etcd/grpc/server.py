@@ -5,7 +5,7 @@ from typing import Final
 
 from raftkv.common.units import Milliseconds
 from raftkv.server.protocols.budgets.buffers import BufferBudget
-from raftkv.server.protocols.budgets.turns import RequestTurns
+from raftkv.server.protocols.budgets.time_slices import TimeSlices
 from raftkv.server.protocols.etcd.grpc.connection import GrpcConnection
 from raftkv.server.protocols.etcd.grpc.keepalive import KeepaliveParams
 from raftkv.server.protocols.etcd.server import EtcdServer
@@ -28,11 +28,11 @@ class GrpcServer:
         leader_wait_ms: Milliseconds,
         keepalive: KeepaliveParams = KeepaliveParams(),  # noqa: B008 (a tuple)
         buffer_budget: BufferBudget | None = None,
-        turns: RequestTurns | None = None,
+        time_slices: TimeSlices | None = None,
     ) -> None:
         """Calls that require a leader end after `leader_wait_ms` without one. etcd waits three election timeouts.
 
-        Pass `buffer_budget` and `turns` to share them with the connections of other protocols.
+        Pass `buffer_budget` and `time_slices` to share them with the connections of other protocols.
         """
         self.server = server
         self.keepalive = keepalive
@@ -41,7 +41,7 @@ class GrpcServer:
         # This limits how many bytes are decompressed per second. The allowed burst is kept small, because decompressing
         # a message of only 2 KB can block the event loop for 5 ms.
         self.inflate_budget = TokenBucket(per_second // 4, per_second)
-        self.turns = turns or RequestTurns()
+        self.time_slices = time_slices or TimeSlices()
         self._leader_wait_s = leader_wait_ms / 1000
         self._connections: set[GrpcConnection] = set()
         self._timer: asyncio.TimerHandle | None = None

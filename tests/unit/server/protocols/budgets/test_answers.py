@@ -1,4 +1,4 @@
-"""The budget for large answers: who is counted, who is disconnected, and whose turn it is to build a long list."""
+"""The budget for large answers: who is counted, who is disconnected, and whose permit it is to build a long list."""
 
 import asyncio
 
@@ -7,7 +7,7 @@ import pytest
 from raftkv.common.limits import MIB
 from raftkv.errors import Overloaded
 from raftkv.server.protocols.budgets import answers as answer_budget
-from raftkv.server.protocols.budgets.answers import READ_BYTES_MIN, AnswerBudget, AnswerHolder, ListTurn
+from raftkv.server.protocols.budgets.answers import READ_BYTES_MIN, AnswerBudget, AnswerHolder, ListPermit
 
 
 class Holder(AnswerHolder):
@@ -60,23 +60,23 @@ async def test_a_client_that_does_not_read_is_disconnected_when_others_wait(monk
 
 async def test_lists_are_built_one_after_the_other_however_they_end() -> None:
     budget, started = AnswerBudget(100), []
-    turn = budget.take_turn()
-    assert turn is not None
+    permit = budget.take_permit()
+    assert permit is not None
     for number in range(3):
 
-        def start(turn: ListTurn, number: int = number) -> None:
-            started.append(number)  # the call was cancelled: nobody keeps the turn
+        def start(permit: ListPermit, number: int = number) -> None:
+            started.append(number)  # the call was cancelled: nobody keeps the permit
 
-        budget.wait_for_turn(start)
+        budget.wait_for_permit(start)
     await asyncio.sleep(0)
     assert started == []
-    assert budget.take_turn() is None
-    turn.built_bytes = 80
+    assert budget.take_permit() is None
+    permit.built_bytes = 80
     assert budget.has_room()
     assert not budget.has_room_for_list(), "a quarter is left to shorter answers"
-    del turn
+    del permit
     async with asyncio.timeout(10):
-        while budget.take_turn() is None:
+        while budget.take_permit() is None:
             await asyncio.sleep(0)
     assert started == [0, 1, 2]
 

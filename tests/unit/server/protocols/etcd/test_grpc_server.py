@@ -14,7 +14,7 @@ import pytest
 
 from raftkv.common.limits import Limits
 from raftkv.errors import RaftKVError
-from raftkv.server.protocols.budgets.turns import RequestTurns
+from raftkv.server.protocols.budgets.time_slices import TimeSlices
 from raftkv.server.protocols.etcd.grpc import keepalive as grpc_keepalive
 from raftkv.server.protocols.etcd.grpc.connection import BufferBudget, GrpcConnection
 from raftkv.server.protocols.etcd.grpc.keepalive import KeepaliveMonitor, KeepaliveParams
@@ -127,7 +127,7 @@ def put_message(key: bytes = b"k", value: bytes = b"v") -> bytes:
 
 def grpc_server_of(rig: ServerRig, **options: Any) -> GrpcServer:
     # Nothing waits for a turn: some tests send everything without leaving the event loop one.
-    return GrpcServer(rig.server, 3_000, turns=RequestTurns(slice_s=60), **options)
+    return GrpcServer(rig.server, 3_000, time_slices=TimeSlices(slice_s=60), **options)
 
 
 async def test_a_call_waits_for_its_caller_and_is_served_then() -> None:

@@ -6,7 +6,7 @@ from typing import Any, Iterable
 import msgpack
 
 from raftkv.common.limits import Limits
-from raftkv.server.protocols.budgets.turns import RequestTurns
+from raftkv.server.protocols.budgets.time_slices import TimeSlices
 from raftkv.server.protocols.native.connection import NativeConnection, RequestBuffers
 from raftkv.wire.commands import PUT, Answer
 from raftkv.wire.protocol import HELLO, PREFACE, hello_options
@@ -101,13 +101,13 @@ class FakeApi:
 class NativeClient:
     """A client of a one-member cluster."""
 
-    def __init__(self, limits: Limits | None = None, turns: RequestTurns | None = None) -> None:
+    def __init__(self, limits: Limits | None = None, time_slices: TimeSlices | None = None) -> None:
         self.cluster = MiniCluster(limits, size=1)
         self.member: Member = self.cluster.elect()
         self.transport = FakeTransport()
         self.api = FakeApi(self.member.service)
         # These scenarios do not leave the event loop a turn, so everything is carried out in the first one.
-        buffers = RequestBuffers(limits or Limits(), turns=turns or RequestTurns(slice_s=60))
+        buffers = RequestBuffers(limits or Limits(), time_slices=time_slices or TimeSlices(slice_s=60))
         self.connection = NativeConnection(self.api, buffers)
         self.connection.connection_made(self.transport)
         self._unpacker = msgpack.Unpacker(raw=False, strict_map_key=False)

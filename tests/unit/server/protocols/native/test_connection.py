@@ -12,7 +12,7 @@ import pytest
 
 from raftkv.common.limits import Limits
 from raftkv.server.protocols.budgets.buffers import BufferBudget
-from raftkv.server.protocols.budgets.turns import RequestTurns
+from raftkv.server.protocols.budgets.time_slices import TimeSlices
 from raftkv.server.protocols.native import connection as native
 from raftkv.server.protocols.native.connection import NativeConnection, RequestBuffers
 from raftkv.wire import builders
@@ -341,7 +341,7 @@ def test_runs_of_puts_and_gets_are_taken_like_single_ones(seed: int, run: Run, m
 
 
 async def turns_pass(client: NativeClient, is_done: Callable[[], bool]) -> int:
-    """How many turns of the event loop it takes."""
+    """How many time_slices of the event loop it takes."""
     for turn in range(10_000):
         if is_done():
             return turn
@@ -374,7 +374,7 @@ SLOW_REQUESTS = {
 @pytest.mark.parametrize("greets_first", [True, False])
 def test_many_requests_of_one_read_leave_turns_to_others(run: Run, request_of, greets_first):
     async def scenario() -> None:
-        client = NativeClient(turns=RequestTurns())
+        client = NativeClient(time_slices=TimeSlices())
         client.api.view = view = SlowApi(client.member.service)
         requests = [request_of(number) for number in range(2, 202)]
         if greets_first:
@@ -410,7 +410,7 @@ def test_parts_of_a_backup_wait_until_answers_were_read(run: Run):
             self.waiting.append(done)
 
     async def scenario() -> None:
-        client = NativeClient(turns=RequestTurns())
+        client = NativeClient(time_slices=TimeSlices())
         client.greet()
         backups = client.api.backups = Backups()
         client.send(*([number, 0, [BACKUP_READ, 1, 0, 1 << 20]] for number in range(2, 1602)))

@@ -13,7 +13,7 @@ from typing import Callable, Final
 SLICE_S: Final = 0.002
 
 
-class RequestTurns:
+class TimeSlices:
     """The queue of connections that wait for event loop time. All client connections of a member share it."""
 
     __slots__ = ("_used_s", "_waiting", "slice_s")
