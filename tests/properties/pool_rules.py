@@ -27,9 +27,9 @@ class Rules:
             request = min(rest, key=self.turn)
             self.turns.append(request.id)
             self.kinds[request.id] = self.judge(request)
-        self.keepers = {one.id for one in self.blocked if has_teams and self.starts_to_keep_turn(one)}
+        self.promoted = {one.id for one in self.blocked if has_teams and self.gets_promoted(one)}
 
-    def starts_to_keep_turn(self, request: Request) -> bool:
+    def gets_promoted(self, request: Request) -> bool:
         if request.is_promoted or not self.pools[self.lane(request)].share:
             return False
         return any(

@@ -109,12 +109,12 @@ def check_reads(pair: Pair, *, has_teams: bool) -> None:
 def run(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     random, pair = Random(seed), Pair()
 
-    def checked(requests: Requests, now_ms: int, store_format: int, keepers: list[Request]):
-        granted = yield from schedule.choose_grants(requests, now_ms, store_format, keepers)
+    def checked(requests: Requests, now_ms: int, store_format: int, promoted: list[Request]):
+        granted = yield from schedule.choose_grants(requests, now_ms, store_format, promoted)
         if requests is pair.pools.requests:  # Pair compares the other member with this one
             rules = Rules(dict(requests.pools), list(requests.values()), now_ms, has_teams=store_format >= TEAMS_FORMAT)
             assert {one.id: one.machines for one in granted} == rules.granted, f"seed {seed}"
-            assert {one.id for one in keepers} == rules.keepers, f"seed {seed}"
+            assert {one.id for one in promoted} == rules.promoted, f"seed {seed}"
         return granted
 
     with monkeypatch.context() as patch:

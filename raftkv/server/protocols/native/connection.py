@@ -100,8 +100,8 @@ CLOSE_TIMEOUT_S = 1.0  # A closing connection is aborted after this time if its 
 _DECODED_MAX: Final = 1024
 # After this many requests that were handled one by one, `_receive_all` checks whether it must defer the remaining ones.
 _SINGLES_PER_CHECK: Final = 16
-# In each event loop iteration, all connections share a limited time for handling requests (budgets/time_slices.py). Handling
-# the data of one socket read counts against that time if the data has at least this size.
+# In each event loop iteration, all connections share a limited time for handling requests (budgets/time_slices.py).
+# Handling the data of one socket read counts against that time if the data has at least this size.
 _LARGE_READ_BYTES: Final = 32 * 1024
 
 WITHOUT_STORE: Final = frozenset({ACK, PING, STATUS})

@@ -334,15 +334,15 @@ def _decide(state: "State", now_ms: Milliseconds, new_id: str) -> Steps[list[Req
     granted: list[Request] = []
     requests = state.pools.requests
     while True:
-        keepers: list[Request] = []
-        for request in (yield from choose_grants(requests, now_ms, state.cluster.format, keepers)):
+        promoted: list[Request] = []
+        for request in (yield from choose_grants(requests, now_ms, state.cluster.format, promoted)):
             _grant(state, request, now_ms, is_new=request.id == new_id)
             granted.append(request)
             if requests.pace.ends_step():
                 yield
-        if not keepers:
+        if not promoted:
             return granted
-        for request in sorted(keepers, key=lambda one: one.id):
+        for request in sorted(promoted, key=lambda one: one.id):
             state.pools.set_request(replace(request, is_promoted=True))
             if requests.pace.ends_step():
                 yield

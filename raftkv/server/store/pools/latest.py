@@ -131,9 +131,9 @@ class _Bounds:
             return len({line.slope for line in lines if line.ranked}) == 1
         if len(lines) > 1 or self._before or not self._request.is_promoted:
             return False
-        # This request was moved ahead of the fair-share order so that it does not starve (`is_promoted`). A request that
-        # waits for other machines can be moved ahead later too, and the higher priority then wins. So this request is
-        # sure to stay first only if it waits for all machines or has the highest priority.
+        # This request was moved ahead of the fair-share order so that it does not starve (`is_promoted`). A request
+        # that waits for other machines can be moved ahead later too, and the higher priority then wins. So this request
+        # is sure to stay first only if it waits for all machines or has the highest priority.
         return self._blocks_all(lines[0]) or 1 << lines[0].order.first(self._all)[-1] == self._bit
 
     def _blocks_all(self, line: Line) -> bool:

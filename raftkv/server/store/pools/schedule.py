@@ -90,9 +90,9 @@ class Decision:
     `run` only chooses grants: it undoes its own changes to `requests` before it ends. Nobody else may use `requests`
     between its steps.
 
-    `explains` must be set if `reason` will be called. `keepers` are the blocked requests that get `is_promoted`, which
+    `explains` must be set if `reason` will be called. `promoted` are the blocked requests that get `is_promoted`, which
     moves them ahead of the fair-share order (rule 7). `is_settled` is true if the passing of time alone cannot lead to
-    a grant or to a new entry in `keepers`.
+    a grant or to a new entry in `promoted`.
     """
 
     def __init__(
@@ -104,7 +104,7 @@ class Decision:
         self.has_teams = store_format >= TEAMS_FORMAT
         self.granted: dict[str, Request] = {}
         self.is_settled = True
-        self.keepers: dict[str, Request] = {}
+        self.promoted: dict[str, Request] = {}
         self._explains = explains
         self._has_shares = self.has_teams and any(line.pool.share and line.ranked for line in lines)
         self._finds_all_heads = explains or self._has_shares
@@ -146,9 +146,9 @@ class Decision:
         shares = {line.pool.share for line in self.lines if line.ranked}
         keeps_order = slopes <= {0} or (self.has_teams and len(slopes) == len(shares) == 1)
         if self._has_shares:
-            self._find_keepers()
+            self._find_promoted()
         is_idle = not self._fitting and not self._has_shares
-        self.is_settled = not self.granted and not self.keepers and (keeps_order or is_idle)
+        self.is_settled = not self.granted and not self.promoted and (keeps_order or is_idle)
         for request in self.granted.values():
             self.requests.use(request, -1)
             self.requests.forget_end(request)
@@ -160,13 +160,13 @@ class Decision:
             self._able = self.requests.able()
             self._stopped()
 
-    def _find_keepers(self) -> None:
+    def _find_promoted(self) -> None:
         for line in self.lines:
             for head, kept in self._blocked[line.name].heads:
                 if not head.is_promoted and self.requests.lane(head).pool.share:
                     some = dict.fromkeys(head.demand[line.name], 1)
                     if line.machines.free.enough(some, kept) if kept else all(self.free(line, one) > 0 for one in some):
-                        self.keepers[head.id] = head
+                        self.promoted[head.id] = head
 
     def _stopped(self) -> Bits:
         """The requests that are over their tenant's quota, or that wait behind such a request of their tenant."""
@@ -562,11 +562,11 @@ def explain(requests: Requests, lines: list[Line], now_ms: Milliseconds, store_f
 
 
 def choose_grants(
-    requests: Requests, now_ms: Milliseconds, store_format: int, keepers: list[Request] | None = None
+    requests: Requests, now_ms: Milliseconds, store_format: int, promoted: list[Request] | None = None
 ) -> Steps[list[Request]]:
     """The requests to grant, with their machines, sorted by weight and age.
 
-    `keepers` collects the blocked requests that must be protected from starvation. From now on they come first in their
+    `promoted` collects the blocked requests that must be protected from starvation. From now on they come first in their
     class, regardless of their tenants' fair shares (rule 7 above).
     """
     requests.advance(now_ms)
@@ -585,6 +585,6 @@ def choose_grants(
         if decision.is_settled:
             requests.unsettled.difference_update(names)
         granted += decision.granted.values()
-        if keepers is not None:
-            keepers += decision.keepers.values()
+        if promoted is not None:
+            promoted += decision.promoted.values()
     return sorted(granted, key=lambda one: (-weight_milli(one, requests.pools, now_ms), one.order, one.id))

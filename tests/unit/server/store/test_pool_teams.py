@@ -180,9 +180,9 @@ def crowded(machines: int, store_format: int) -> Requests:
         for n in range(1, 10 * machines)
     ]
     requests = arranged(pools, asked)
-    keepers: list[Request] = []
-    assert grants_of(requests, 0, store_format, keepers) == []
-    for keeper in keepers:
+    promoted: list[Request] = []
+    assert grants_of(requests, 0, store_format, promoted) == []
+    for keeper in promoted:
         requests.set(replace(keeper, is_promoted=True))
     assert grants_of(requests, 0, store_format) == []
     return requests

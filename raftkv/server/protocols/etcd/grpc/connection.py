@@ -71,8 +71,8 @@ if TYPE_CHECKING:
 
 # A closing connection is aborted after this time if its client does not read the last responses.
 CLOSE_TIMEOUT_S: Final = 1.0
-# A gRPC connection may process requests for this many time slices (budgets/time_slices.py) before it yields to the event
-# loop. gRPC calls take longer than requests of raftkv's native protocol, and gain more from being batched.
+# A gRPC connection may process requests for this many time slices (budgets/time_slices.py) before it yields to the
+# event loop. gRPC calls take longer than requests of raftkv's native protocol, and gain more from being batched.
 SLICES: Final = 4
 # The time spent on a socket read of at least this size counts against the time slice that all connections share
 # (budgets/time_slices.py).

@@ -1,4 +1,4 @@
-"""The budget for large answers: who is counted, who is disconnected, and whose permit it is to build a long list."""
+"""The budget for large answers: who is counted, who is disconnected, and who may build a long list."""
 
 import asyncio
 

@@ -341,7 +341,7 @@ def test_runs_of_puts_and_gets_are_taken_like_single_ones(seed: int, run: Run, m
 
 
 async def turns_pass(client: NativeClient, is_done: Callable[[], bool]) -> int:
-    """How many time_slices of the event loop it takes."""
+    """How many turns of the event loop it takes."""
     for turn in range(10_000):
         if is_done():
             return turn
