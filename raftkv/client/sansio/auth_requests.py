@@ -16,9 +16,10 @@ from raftkv.wire.users import (
     WRITE,
 )
 
-Kind: TypeAlias = Literal["read", "write", "readwrite"]
+PermissionKind: TypeAlias = Literal["read", "write", "readwrite"]
+Kind: TypeAlias = PermissionKind
 _KINDS: Final[dict[str, int]] = {"read": READ, "write": WRITE, "readwrite": READWRITE}
-_NAMES: Final[dict[int, Kind]] = {READ: "read", WRITE: "write", READWRITE: "readwrite"}
+_NAMES: Final[dict[int, PermissionKind]] = {READ: "read", WRITE: "write", READWRITE: "readwrite"}
 
 
 class Permission(NamedTuple):
@@ -27,7 +28,7 @@ class Permission(NamedTuple):
     An empty range_end means the key alone, b"\\0" all keys from it on.
     """
 
-    kind: Kind
+    kind: PermissionKind
     key: bytes
     range_end: bytes
 
@@ -52,7 +53,7 @@ def user_add(name: str, password_hash: str | None) -> Command:
 
 
 def grant_permission(
-    role: str, kind: Kind, key: Bytes | None, range_end: Bytes | None, prefix: Bytes | None
+    role: str, kind: PermissionKind, key: Bytes | None, range_end: Bytes | None, prefix: Bytes | None
 ) -> Command:
     """Raises InvalidRequest."""
     if kind not in _KINDS:
