@@ -566,7 +566,7 @@ def choose_grants(
 ) -> Steps[list[Request]]:
     """The requests to grant, with their machines, sorted by weight and age.
 
-    `promoted` collects the blocked requests that must be protected from starvation. From now on they come first in their
+    `promoted` gets the blocked requests that must be protected from starvation. From now on they come first in their
     class, regardless of their tenants' fair shares (rule 7 above).
     """
     requests.advance(now_ms)
