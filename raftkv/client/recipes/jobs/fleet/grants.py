@@ -178,7 +178,7 @@ class Requests:
     def by_kind(self) -> dict[str, list[Request]]:
         """The requests by the id of their kind.
 
-        Granted requests come first, in order of precedence, and then the oldest ones.
+        Granted requests come first, in the order of their grants, and then the oldest ones.
         """
         found: dict[str, list[Request]] = {}
         granted = sorted((one for one in self._requests.values() if one.token), key=lambda one: (one.token, one.lease))
