@@ -9,8 +9,6 @@ retry.py.
 
 import asyncio
 from collections import deque
-from os import getpid
-from threading import get_ident
 from typing import Any, Awaitable, Coroutine, Final, Protocol
 
 from raftkv.client.aio.connection import AsyncCall, Connection
@@ -69,8 +67,6 @@ class AsyncNativeDispatcher:
         self.loop = require_loop()
         self.home: object = self.loop
         """The only event loop in which calls are accepted (home_loop.py)."""
-        self._thread_id = get_ident()
-        self._is_running = self.loop.is_running
         self._options = options
         self._sessions = ClientSessions(draw_session_id, window=window, skips=True) if options.session else None
         self._time = self.loop.time
@@ -99,9 +95,7 @@ class AsyncNativeDispatcher:
 
         Raises InvalidRequest in another event loop than the client's.
         """
-        # These checks are cheaper than a call of `check_loop`.
-        if get_ident() != self._thread_id or not self._is_running() or getpid() != fork.process_id:
-            check_loop(self.home)
+        check_loop(self.home)
         now = self._time()
         if timeout_s is None:
             timeout_s, attempt_timeout_s = self._timeout_s, self._attempt_timeout_s
@@ -181,7 +175,6 @@ class AsyncNativeDispatcher:
     def on_forked(self) -> None:
         """In a forked child: stop using the event loop, the sessions and the sockets, which belong to the parent."""
         self.home = PARENT_LOOP
-        self._thread_id = 0
         self._closed = True
         self._fast_connection = None
         for link in self._links.values():

@@ -30,7 +30,7 @@ class Inherited(Protocol):
 
 
 process_id = getpid()
-"""The process that the client's objects belong to. Hot paths compare it themselves, to save the call of `notice`."""
+"""The process that the client's objects belong to."""
 noticed = 0
 """How many forks lie between the first process and the one with `process_id`."""
 
@@ -56,9 +56,13 @@ def notice() -> bool:
 
 def generation() -> int:
     """A number that is higher in a child than in its parent. Unlike a process id, it never comes back."""
-    if getpid() != process_id:
-        notice()
+    notice()
     return noticed
+
+
+def has_forked_since(earlier: int) -> bool:
+    """Whether this is a child of the process with that generation. It takes no lock, so finalizers may call it."""
+    return getpid() != process_id or noticed != earlier
 
 
 def register(inherited: Inherited) -> None:

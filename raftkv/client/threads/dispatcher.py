@@ -12,7 +12,6 @@ its sequence number only while it runs (`Borrower`). Whatever it failed to give 
 """
 
 import threading
-from os import getpid
 from time import monotonic, sleep
 from typing import Any, ContextManager, Coroutine, Protocol, TypeVar
 from weakref import ref
@@ -156,8 +155,7 @@ class NativeDispatcher:
 
     def call(self, command: Command, kind: int, timeout_s: float | None) -> Answer:
         """Run one call to its end. Raises RaftKVError."""
-        if getpid() != fork.process_id:
-            fork.notice()
+        fork.notice()
         started_at = monotonic()
         if timeout_s is None and kind != LONG_READ:
             timeout_s, attempt_timeout_s = self._options.timeout_s, self._attempt_timeout_s
@@ -211,8 +209,7 @@ class NativeDispatcher:
     @property
     def lock(self) -> SignalSafeLock:
         """Held while the cluster view is read or changed, never while waiting for a socket."""
-        if getpid() != fork.process_id:
-            fork.notice()
+        fork.notice()
         return self._lock
 
     def check_open(self) -> None:

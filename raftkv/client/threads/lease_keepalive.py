@@ -13,7 +13,6 @@ only when their time is over.
 import threading
 from collections import deque
 from contextlib import suppress
-from os import getpid
 from time import monotonic
 from typing import TYPE_CHECKING, Callable, Final, Sequence
 from weakref import ref
@@ -68,12 +67,12 @@ class Event(threading.Event):
 
     def adopt(self) -> None:
         """Make this process the owner."""
-        self._generation = fork.noticed if getpid() == fork.process_id else fork.generation()
+        self._generation = fork.generation()
 
     @property
     def is_inherited(self) -> bool:
         """Whether this process is a forked child of the owner."""
-        return getpid() != fork.process_id or fork.noticed != self._generation
+        return fork.has_forked_since(self._generation)
 
     def check_owner(self, what: str) -> None:
         """Raise NotHeld in a forked child. `what` names the owned object in the error message."""
@@ -84,9 +83,7 @@ class Event(threading.Event):
         return self.is_set()
 
     def is_set(self) -> bool:
-        # This is `is_inherited` without its call, because each lock checks it several times.
-        is_inherited = getpid() != fork.process_id or fork.noticed != self._generation
-        if is_inherited or super().is_set() or (self.is_due is not None and self.is_due(clock())):
+        if self.is_inherited or super().is_set() or (self.is_due is not None and self.is_due(clock())):
             self.was_seen_set = True
             return True
         return False
@@ -159,7 +156,7 @@ class LeaseRenewer:
     @property
     def is_of_another_process(self) -> bool:
         """Whether this is a forked child: the thread and the leases belong to the parent."""
-        return getpid() != fork.process_id or fork.noticed != self._generation
+        return fork.has_forked_since(self._generation)
 
     def add(self, renewal: Renewal) -> None:
         """Keep a lease alive from now on. Raises ClientClosed."""
