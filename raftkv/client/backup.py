@@ -8,7 +8,7 @@ from contextlib import suppress
 from hashlib import sha256
 from inspect import isawaitable
 from time import monotonic
-from typing import Any, Awaitable, Callable, Final, Mapping, Sequence
+from typing import Any, Awaitable, Callable, Final, Mapping, Sequence, cast
 from zlib import crc32
 
 from raftkv.client.sansio.retry import REFUSED_LOGINS, STALE_LOGINS
@@ -25,6 +25,7 @@ from raftkv.wire import causes
 from raftkv.wire.backup import trailer
 from raftkv.wire.commands import Answer, Command
 from raftkv.wire.protocol import BACKUP_CLOSE, BACKUP_OPEN, BACKUP_READ, BACKUP_WAIT
+from raftkv.wire.status import BackupCopy
 from raftkv.wire.users import AUTH_STATUS
 
 PIECE_BYTES: Final = 1 << 20
@@ -92,7 +93,7 @@ class AsyncDownload:
                 raise _error_of_all(errors)
             await sleep(ROUND_PAUSE_S)
 
-    async def _fetch(self, address: str) -> Mapping[str, Any]:
+    async def _fetch(self, address: str) -> BackupCopy:
         revision = 0 if self._is_stale else await self._current_revision(address)
         command = [BACKUP_OPEN, {"stale": self._is_stale, "confirms": True}]
         opened = (await self._ask(address, command, max(self._timeout_s, OLDER_MEMBER_TIMEOUT_S)))[1]
@@ -133,7 +134,7 @@ class AsyncDownload:
                 raise
             return error
 
-    async def _wait_for_copy(self, address: str, state: Mapping[str, Any]) -> Mapping[str, Any]:
+    async def _wait_for_copy(self, address: str, state: Mapping[str, Any]) -> BackupCopy:
         copied_bytes, grown_at = 0, monotonic()
         while "size_bytes" not in state:
             if state["copied_bytes"] > copied_bytes:
@@ -145,9 +146,9 @@ class AsyncDownload:
                 )
             await _call(self._progress, "copy", copied_bytes, max(copied_bytes, state["expected_bytes"]))
             state = (await self._ask(address, [BACKUP_WAIT, state["id"]], max(self._timeout_s, STALL_S)))[1]
-        return state
+        return cast(BackupCopy, state)
 
-    async def _download(self, address: str, made: Mapping[str, Any]) -> dict[str, Any]:
+    async def _download(self, address: str, made: BackupCopy) -> BackupCopy:
         """Write the store's file and the trailer. Returns `made` with the size and the checksum of both together."""
         checksum, digest = 0, sha256()
         while self._written_bytes < made["size_bytes"]:

@@ -8,7 +8,7 @@ in seconds; a timeout of None means the client's timeout. The kinds of commands 
 ends with an answer or a RaftKVError.
 """
 
-from typing import Any, Awaitable, Callable, Mapping, Protocol, Sequence, TypeAlias, TypeVar
+from typing import Awaitable, Callable, Protocol, Sequence, TypeAlias, TypeVar
 
 from raftkv.client.options import Options, Target
 from raftkv.client.sansio.endpoints import ClusterView
@@ -16,12 +16,13 @@ from raftkv.client.sansio.lease_schedule import Renewal
 from raftkv.client.sansio.watch_state import WatchState
 from raftkv.errors import RaftKVError
 from raftkv.wire.commands import Answer, Command
+from raftkv.wire.status import StatusRow
 
 AsyncSubmit: TypeAlias = Callable[[Command, int, float | None], Awaitable[Answer]]
 """Sends a command, given its kind and a timeout."""
 Submit: TypeAlias = Callable[[Command, int, float | None], Answer]
 
-Status: TypeAlias = Mapping[str, Any] | RaftKVError
+Status: TypeAlias = StatusRow | RaftKVError
 """The status of a member, or the error that prevented asking it."""
 
 # The watch classes are type parameters, because they are defined in a higher layer that this file must not import.
@@ -56,7 +57,7 @@ class AsyncEngine(Protocol[AsyncWatch_co]):
         """The endpoints, and what is known of the members."""
 
     def bind(self) -> AsyncSubmit:
-        """Return the function that sends commands. The client stores it, which saves one function call per request.
+        """Return the function that sends commands. The client keeps it for all later requests.
 
         Raises ClientClosed, and InvalidRequest outside the engine's event loop.
         """

@@ -1228,7 +1228,7 @@ class AsyncVerbs(AsyncWrites):
         while addresses := collector.next_addresses():
             for address, reply in zip(addresses, await self._kv_engine.ask_status(addresses, timeout), strict=True):
                 collector.add(address, reply)
-        return collector.rows()
+        return [dict(row) for row in collector.rows()]
 
     async def ping(self, *, timeout: float | None = None) -> float:
         """Measure the round trip to one member. This needs no quorum.

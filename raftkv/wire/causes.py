@@ -6,9 +6,10 @@ status row has `causes` beside `errors`, and the error of a call that timed out 
 Members up to version 0.5.0 send no cause, so RELEASED_PHRASES derives it from their texts.
 """
 
-from typing import Any, Final, Mapping
+from typing import Final
 
 from raftkv.errors import RaftKVError
+from raftkv.wire.status import StatusRow
 
 # The client could not connect, or got no answer.
 NO_ADDRESS: Final = "no_address"
@@ -30,6 +31,12 @@ CERTIFICATE_LACKS_NAME: Final = "certificate_lacks_name"
 CERTIFICATE_LACKS_ADDRESS: Final = "certificate_lacks_address"
 CERTIFICATE_UNTRUSTED: Final = "certificate_untrusted"
 CA_FILE_UNUSABLE: Final = "ca_file_unusable"
+OF_CERTIFICATES: Final = frozenset(
+    {
+        *(MAY_NEED_CLIENT_CERTIFICATE, NEEDS_CLIENT_CERTIFICATE, CLIENT_CERTIFICATE_REFUSED, CA_FILE_UNUSABLE),
+        *(CERTIFICATE_EXPIRED, CERTIFICATE_LACKS_NAME, CERTIFICATE_LACKS_ADDRESS, CERTIFICATE_UNTRUSTED),
+    }
+)
 
 # The address does not lead to a client port of the wanted cluster.
 PEER_PORT: Final = "peer_port"
@@ -96,7 +103,7 @@ def causes_of_call(error: RaftKVError) -> list[str]:
     return list(error.details.get("causes", {}).values()) or [cause_of(error)]
 
 
-def causes_of_row(row: Mapping[str, Any]) -> list[str]:
+def causes_of_row(row: StatusRow) -> list[str]:
     """The cause of each error in a status row."""
     if "causes" in row:
         return list(row["causes"])

@@ -2,14 +2,14 @@
 
 from raftkv.client.sansio.diagnosis import exposed_ports
 from raftkv_cli.call import Call
-from raftkv_cli.connection.connect import is_etcd
+from raftkv_cli.connection.connect import is_etcd, status_rows
 from raftkv_cli.output import write_message
 from raftkv_cli.spec import Action, Verb
 
 
 def enable(call: Call) -> None:
     # The members are asked first, because afterwards their status needs a login.
-    rows = [] if is_etcd(call.settings) else call.client.status()
+    rows = [] if is_etcd(call.settings) else status_rows(call.client)
     call.client.auth_enable()
     call.show_ok()
     for finding in exposed_ports(rows, "exposures_with_users"):

@@ -5,6 +5,7 @@ from typing import Any
 from raftkv.errors import RaftKVError
 from raftkv_cli.call import Call
 from raftkv_cli.commands.status import size_text
+from raftkv_cli.connection.connect import status_rows
 from raftkv_cli.output import write_line
 from raftkv_cli.spec import Failed, Option, Verb
 
@@ -16,7 +17,7 @@ def run(call: Call) -> None:
     failed: list[RaftKVError] = []
     client, endpoints = call.client, list(call.settings.endpoints)
     if call.flag("--all"):
-        endpoints = [str(member["endpoint"]) for member in client.status()]
+        endpoints = [member["endpoint"] for member in status_rows(client)]
     for endpoint in endpoints:
         row = {"endpoint": endpoint, "before_bytes": None, "after_bytes": None, "seconds": None, "error": ""}
         try:

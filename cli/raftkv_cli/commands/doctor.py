@@ -2,7 +2,7 @@
 
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Mapping
+from typing import TYPE_CHECKING, cast
 
 from raftkv.client.results import Member
 from raftkv.client.sansio.diagnosis import (
@@ -18,10 +18,11 @@ from raftkv.client.sansio.diagnosis import (
 from raftkv.common.printable import printable
 from raftkv.errors import ConfigError, Corruption, DataDirectoryInUse, RaftKVError, Unreachable
 from raftkv.wire import causes
+from raftkv.wire.status import PrefixRow, StatusRow, UsageReport, WriterRow
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.commands.status import size_text
-from raftkv_cli.connection.connect import require_raftkv
+from raftkv_cli.connection.connect import require_raftkv, status_rows
 from raftkv_cli.extras import explaining_missing_packages, require_linux
 from raftkv_cli.output import readable, write_line, write_table
 from raftkv_cli.spec import Option, UsageError, Verb
@@ -57,7 +58,7 @@ def run(call: Call) -> int:
 def check_cluster(call: Call) -> tuple[str, list[Finding], bool]:
     """Returns what was checked, the findings, and whether any member answered."""
     require_raftkv(call.settings, "doctor", "`etcdctl endpoint status`")
-    rows = call.client.status()
+    rows = status_rows(call.client)
     answered = any(row["role"] != UNREACHABLE for row in rows)
     has_store = any(row["role"] != UNREACHABLE and row.get("lacks") != "store" for row in rows)
     try:
@@ -72,7 +73,7 @@ def check_cluster(call: Call) -> tuple[str, list[Finding], bool]:
     return f"{len(rows)} members ({names})", findings, answered
 
 
-def check_announced(call: Call, rows: list[dict[str, Any]], members: list[Member]) -> list[Finding]:
+def check_announced(call: Call, rows: list[StatusRow], members: list[Member]) -> list[Finding]:
     """Checks the advertised address of each member that has answered at a different address.
 
     An unresolvable name or a timeout is normal outside the members' own network, so neither is reported.
@@ -95,7 +96,7 @@ def check_announced(call: Call, rows: list[dict[str, Any]], members: list[Member
     return findings
 
 
-def read_usage(call: Call, rows: list[dict[str, Any]]) -> Mapping[str, Any]:
+def read_usage(call: Call, rows: list[StatusRow]) -> UsageReport:
     """Returns the usage report of the member with the largest store, or of the next one if that member refuses.
 
     Raises RaftKVError if no member gives a report.
@@ -104,13 +105,13 @@ def read_usage(call: Call, rows: list[dict[str, Any]]) -> Mapping[str, Any]:
     error: RaftKVError = Unreachable("; ".join(text for row in rows for text in row["errors"]))
     for row in sorted(answering, key=lambda row: -row.get("db_size_in_use_bytes", 0)):
         try:
-            return call.client.usage(row["endpoint"])
+            return cast(UsageReport, call.client.usage(row["endpoint"]))
         except RaftKVError as refusal:
             error = refusal
     raise error
 
 
-def usage_findings(usage: Mapping[str, Any]) -> list[Finding]:
+def usage_findings(usage: UsageReport) -> list[Finding]:
     """Returns one finding that names the largest prefixes, and one that names the largest writers."""
     prefixes = [
         f"{prefix_name(row)} ({size_text(row['live_bytes'])} in keys, {size_text(row['history_bytes'])} of history)"
@@ -128,7 +129,7 @@ def usage_findings(usage: Mapping[str, Any]) -> list[Finding]:
 def show_usage(call: Call) -> int:
     """Prints the full usage report, for `--usage`."""
     require_raftkv(call.settings, "doctor", "`etcdctl endpoint status`")
-    usage = read_usage(call, call.client.status())
+    usage = read_usage(call, status_rows(call.client))
     if call.output == "json":
         rows = [{**row, "prefix": row["prefix"] and readable(row["prefix"])} for row in usage["prefixes"]]
         call.show({**usage, "prefixes": rows})
@@ -157,11 +158,11 @@ def show_usage(call: Call) -> int:
     return exit_codes.OK
 
 
-def prefix_name(row: Mapping[str, Any]) -> str:
+def prefix_name(row: PrefixRow) -> str:
     return "(others)" if row["prefix"] is None else readable(row["prefix"])
 
 
-def writer_name(row: Mapping[str, Any]) -> str:
+def writer_name(row: WriterRow) -> str:
     return printable(row["address"] if row["user"] is None else f"{row['user']} at {row['address']}")
 
 
@@ -175,6 +176,7 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
         from raftkv.common.limits import DEFAULT_LIMITS
         from raftkv.server.storage.damage_notes import read as read_notes
         from raftkv.server.storage.foreign_content import check_no_foreign_content
+        from raftkv.server.storage.json_files import has_flipped_bit
         from raftkv.server.storage.member_file import Incarnations, load_membership
         from raftkv.server.storage.recovery import inspect_survivor
         from raftkv.server.support.repairs import REPLACE_MEMBER, with_repair, without_repair
@@ -190,6 +192,9 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
     findings, membership, is_unchecked = find_foreign_files(path), None, False
     try:
         membership = load_membership(path)
+        for file in filter(has_flipped_bit, sorted(path.glob("*.json"))):
+            repair = "the member corrects it when it starts; check the disk and the memory"
+            findings.append(Finding(NOTICE, subject, f"a bit of {file} has flipped", repair))
         if membership is None and any(path.glob("wal/*.wal")):
             findings.append(Finding(PROBLEM, subject, "has a log but no member.json", f"{REPLACE_MEMBER}. {RECOVER}"))
         elif membership is None:

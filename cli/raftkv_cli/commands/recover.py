@@ -6,7 +6,7 @@ It is the last resort after the quorum is lost permanently.
 import os
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Mapping, Sequence
+from typing import TYPE_CHECKING, Sequence
 
 from raftkv.client.options import tls_of
 from raftkv.client.sansio.diagnosis import UNREACHABLE, log_end, newest_log
@@ -14,7 +14,9 @@ from raftkv.client.threads_client import Client
 from raftkv.client.tls import Tls
 from raftkv.errors import AuthFailed, Corruption, RaftKVError, UserEmpty
 from raftkv.wire import causes
+from raftkv.wire.status import LogEnd, StatusRow
 from raftkv_cli.call import Call
+from raftkv_cli.connection.connect import status_rows
 from raftkv_cli.extras import explaining_missing_packages, require_linux
 from raftkv_cli.output import write_message
 from raftkv_cli.parsing.parse import GLOBAL_OPTIONS
@@ -79,7 +81,7 @@ def given_tls(call: Call) -> Tls | None:
         raise UsageError(str(error)) from None
 
 
-def refuse_if_running(survivor: "Survivor", tls: Tls | None) -> list[dict[str, Any]]:
+def refuse_if_running(survivor: "Survivor", tls: Tls | None) -> list[StatusRow]:
     """Returns the status of the other members that answer. Raises Failed if the cluster still has a quorum.
 
     Such a cluster needs no recovery, and would keep running beside the new one. Also raises Failed if a member runs,
@@ -96,21 +98,21 @@ def refuse_if_running(survivor: "Survivor", tls: Tls | None) -> list[dict[str, A
     return running
 
 
-def refuse_if_reachable(survivor: "Survivor", addresses: Sequence[str], tls: Tls | None) -> list[dict[str, Any]]:
+def refuse_if_reachable(survivor: "Survivor", addresses: Sequence[str], tls: Tls | None) -> list[StatusRow]:
     cluster_name, own_id = survivor.membership.cluster_name, survivor.membership.cluster_id
     with Client(",".join(addresses), cluster_name=cluster_name, timeout=PROBE_TIMEOUT_SECONDS, tls=tls) as client:
         try:
-            rows = client.status()
+            rows = status_rows(client)
         except RaftKVError:
             rows = []
         is_running = has_quorum(client)
     for row in rows:
-        if tls is not None and any("certificate" in error for error in row["errors"]):
+        if tls is not None and causes.OF_CERTIFICATES & set(causes.causes_of_row(row)):
             raise Failed(
                 f"cannot check whether the cluster is running: TLS with {row['endpoint']} failed ({row['errors'][0]});"
                 " set --cacert, --cert and --key. Nothing was changed"
             )
-        if {UserEmpty().message, AuthFailed().message} & set(row["errors"]):
+        if {UserEmpty.code, AuthFailed.code} & set(causes.causes_of_row(row)):
             raise Failed(
                 f"the member at {row['endpoint']} is still running, and tells where its log ends only after a login. "
                 "Nothing was changed; find the newest log with `raftkv doctor --user NAME`, stop all members, and "
@@ -132,11 +134,12 @@ def refuse_if_reachable(survivor: "Survivor", addresses: Sequence[str], tls: Tls
     return [row for row in rows if row["role"] != UNREACHABLE]
 
 
-def newer_log(survivor: "Survivor", running: Sequence[Mapping[str, Any]]) -> str:
+def newer_log(survivor: "Survivor", running: Sequence[StatusRow]) -> str:
     """Returns a text that names the running member with the newest log; empty if the survivor's is as new."""
-    own = {"last_index": survivor.last_index, "last_term": survivor.last_term}
-    best = newest_log([own, *running])
-    if best is own:
+    own: LogEnd = {"last_index": survivor.last_index, "last_term": survivor.last_term}
+    newest = newest_log([own, *running])
+    best = next((row for row in running if row is newest), None)
+    if best is None:
         return ""
     return (
         f"{best['name']} at {best['endpoint']} has a newer log than {survivor.membership.name}: "
@@ -144,7 +147,7 @@ def newer_log(survivor: "Survivor", running: Sequence[Mapping[str, Any]]) -> str
     )
 
 
-def not_compared(survivor: "Survivor", running: Sequence[Mapping[str, Any]]) -> str:
+def not_compared(survivor: "Survivor", running: Sequence[StatusRow]) -> str:
     """The names of the other members that do not answer."""
     return ", ".join(sorted({name for name, _ in survivor.members} - {row["name"] for row in running}))
 
@@ -164,9 +167,7 @@ def has_quorum(client: "Client") -> bool:
     return True
 
 
-def confirm(
-    survivor: "Survivor", running: Sequence[Mapping[str, Any]], path: Path, keep_users: bool, keep_log: bool
-) -> None:
+def confirm(survivor: "Survivor", running: Sequence[StatusRow], path: Path, keep_users: bool, keep_log: bool) -> None:
     """Asks for the name of the member. Raises Failed if the answer is different."""
     member = survivor.membership
     users = "Users and roles are kept" if keep_users else "Users and roles are deleted, and authentication is off"

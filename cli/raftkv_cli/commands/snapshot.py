@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Callable, Mapping
 from raftkv.errors import NoQuorum, NotLeader
 from raftkv_cli.call import Call
 from raftkv_cli.commands.status import size_text
-from raftkv_cli.connection.connect import open_client, require_raftkv
+from raftkv_cli.connection.connect import open_client, require_raftkv, status_rows
 from raftkv_cli.extras import explaining_missing_packages, require_linux, require_posix
 from raftkv_cli.output import write_bytes, write_message
 from raftkv_cli.progress import ProgressLine
@@ -116,7 +116,7 @@ def save_making_room(call: Call, path: str, deleted: list[Path]) -> Mapping[str,
 def cluster_id_at(call: Call) -> int:
     """The id of the cluster at the endpoints, or 0 if its members do not tell one."""
     with open_client(call.settings) as client:
-        ids = {int(row.get("cluster_id") or "0", 16) for row in client.status()} - {0}
+        ids = {int(row.get("cluster_id") or "0", 16) for row in status_rows(client)} - {0}
     return ids.pop() if len(ids) == 1 else 0
 
 

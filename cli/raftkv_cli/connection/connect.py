@@ -2,10 +2,11 @@
 
 import os
 from contextlib import contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any, Iterator
+from typing import TYPE_CHECKING, Any, Iterator, cast
 
 from raftkv.errors import Unreachable
 from raftkv.wire import causes
+from raftkv.wire.status import StatusRow
 from raftkv_cli.connection.settings import Settings
 from raftkv_cli.exit_codes import Failed
 from raftkv_cli.output import is_terminal, write_message
@@ -109,3 +110,8 @@ def require_raftkv(settings: Settings, verb: str, instead: str) -> None:
     """Raises Failed if the endpoints belong to an etcd cluster, for verbs that need raftkv's own protocol."""
     if is_etcd(settings):
         raise Failed(f"{verb} works only with raftkv, and these endpoints belong to an etcd cluster: use {instead}")
+
+
+def status_rows(client: "Client") -> list[StatusRow]:
+    """The result of `client.status()`, with the types of its fields."""
+    return cast(list[StatusRow], client.status())

@@ -4,7 +4,7 @@ from contextlib import suppress
 from hashlib import sha256
 from inspect import isawaitable
 from time import monotonic, sleep
-from typing import Any, Callable, Final, Mapping, Sequence
+from typing import Any, Callable, Final, Mapping, Sequence, cast
 from zlib import crc32
 
 from raftkv.client.sansio.retry import REFUSED_LOGINS, STALE_LOGINS
@@ -21,6 +21,7 @@ from raftkv.wire import causes
 from raftkv.wire.backup import trailer
 from raftkv.wire.commands import Answer, Command
 from raftkv.wire.protocol import BACKUP_CLOSE, BACKUP_OPEN, BACKUP_READ, BACKUP_WAIT
+from raftkv.wire.status import BackupCopy
 from raftkv.wire.users import AUTH_STATUS
 
 PIECE_BYTES: Final = 1 << 20
@@ -88,7 +89,7 @@ class Download:
                 raise _error_of_all(errors)
             sleep(ROUND_PAUSE_S)
 
-    def _fetch(self, address: str) -> Mapping[str, Any]:
+    def _fetch(self, address: str) -> BackupCopy:
         revision = 0 if self._is_stale else self._current_revision(address)
         command = [BACKUP_OPEN, {"stale": self._is_stale, "confirms": True}]
         opened = self._ask(address, command, max(self._timeout_s, OLDER_MEMBER_TIMEOUT_S))[1]
@@ -129,7 +130,7 @@ class Download:
                 raise
             return error
 
-    def _wait_for_copy(self, address: str, state: Mapping[str, Any]) -> Mapping[str, Any]:
+    def _wait_for_copy(self, address: str, state: Mapping[str, Any]) -> BackupCopy:
         copied_bytes, grown_at = 0, monotonic()
         while "size_bytes" not in state:
             if state["copied_bytes"] > copied_bytes:
@@ -141,9 +142,9 @@ class Download:
                 )
             _call(self._progress, "copy", copied_bytes, max(copied_bytes, state["expected_bytes"]))
             state = self._ask(address, [BACKUP_WAIT, state["id"]], max(self._timeout_s, STALL_S))[1]
-        return state
+        return cast(BackupCopy, state)
 
-    def _download(self, address: str, made: Mapping[str, Any]) -> dict[str, Any]:
+    def _download(self, address: str, made: BackupCopy) -> BackupCopy:
         """Write the store's file and the trailer. Returns `made` with the size and the checksum of both together."""
         checksum, digest = 0, sha256()
         while self._written_bytes < made["size_bytes"]:

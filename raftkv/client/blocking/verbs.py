@@ -1206,7 +1206,7 @@ class Verbs(Writes):
         while addresses := collector.next_addresses():
             for address, reply in zip(addresses, self._kv_engine.ask_status(addresses, timeout), strict=True):
                 collector.add(address, reply)
-        return collector.rows()
+        return [dict(row) for row in collector.rows()]
 
     def ping(self, *, timeout: float | None = None) -> float:
         """Measure the round trip to one member. This needs no quorum.

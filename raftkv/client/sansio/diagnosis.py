@@ -5,11 +5,14 @@ it. Findings follow from the causes in the rows (wire/causes.py), and a cause is
 deletes data is advised only while a healthy majority of other members has that data.
 """
 
-from typing import Any, Mapping, NamedTuple, Sequence
+from typing import Literal, NamedTuple, Sequence, TypeVar
 
 from raftkv.client.results import Member
 from raftkv.wire import causes
 from raftkv.wire.exposures import describe_exposure
+from raftkv.wire.status import LogEnd, StatusRow
+
+WithLog = TypeVar("WithLog", bound=LogEnd)
 
 PROBLEM, NOTICE = "problem", "notice"
 UNREACHABLE = "unreachable"
@@ -138,7 +141,7 @@ class _Links(NamedTuple):
     error: str
 
 
-def diagnose(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> list[Finding]:
+def diagnose(rows: Sequence[StatusRow], members: Sequence[Member]) -> list[Finding]:
     """All findings, given the result of `Client.status` and the member table, which is empty if it is unknown."""
     answering = [row for row in rows if row["role"] != UNREACHABLE]
     has_majority = _has_healthy_majority(rows, members)
@@ -167,19 +170,19 @@ def diagnose(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> li
     ]
 
 
-def _causes(row: Mapping[str, Any]) -> set[str]:
+def _causes(row: StatusRow) -> set[str]:
     return set(causes.causes_of_row(row))
 
 
-def _subject(row: Mapping[str, Any]) -> str:
+def _subject(row: StatusRow) -> str:
     return str(row["name"] or row["endpoint"])
 
 
-def _reason(row: Mapping[str, Any]) -> str:
+def _reason(row: StatusRow) -> str:
     return "; ".join(map(str, row["errors"]))
 
 
-def _is_majority(ids: set[int], rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> bool:
+def _is_majority(ids: set[int], rows: Sequence[StatusRow], members: Sequence[Member]) -> bool:
     # Without the member table, every member that the others have named counts as a voter.
     voters = {member.id for member in members if member.voter} or {
         row["id"] for row in rows if row["id"] and row["role"] != "learner"
@@ -187,11 +190,11 @@ def _is_majority(ids: set[int], rows: Sequence[Mapping[str, Any]], members: Sequ
     return len(voters & ids) > len(voters) // 2
 
 
-def _is_unchecked(row: Mapping[str, Any]) -> bool:
+def _is_unchecked(row: StatusRow) -> bool:
     return causes.STORE_UNCHECKED in map(causes.cause_of_note, row.get("damage_found") or ())
 
 
-def _has_healthy_majority(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> bool:
+def _has_healthy_majority(rows: Sequence[StatusRow], members: Sequence[Member]) -> bool:
     """Whether a majority of the voters answers with intact data and a leader, and nothing suggests a second cluster.
 
     Only then is it safe to advise deleting the data of another member.
@@ -207,7 +210,7 @@ def _has_healthy_majority(rows: Sequence[Mapping[str, Any]], members: Sequence[M
     return _is_majority(healthy, rows, members)
 
 
-def _hidden_members(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> list[Mapping[str, Any]]:
+def _hidden_members(rows: Sequence[StatusRow], members: Sequence[Member]) -> list[StatusRow]:
     """The members that only this machine seems unable to reach, as behind a tunnel or a firewall.
 
     A leader steps down without a quorum, and a follower forgets a silent leader. So if a leader is known although it or
@@ -228,7 +231,7 @@ def _hidden_members(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]
     return hidden
 
 
-def _partial_view(hidden: Sequence[Mapping[str, Any]]) -> list[Finding]:
+def _partial_view(hidden: Sequence[StatusRow]) -> list[Finding]:
     if not hidden:
         return []
     listed = ", ".join(f"{row['name']} at {row['endpoint']} ({_reason(row)})" for row in hidden)
@@ -239,12 +242,14 @@ def _partial_view(hidden: Sequence[Mapping[str, Any]]) -> list[Finding]:
     return [Finding(PROBLEM, "cluster", f"has a leader and a quorum, but this machine cannot reach {listed}", repair)]
 
 
-def _links(rows: Sequence[Mapping[str, Any]], member_id: int) -> _Links:
+def _links(rows: Sequence[StatusRow], member_id: int) -> _Links:
     links = [(row["name"], link) for row in rows for link in row.get("peers", ()) if link["id"] == member_id]
     # Prefer the report of a member to which this one has connected, because it has the current address. Among those,
     # prefer a report with an error.
     links.sort(key=lambda named: (not named[1]["has_connected"], not named[1]["error"]))
-    first = links[0][1] if links else {"address": "", "error": ""}
+    if not links:
+        return _Links([], "", "")
+    _, first = links[0]
     return _Links([name for name, link in links if link["has_connected"]], first["address"], first["error"])
 
 
@@ -260,9 +265,7 @@ def _wrong_peer_address(subject: str, links: _Links) -> Finding:
     return Finding(PROBLEM, subject, text, repair)
 
 
-def _unreachable_members(
-    rows: Sequence[Mapping[str, Any]], members: Sequence[Member], has_majority: bool
-) -> list[Finding]:
+def _unreachable_members(rows: Sequence[StatusRow], members: Sequence[Member], has_majority: bool) -> list[Finding]:
     """Findings for the members and endpoints that did not return a status."""
     # Added members that have not reported yet are left to `_membership`.
     announced = {member.id for member in members if not member.address and not member.voter}
@@ -273,7 +276,7 @@ def _unreachable_members(
     ]
 
 
-def _refuses_client(row: Mapping[str, Any], rows: Sequence[Mapping[str, Any]]) -> Finding | None:
+def _refuses_client(row: StatusRow, rows: Sequence[StatusRow]) -> Finding | None:
     """The finding for a member that may be healthy, but that this client cannot ask with its settings."""
     (cause,) = _causes(row)
     repair = CLIENT_REPAIRS.get(cause)
@@ -282,9 +285,7 @@ def _refuses_client(row: Mapping[str, Any], rows: Sequence[Mapping[str, Any]]) -
     return None if repair is None else Finding(PROBLEM, _subject(row), f"cannot be asked: {_reason(row)}", repair)
 
 
-def _no_answer(
-    row: Mapping[str, Any], rows: Sequence[Mapping[str, Any]], members: Sequence[Member], has_majority: bool
-) -> Finding:
+def _no_answer(row: StatusRow, rows: Sequence[StatusRow], members: Sequence[Member], has_majority: bool) -> Finding:
     """The finding for an address at which nothing answers."""
     (cause,), links = _causes(row), _links(rows, row["id"])
     if members and not row["id"]:
@@ -319,7 +320,7 @@ def _no_answer(
     return Finding(PROBLEM, _subject(row), f"does not answer: {_reason(row)}", repair)
 
 
-def _standby(row: Mapping[str, Any], has_majority: bool) -> Finding | None:
+def _standby(row: StatusRow, has_majority: bool) -> Finding | None:
     """The finding for a server process that runs without a member, and so has refused the status request.
 
     Returns None if the row has no refusal of such a process.
@@ -354,17 +355,17 @@ def _standby(row: Mapping[str, Any], has_majority: bool) -> Finding | None:
     return Finding(PROBLEM, subject, f"does not serve: {_reason(row)}", repair)
 
 
-def _has_leader(rows: Sequence[Mapping[str, Any]]) -> bool:
+def _has_leader(rows: Sequence[StatusRow]) -> bool:
     """Whether any member knows a leader, even one that this client cannot ask, as after its certificate has expired."""
     return any(row["role"] == "leader" or row.get("leader") for row in rows)
 
 
-def _is_new(row: Mapping[str, Any]) -> bool:
+def _is_new(row: StatusRow) -> bool:
     """Whether a member has not received the cluster's data yet. One that has lost data reports that it is repairing."""
     return "founding" in _causes(row) or (row.get("lacks") == "store" and "repairing" not in _causes(row))
 
 
-def _quorum(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> list[Finding]:
+def _quorum(rows: Sequence[StatusRow], members: Sequence[Member]) -> list[Finding]:
     """The finding for a cluster that cannot have a working leader, because members or their data are missing."""
     answering = [row for row in rows if row["role"] != UNREACHABLE and not _is_new(row)]
     if damaged := _damaged(answering, rows):
@@ -395,7 +396,7 @@ def _quorum(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> lis
     return [Finding(PROBLEM, "cluster", text, repair)]
 
 
-def _election(answering: Sequence[Mapping[str, Any]]) -> list[Finding]:
+def _election(answering: Sequence[StatusRow]) -> list[Finding]:
     """The finding for a cluster that has no leader, although `_quorum` finds nothing missing."""
     # Members that are waiting to found a cluster report that as an error of their own.
     if _has_leader(answering) or all("founding" in _causes(row) for row in answering):
@@ -404,7 +405,7 @@ def _election(answering: Sequence[Mapping[str, Any]]) -> list[Finding]:
     return [Finding(PROBLEM, "cluster", "has no leader", repair)]
 
 
-def newest_log(rows: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:
+def newest_log(rows: Sequence[WithLog]) -> WithLog:
     """The first of the rows whose log is the most up to date (dissertation 3.6.1). There must be a row.
 
     Members up to version 0.4.0 do not report the term of their last entry. With one of them, only the index counts.
@@ -413,13 +414,13 @@ def newest_log(rows: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:
     return max(rows, key=lambda row: (row["last_term"] if has_terms else 0, row.get("last_index", 0)))
 
 
-def log_end(row: Mapping[str, Any]) -> str:
+def log_end(row: LogEnd) -> str:
     """Where the log of a member ends, for a message."""
     term = f" of term {row['last_term']}" if "last_term" in row else ""
     return f"index {row.get('last_index', 'unknown')}{term}"
 
 
-def _recover_newest(answering: Sequence[Mapping[str, Any]]) -> str:
+def _recover_newest(answering: Sequence[StatusRow]) -> str:
     best = newest_log(answering)
     name, others = best["name"], ", ".join(row["name"] for row in answering if row is not best)
     steps = f"stop {name}, whose log is the newest of those that answer ({log_end(best)}), "
@@ -429,58 +430,66 @@ def _recover_newest(answering: Sequence[Mapping[str, Any]]) -> str:
     return f"{steps}Then start {name}"
 
 
-def _damaged(answering: Sequence[Mapping[str, Any]], rows: Sequence[Mapping[str, Any]]) -> Finding | None:
+def _damaged(answering: Sequence[StatusRow], rows: Sequence[StatusRow]) -> Finding | None:
     """The finding for members with damaged data that no leader can repair. It lists what each member still has."""
+    if not any(row.get("lacks") for row in answering) or _can_leader_repair(answering):
+        return None
     has = {
         "": "all of its data",
         "store": "its whole log, but no store",
         "entries": "a part of its log, and does not vote",
     }
-    # A member without a store leads only to pass its log on, and then hands over to one that has a store.
-    without_store = {row["name"] for row in answering if row.get("lacks") == "store"}
-    has_useful_leader = any(
-        (row["name"] if row["role"] == "leader" else row.get("leader")) not in (None, "", *without_store)
-        for row in answering
-    )
-    if has_useful_leader or not any(row.get("lacks") for row in answering):
-        return None
+    silent = [row for row in rows if row["role"] == UNREACHABLE]
     texts = [f"{row['name']} has {has[row.get('lacks', '')]}, up to entry {row['last_index']}" for row in answering]
-    texts += [f"{_subject(row)} does not answer" for row in rows if row["role"] == UNREACHABLE]
-    with_store = [row for row in answering if row["name"] not in without_store]
-    best = newest_log(with_store) if with_store else None
-    leader = next((row for row in answering if row["role"] == "leader"), None)
-    if best is not None and leader is not None and best["last_index"] + 1 >= leader.get("first_index", 0):
-        # The leader's log can bring that member up to date, which then takes over as the leader.
-        return None
-    choices = ["restore a backup"]
-    if best is not None:
-        # Members with a damaged log may have had more.
-        lost = max(row["last_index"] for row in answering) - best["last_index"]
-        loss = f"loses at least {lost} entries" if lost else "may lose the last writes"
-        choices.append(f"run `raftkv recover --data-dir DIR` on {best['name']}, which has an intact store, and {loss}")
-    whole_logs = [row for row in answering if row["name"] in without_store and row.get("first_index") == 1]
-    if whole_logs:
-        name = newest_log(whole_logs)["name"]
-        choices.append(f"run `raftkv recover --data-dir DIR` on {name}, which builds its store from its whole log")
-    elif without_store:
-        choices.append(
-            f"as a last resort, move store/store.lmdb-sums aside on {max(answering, key=_log_without_store)['name']} "
-            "and recover that one: that works only if the damage is within values, which are then wrong"
-        )
-    repair = f"stop all members, save their data directories, and {'; or '.join(choices)}"
-    if any(row["role"] == UNREACHABLE for row in rows):
+    texts += [f"{_subject(row)} does not answer" for row in silent]
+    repair = f"stop all members, save their data directories, and {'; or '.join(_ways_to_recover(answering))}"
+    if silent:
         repair = f"start the members that are missing: nothing is lost then. Only if they are gone for good: {repair}"
-    elif leader is None:
+    elif all(row["role"] != "leader" for row in answering):
         repair = f"wait a minute for an election. If there is none: {repair}"
     problem = "cannot serve" if _has_leader(answering) else "has no leader"
     return Finding(PROBLEM, "cluster", f"{problem}, because of damaged data: {'; '.join(texts)}", repair)
 
 
-def _log_without_store(row: Mapping[str, Any]) -> tuple[bool, int]:
-    return row.get("lacks") == "store", row["last_index"]
+def _can_leader_repair(answering: Sequence[StatusRow]) -> bool:
+    """Whether the cluster has a leader with a store, or will get one by itself."""
+    without_store = {row["name"] for row in answering if row.get("lacks") == "store"}
+    leaders = {row["name"] if row["role"] == "leader" else row.get("leader") for row in answering}
+    if leaders - {None, "", *without_store}:
+        return True
+    # A member without a store leads only to pass its log on. If that log can bring a member with a store up to date,
+    # that member then takes over as the leader.
+    leader = next((row for row in answering if row["role"] == "leader"), None)
+    with_store = [row for row in answering if row["name"] not in without_store]
+    if leader is None or not with_store:
+        return False
+    return newest_log(with_store)["last_index"] + 1 >= leader.get("first_index", 0)
 
 
-def _clusters(answering: Sequence[Mapping[str, Any]]) -> list[Finding]:
+def _ways_to_recover(answering: Sequence[StatusRow]) -> list[str]:
+    """How an operator can make a cluster of the damaged members again, and what each way loses."""
+    with_store = [row for row in answering if row.get("lacks") != "store"]
+    without_store = [row for row in answering if row.get("lacks") == "store"]
+    ways = ["restore a backup"]
+    if with_store:
+        best = newest_log(with_store)
+        # Members with a damaged log may have had more.
+        lost = max(row["last_index"] for row in answering) - best["last_index"]
+        loss = f"loses at least {lost} entries" if lost else "may lose the last writes"
+        ways.append(f"run `raftkv recover --data-dir DIR` on {best['name']}, which has an intact store, and {loss}")
+    if whole_logs := [row for row in without_store if row.get("first_index") == 1]:
+        name = newest_log(whole_logs)["name"]
+        ways.append(f"run `raftkv recover --data-dir DIR` on {name}, which builds its store from its whole log")
+    elif without_store:
+        name = max(without_store, key=lambda row: row["last_index"])["name"]
+        ways.append(
+            f"as a last resort, move store/store.lmdb-sums aside on {name} "
+            "and recover that one: that works only if the damage is within values, which are then wrong"
+        )
+    return ways
+
+
+def _clusters(answering: Sequence[StatusRow]) -> list[Finding]:
     """The finding for endpoints that belong to different clusters."""
     by_id: dict[str, list[str]] = {}
     for row in answering:
@@ -492,7 +501,7 @@ def _clusters(answering: Sequence[Mapping[str, Any]]) -> list[Finding]:
     return [Finding(PROBLEM, "cluster", f"the endpoints belong to different clusters: {text}", ONE_OF_TWO)]
 
 
-def _errors(row: Mapping[str, Any], has_majority: bool) -> list[Finding]:
+def _errors(row: StatusRow, has_majority: bool) -> list[Finding]:
     """Findings for the errors that a member reports in its own status."""
     repairs = REPAIRS | (REPAIRS_WITH_MAJORITY if has_majority else REPAIRS_WITHOUT_MAJORITY)
     found = []
@@ -507,7 +516,7 @@ def _errors(row: Mapping[str, Any], has_majority: bool) -> list[Finding]:
     return found
 
 
-def _cut_off(answering: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> list[Finding]:
+def _cut_off(answering: Sequence[StatusRow], members: Sequence[Member]) -> list[Finding]:
     """Findings for members that know no leader although the cluster has one."""
     if not _has_leader(answering):
         return []
@@ -526,7 +535,7 @@ def _cut_off(answering: Sequence[Mapping[str, Any]], members: Sequence[Member]) 
     ]
 
 
-def _lag(answering: Sequence[Mapping[str, Any]]) -> list[Finding]:
+def _lag(answering: Sequence[StatusRow]) -> list[Finding]:
     newest = max((row["commit_index"] for row in answering), default=0)
     return [
         Finding(
@@ -540,23 +549,23 @@ def _lag(answering: Sequence[Mapping[str, Any]]) -> list[Finding]:
     ]
 
 
-def _near_limits(answering: Sequence[Mapping[str, Any]]) -> list[Finding]:
+def _near_limits(answering: Sequence[StatusRow]) -> list[Finding]:
     """Findings for limits and role quotas that are nearly reached.
 
     The counts are replicated, so the report of the most up-to-date member is enough.
     """
     with_store = [row for row in answering if row.get("lacks") != "store"]
     newest = max(with_store, key=lambda row: row["applied_index"], default=None)
-    return [Finding(NOTICE, "cluster", *found) for found in (newest or {}).get("near_limits", ())]
+    return [Finding(NOTICE, "cluster", *found) for found in newest.get("near_limits", ())] if newest else []
 
 
-def is_short_of_space(row: Mapping[str, Any]) -> bool:
+def is_short_of_space(row: StatusRow) -> bool:
     """Whether the status of a member gives a reason to ask what uses the space."""
     is_near_quota = row.get("db_size_in_use_bytes", 0) > QUOTA_SHARE_MAX * row.get("quota_bytes", 0)
     return bool(is_near_quota or row.get("history_shortened"))
 
 
-def _resources(row: Mapping[str, Any]) -> list[Finding]:
+def _resources(row: StatusRow) -> list[Finding]:
     """Findings about one member's disk, quota, certificate, log output and CPU. Version 0.1.0 does not report these."""
     found = []
     free_bytes, days = row.get("disk_free_bytes"), row.get("certificate_days_left")
@@ -595,7 +604,7 @@ def _resources(row: Mapping[str, Any]) -> list[Finding]:
     return found
 
 
-def _damage_found(rows: Sequence[Mapping[str, Any]], has_majority: bool) -> list[Finding]:
+def _damage_found(rows: Sequence[StatusRow], has_majority: bool) -> list[Finding]:
     """Findings for the damage that members have recorded in their file `damaged/found`."""
     found = []
     for row in rows:
@@ -618,7 +627,7 @@ def _damage_found(rows: Sequence[Mapping[str, Any]], has_majority: bool) -> list
     return [Finding(NOTICE, row["name"], UNCHECKED, repair) for row in rows if _is_unchecked(row)] + found
 
 
-def _membership(members: Sequence[Member], answering: Sequence[Mapping[str, Any]], has_majority: bool) -> list[Finding]:
+def _membership(members: Sequence[Member], answering: Sequence[StatusRow], has_majority: bool) -> list[Finding]:
     """Findings for members that have not reported or have no vote, and for an unsuitable number of voters."""
     found = []
     for member in members:
@@ -654,14 +663,14 @@ def _membership(members: Sequence[Member], answering: Sequence[Mapping[str, Any]
     return found
 
 
-def _versions(answering: Sequence[Mapping[str, Any]]) -> list[Finding]:
+def _versions(answering: Sequence[StatusRow]) -> list[Finding]:
     versions = sorted({str(row["version"]) for row in answering})
     if len(versions) < 2:
         return []
     return [Finding(NOTICE, "cluster", f"has members of versions {', '.join(versions)}", "upgrade the older ones")]
 
 
-def exposed_ports(rows: Sequence[Mapping[str, Any]], field: str) -> list[Finding]:
+def exposed_ports(rows: Sequence[StatusRow], field: Literal["exposures", "exposures_with_users"]) -> list[Finding]:
     """One finding for each code in this field of the rows, and one for the members that do not report the field.
 
     They are notices, because a firewall or a network policy may protect a port, which its member cannot see.
@@ -685,7 +694,7 @@ def exposed_ports(rows: Sequence[Mapping[str, Any]], field: str) -> list[Finding
     return found
 
 
-def _backups(rows: Sequence[Mapping[str, Any]]) -> list[Finding]:
+def _backups(rows: Sequence[StatusRow]) -> list[Finding]:
     """The finding for a cluster without a recent backup."""
     # A member knows only the backups that it has given. One that does not report them may have given the newest.
     if not rows or any(row.get("days_since_start") is None for row in rows):

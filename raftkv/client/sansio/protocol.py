@@ -28,6 +28,7 @@ from raftkv.wire.protocol import (
     hello_options,
     new_packer,
 )
+from raftkv.wire.status import Greeting
 
 ANSWER_BYTES_MAX: Final = 64 * 1024 * 1024
 HELLO_ID: Final = 1
@@ -272,7 +273,7 @@ def timeout_ms(timeout_s: float) -> int:
     return 1 if ms < 1 else int(ms) if ms < TIMEOUT_MS_MAX else TIMEOUT_MS_MAX
 
 
-def parse_handshake(mapping: Any) -> Handshake:
+def parse_handshake(mapping: Greeting) -> Handshake:
     """Parse a member's greeting. Raises KeyError, TypeError or ValueError if it is malformed."""
     limits = mapping.get("limits") or {}
     request_bytes_max = int(limits.get("request_bytes_max", ANSWER_BYTES_MAX))

@@ -4,16 +4,17 @@ The client's endpoints are asked first. Their handshakes list the members, and a
 is then asked at its advertised address. A member that answers at two addresses gets one row.
 """
 
-from typing import Any, Final, Mapping
+from typing import Final
 
 from raftkv.client.sansio.endpoints import ClusterView
 from raftkv.common.units import NO_NODE
 from raftkv.errors import RaftKVError
 from raftkv.wire import causes
+from raftkv.wire.status import StatusRow
 
 UNREACHABLE: Final = "unreachable"
 
-_UNKNOWN: Final[Mapping[str, Any]] = {
+_UNKNOWN: Final[StatusRow] = {
     "name": "",
     "id": NO_NODE,
     "endpoint": "",
@@ -25,7 +26,7 @@ _UNKNOWN: Final[Mapping[str, Any]] = {
     "revision": 0,
     "db_size_bytes": 0,
     "version": "",
-    "errors": (),
+    "errors": [],
 }
 
 
@@ -35,7 +36,7 @@ class StatusCollector:
     def __init__(self, cluster_view: ClusterView) -> None:
         self._cluster_view = cluster_view
         self._asked: set[str] = set()
-        self._rows: dict[int, dict[str, Any]] = {}
+        self._rows: dict[int, StatusRow] = {}
         self._failed: dict[str, RaftKVError] = {}
 
     def next_addresses(self) -> list[str]:
@@ -53,16 +54,16 @@ class StatusCollector:
         self._asked.update(wanted)
         return wanted
 
-    def add(self, address: str, reply: Mapping[str, Any] | RaftKVError) -> None:
+    def add(self, address: str, reply: StatusRow | RaftKVError) -> None:
         """Record the status from this address, or the error that prevented asking it."""
         if isinstance(reply, RaftKVError):
             self._failed[address] = reply
             return
-        row = {**_UNKNOWN, "errors": [], "endpoint": address, **reply}
+        row: StatusRow = {**_UNKNOWN, "errors": [], "endpoint": address, **reply}
         row["causes"] = causes.causes_of_row(row)
         self._rows.setdefault(int(row["id"]), row)
 
-    def rows(self) -> list[dict[str, Any]]:
+    def rows(self) -> list[StatusRow]:
         """One mapping per member, ordered by name. Endpoints without a known member come last."""
         cluster_view = self._cluster_view
         # A replacement member that is still catching up lists its predecessor, which has the same name and address but
@@ -94,7 +95,7 @@ class StatusCollector:
         return rows
 
 
-def _unreachable(member_id: int, name: str, address: str, error: RaftKVError | None) -> dict[str, Any]:
+def _unreachable(member_id: int, name: str, address: str, error: RaftKVError | None) -> StatusRow:
     text = "no address is known" if error is None else error.message
     cause = causes.NO_ADDRESS if error is None else causes.causes_of_call(error)[0]  # Only one address was asked.
     return {**_UNKNOWN, "id": member_id, "name": name, "endpoint": address, "errors": [text], "causes": [cause]}

@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from typing import Any, Collection, NamedTuple, Sequence
+from typing import Any, Collection, NamedTuple, Sequence, cast
 
 import raftkv
 from raftkv.common.queued_output import dropped_lines
@@ -26,6 +26,7 @@ from raftkv.wire.alarms import CORRUPT
 from raftkv.wire.causes import OVER_QUOTA, status_code
 from raftkv.wire.limit_changes import REQUEST_BYTES_CEILING
 from raftkv.wire.protocol import PROTOCOL_VERSION
+from raftkv.wire.status import Greeting, PeerLink, Resources, StatusRow
 
 
 class MemberStatus(NamedTuple):
@@ -187,7 +188,7 @@ class MemberStatusView:
         """Whether a leader is known."""
         return self._raft.leader != NO_NODE
 
-    def status(self, *, shows_names: bool = False) -> dict[str, Any]:
+    def status(self, *, shows_names: bool = False) -> StatusRow:
         """This member's row of `raftkv status`.
 
         The indexes in it are Raft log indexes. `db_size_bytes` is the size of the data in the store.
@@ -204,14 +205,14 @@ class MemberStatusView:
         # the details explain why it has no leader.
         if no_store is not NoStore.FOUNDING or self.knows_leader:
             errors = list(dict.fromkeys(map(_without_details, errors)))
-        public = {name: value for name, value in status.items() if name in PUBLIC_FIELDS}
+        public = cast(StatusRow, {name: value for name, value in status.items() if name in PUBLIC_FIELDS})
         return public | {"errors": errors, "causes": list(map(status_code, errors))}
 
-    def _full_status(self) -> dict[str, Any]:
+    def _full_status(self) -> StatusRow:
         raft, store = self._raft, self._storage.store
         hint = self._service.leader_hint()
         errors, over_quota = self.errors(), self._quota_error()
-        return {
+        status: StatusRow = {
             "name": self._member.membership.name,
             "id": raft.node_id,
             "endpoint": self._member.config.advertise,
@@ -232,8 +233,6 @@ class MemberStatusView:
             "db_size_in_use_bytes": store.db_size_in_use_bytes,
             "quota_bytes": self._limits.quota_bytes,
             "history_shortened": self._service.space.has_compacted_recently,
-            **self._resources(),
-            **({"limit_conflicts": conflicts} if (conflicts := self.limit_conflicts()) else {}),
             "exposures": self._member.exposures.find(has_users=store.auth.enabled),
             "exposures_with_users": self._member.exposures.find(has_users=True),
             "version": raftkv.__version__,
@@ -245,13 +244,12 @@ class MemberStatusView:
             "errors": errors,
             "causes": [OVER_QUOTA if error == over_quota else status_code(error) for error in errors],
         }
+        self._add_resources(status)
+        if conflicts := self.limit_conflicts():
+            status["limit_conflicts"] = conflicts
+        return status
 
-    def _peers(self) -> list[dict[str, Any]]:
-        """This member's connections to its peers.
-
-        Each row has the address that this member dials, the last error, and whether the peer has connected to this
-        member.
-        """
+    def _peers(self) -> list[PeerLink]:
         peers = self._member.peers
         connected = peers.advertised_addresses()
         return [
@@ -284,16 +282,15 @@ class MemberStatusView:
         except OSError:
             return None
 
-    def _resources(self) -> dict[str, Any]:
-        """The status fields for resources that can run out, such as disk space and the validity of certificates."""
+    def _add_resources(self, status: Resources) -> None:
         member = self._member
-        space = self.space_bytes()
+        if (space := self.space_bytes()) is not None:
+            status["disk_free_bytes"], status["disk_size_bytes"] = space
         ends = [(end, path) for port in member.tls.values() for path, end in port.ends.items()]
         backup_at = member.backups.last_at
-        return {
-            **({} if space is None else {"disk_free_bytes": space[0], "disk_size_bytes": space[1]}),
+        status |= {
             "certificate_days_left": round((min(ends)[0] - time.time()) / 86_400, 1) if ends else None,
-            "certificate_file": min(ends)[1] if ends else None,  # The file with the certificate that expires first.
+            "certificate_file": min(ends)[1] if ends else None,
             "days_since_backup": round(max(0.0, time.time() - backup_at) / 86_400, 1) if backup_at else None,
             "days_since_start": round((time.monotonic() - self._started_at) / 86_400, 1),
             "cpu_throttled_percent": member.cpu_quota.throttled_percent,
@@ -413,7 +410,7 @@ class MemberStatusView:
             return False, "its address is not in the log yet"
         return True, "ok"
 
-    def hello(self) -> dict[str, Any]:
+    def hello(self) -> Greeting:
         """The reply to HELLO, the first request on a connection of the native protocol."""
         limits = self._service.limits_in_force.native
         return {

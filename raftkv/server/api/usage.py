@@ -5,7 +5,7 @@ The store is scanned in the background, and only on request. Nothing here is rep
 
 import asyncio
 import logging
-from typing import Any, Awaitable, Callable, Final
+from typing import Any, Awaitable, Callable, Final, cast
 
 from raftkv.errors import RaftKVError
 from raftkv.server.member.member import Member
@@ -15,6 +15,7 @@ from raftkv.server.support.logs import LogLimiter
 from raftkv.wire import builders
 from raftkv.wire.commands import prefix_range_end
 from raftkv.wire.identity import Caller
+from raftkv.wire.status import PrefixRow, UsageReport, WriterRow
 
 log = logging.getLogger("raftkv.usage")
 
@@ -62,7 +63,7 @@ class Usage:
                 store.revision - store.compact_revision,
             )
 
-    def answer(self, caller: Caller, done: Callable[[dict[str, Any]], None]) -> None:
+    def answer(self, caller: Caller, done: Callable[[UsageReport], None]) -> None:
         """Call `done` with the report, within a few seconds."""
 
         async def run() -> None:
@@ -70,7 +71,7 @@ class Usage:
 
         self._spawn(run())
 
-    async def report(self, caller: Caller) -> dict[str, Any]:
+    async def report(self, caller: Caller) -> UsageReport:
         """Build the report that `Client.usage` returns.
 
         A user without the root role sees only the prefixes that it may read, and only its own writes.
@@ -91,8 +92,8 @@ class Usage:
             "is_complete": self._prefixes is not None,
             "is_restricted": not is_root,
             "age_s": 0.0 if self._prefixes is None else round(self._loop.time() - self._counted_at, 1),
-            "prefixes": [row._asdict() for row in _first_rows(prefixes)],
-            "writers": [rate._asdict() for rate in rates[:ROWS_MAX]],
+            "prefixes": [cast(PrefixRow, row._asdict()) for row in _first_rows(prefixes)],
+            "writers": [cast(WriterRow, rate._asdict()) for rate in rates[:ROWS_MAX]],
         }
 
     def prefixes_for_metrics(self) -> list[PrefixUsage]:

@@ -2,7 +2,7 @@
 
 import re
 import time
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from raftkv.client.results import member as member_of
 from raftkv.client.sansio.diagnosis import PROBLEM, UNREACHABLE, Finding, diagnose
@@ -12,6 +12,7 @@ from raftkv.server.api.reports import MemberReport
 from raftkv.server.console.call import Json, RouteCall, readable
 from raftkv.server.member.recent import STEP_S, STEPS_KEPT
 from raftkv.wire.protocol import MEMBERS, STATUS
+from raftkv.wire.status import StatusRow
 
 # This extracts the first shell command in backticks from the advice of `raftkv doctor`. It does not match if the word
 # "if" comes before the command, because such advice does not always apply.
@@ -53,9 +54,8 @@ async def usage(call: RouteCall) -> Json:
     """The largest prefixes and writers that the user may see."""
     check_status_permission(call)
     report = await call.console.api.usage.report(call.caller)
-    for row in report["prefixes"]:
-        row["prefix"] = row["prefix"] and readable(row["prefix"])
-    return report
+    prefixes = [{**row, "prefix": row["prefix"] and readable(row["prefix"])} for row in report["prefixes"]]
+    return {**report, "prefixes": prefixes}
 
 
 def check_status_permission(call: RouteCall) -> None:
@@ -65,26 +65,25 @@ def check_status_permission(call: RouteCall) -> None:
         access.check(command, *call.caller)
 
 
-def _status_row(member: Json, report: MemberReport, leader: NodeId) -> Json:
+def _status_row(member: Json, report: MemberReport, leader: NodeId) -> StatusRow:
     """The member's row of `raftkv status`."""
-    row = {"name": member["name"], "id": member["id"], "endpoint": member["address"], "version": member["version"]}
+    row: StatusRow = {
+        "name": member["name"],
+        "id": member["id"],
+        "endpoint": member["address"],
+        "version": member["version"],
+        "role": "leader" if member["id"] == leader else "learner" if member["learner"] else "follower",
+        "errors": [],
+        "commit_index": 0,
+        "applied_index": 0,
+    }
     if not report.is_reachable:
-        return {
-            **row,
-            "role": UNREACHABLE,
-            "errors": [report.error],
-            "causes": [UNREACHABLE],
-            "commit_index": 0,
-            "applied_index": 0,
-        }
-    if report.figures:
-        return {**row, **report.figures["status"]}
-    role = "leader" if member["id"] == leader else "learner" if member["learner"] else "follower"
-    # The member runs an older version, which sends no report.
-    return {**row, "role": role, "errors": [], "commit_index": 0, "applied_index": 0}
+        return row | {"role": UNREACHABLE, "errors": [report.error], "causes": [UNREACHABLE]}
+    # A member of an older version sends no report.
+    return row | cast(StatusRow, report.figures["status"]) if report.figures else row
 
 
-def _member(member: Json, report: MemberReport, row: Json, own_id: NodeId, commit_index: int) -> Json:
+def _member(member: Json, report: MemberReport, row: StatusRow, own_id: NodeId, commit_index: int) -> Json:
     figures = report.figures
     status = figures.get("status", {})
     is_known = report.is_reachable and bool(figures)

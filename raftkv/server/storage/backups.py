@@ -16,7 +16,7 @@ import secrets
 from contextlib import suppress
 from pathlib import Path
 from threading import Lock
-from typing import Any, Callable, Final
+from typing import Callable, Final
 
 from raftkv.common.units import Index
 from raftkv.errors import Corruption, InvalidRequest, NoSpace, Overloaded, RaftKVError, ShuttingDown
@@ -28,6 +28,7 @@ from raftkv.server.store.keyspace.keyspace import Keyspace
 from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
 from raftkv.server.store.snapshot import SnapshotFile, SnapshotFileReader, write
 from raftkv.wire.commands import OK, Answer, failure
+from raftkv.wire.status import BackupCopy
 
 log = logging.getLogger("raftkv.backups")
 
@@ -254,7 +255,7 @@ class Backups:
         timed = storage.timings.copy.call
         return await self._loop.run_in_executor(storage.snapshot_thread, timed, copy.run, storage.store.keyspace)
 
-    def _offer(self, backup: _Backup, made: SnapshotFile) -> dict[str, Any]:
+    def _offer(self, backup: _Backup, made: SnapshotFile) -> BackupCopy:
         """Open the finished copy for reading, and describe it. Raises OSError."""
         meta = SnapshotMeta(made.index, made.term, Configuration(frozenset()), made.size_bytes, made.checksum)
         try:
@@ -264,7 +265,7 @@ class Backups:
         storage = self._storage
         backup.reader = ThreadedReader(file, loop=self._loop, thread=storage.chunk_thread, on_failed=storage.on_failed)
         log.info("made a %sbackup at index %d, %d bytes", "stale " * backup.is_stale, made.index, made.size_bytes)
-        return {
+        copy: BackupCopy = {
             "id": backup.id,
             "size_bytes": made.size_bytes,
             "checksum": made.checksum,
@@ -272,8 +273,8 @@ class Backups:
             "revision": made.revision,
             "cluster_id": storage.store.cluster_id,
             "cluster_name": storage.store.cluster_name,
-            **({"confirms": True} if backup.confirms else {}),
         }
+        return copy | {"confirms": True} if backup.confirms else copy
 
     def _report(self, backup: _Backup) -> None:
         """Answer the requests that wait for the copy, with its result or its progress."""

@@ -19,7 +19,7 @@ from typing import Final
 
 from raftkv.common.limits import Limits
 from raftkv.common.units import NodeId
-from raftkv.errors import ConfigError, Corruption, DataDirectoryInUse, WrongDataDirectory
+from raftkv.errors import ConfigError, Corruption, DataDirectoryInUse, RaftKVError, WrongDataDirectory
 from raftkv.server.storage import json_files
 from raftkv.server.storage.damage_notes import note
 from raftkv.server.storage.member_file import Membership
@@ -66,8 +66,8 @@ class DataDirectory:
         self._lock_descriptor: int | None = None
         try:
             if read_only:
-                check_no_replacement(self.path)
                 self._lock_descriptor = self._lock()
+                check_no_replacement(self.path)
                 return
             self._make(self.path)
             self._lock_descriptor = self._lock()
@@ -80,6 +80,9 @@ class DataDirectory:
         except OSError as error:
             self.close()
             raise ConfigError(f"the data directory {self.path} cannot be used: {with_repair(error)}") from error
+        except RaftKVError:
+            self.close()
+            raise
 
     def close(self) -> None:
         """Release the lock, but keep the lock file.

@@ -46,18 +46,23 @@ def write(path: Path, content: object) -> None:
         os.close(directory)
 
 
+def has_flipped_bit(path: Path) -> bool:
+    """Whether `read` has to correct a bit of the file. Raises OSError."""
+    data = path.read_bytes()
+    text = _repaired(data)
+    return data not in (text, text + _checksum(text))
+
+
 def flip_back(path: Path) -> bool:
     """Rewrite the file if one of its bits has flipped, and return whether one had.
 
     No other process may write the file meanwhile. Raises OSError if the file cannot be read.
     """
-    data = path.read_bytes()
-    text = _repaired(data)
-    if text == data or text + _checksum(text) == data:
+    if not has_flipped_bit(path):
         return False
     log.error("flipped a bit of %s back: check the disk and the memory", path)
     with contextlib.suppress(OSError):  # If the disk is full, the next start tries again.
-        write(path, json.loads(text))
+        write(path, read(path))
     return True
 
 

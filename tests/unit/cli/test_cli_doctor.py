@@ -11,6 +11,7 @@ from raftkv.client.results import Member
 from raftkv.client.sansio import diagnosis
 from raftkv.client.sansio.diagnosis import diagnose
 from raftkv.errors import AuthFailed, PermissionDenied, ProtocolError, UserEmpty
+from raftkv.server.storage import json_files
 from raftkv.server.support.repairs import user_name
 from raftkv.wire import causes
 from raftkv.wire.protocol import DIRECTORY_LOST, SECOND_CLUSTER, UNCHECKED_STORE, WAITS_TO_JOIN
@@ -321,6 +322,14 @@ def test_a_data_directory_that_has_no_member(cli, tmp_path):
     code, stdout, _ = cli("doctor", "--data-dir", str(tmp_path / "none"), "-o", "json")
     assert code == 1
     assert b"no such directory" in stdout
+
+
+def test_a_flipped_bit_in_a_json_file_is_reported_and_left_as_it_is(cli, tmp_path):
+    file = tmp_path / "peers.json"
+    json_files.write(file, {"1": 2})
+    file.write_bytes(flipped := file.read_bytes().replace(b"2", b"3"))
+    assert b"peers.json has flipped" in cli("doctor", "--data-dir", str(tmp_path)).stdout
+    assert file.read_bytes() == flipped
 
 
 def test_a_data_directory_of_etcd(cli, tmp_path):

@@ -8,6 +8,7 @@ import pytest
 
 from raftkv.errors import AuthFailed, Unreachable, UserEmpty
 from raftkv.server.storage import recovery
+from raftkv.wire.causes import OF_CERTIFICATES
 from raftkv_cli.commands import recover
 from raftkv_cli.spec import Failed
 
@@ -73,7 +74,13 @@ def test_refused_if_the_cluster_asks_for_a_login(monkeypatch):
 @pytest.mark.parametrize("refusal", [UserEmpty(), AuthFailed()])
 def test_refused_if_the_log_of_a_running_member_cannot_be_compared(monkeypatch, refusal):
     with pytest.raises(Failed, match="at a:1 is still running"):
-        check(monkeypatch, [SLOW_LEADER | {"errors": [refusal.message]}], Unreachable("no quorum"))
+        check(monkeypatch, [SLOW_LEADER | {"errors": ["x"], "causes": [refusal.code]}], Unreachable("no quorum"))
+
+
+@pytest.mark.parametrize("cause", sorted(OF_CERTIFICATES))
+def test_refused_if_a_certificate_prevents_asking_a_member(monkeypatch, cause):
+    with pytest.raises(Failed, match="TLS with a:1 failed"):
+        check(monkeypatch, [SLOW_LEADER | {"errors": ["x"], "causes": [cause]}], Unreachable("x"))
 
 
 def test_allowed_if_the_quorum_is_lost(monkeypatch):

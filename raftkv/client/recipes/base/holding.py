@@ -1,7 +1,7 @@
 """The base of recipes in which an owner (owners.py) holds a key on a lease, from acquisition to release.
 
-Locks, semaphores, elections, double barriers and groups differ only in how an owner writes its key and waits for its
-turn (key_queue.py). `AsyncParticipant._take` does the rest.
+Locks, semaphores, elections, double barriers and groups differ only in how an owner writes its key and waits in the
+queue (key_queue.py). `AsyncParticipant._take` does the rest.
 
 `blocking/holding.py` forwards to this file.
 """

@@ -2,6 +2,7 @@
 folders.
 
     fleet/          the machines of `raftkv job work`, which use the interface
+    tooling.py      what the command line needs beyond the interface
     jobs.py         the interface
     submitting.py   writes new jobs
     queries/        why a job waits, summaries, watches, gauges and usage
