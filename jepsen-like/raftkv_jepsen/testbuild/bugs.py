@@ -117,7 +117,7 @@ def lock_without_recheck() -> None:
         waited = await wait_keys(self._kv, [ahead.key], until="deleted", deadline=deadline, lease=lease)
         return waited is not None
 
-    lock.LockQueue._wait_turn = wait_until_first  # type: ignore[method-assign]
+    lock.LockQueue._wait_until_held = wait_until_first  # type: ignore[method-assign]
 
 
 def stale_permissions() -> None:

@@ -131,7 +131,7 @@ class LockQueue:
         ahead = older if older is not None or is_all_read else await self._entry_ahead(key, place.token, has_other_keys)
         if ahead is not None and not deadline.is_short:
             await self._warn_of_own_hold(place)
-        while not await self._wait_turn(key, place.token, ahead, lease, deadline):
+        while not await self._wait_until_held(key, place.token, ahead, lease, deadline):
             await self._give_up_if_blocked(place, deadline)
             ahead = await self._entry_ahead(key, place.token)
 
@@ -171,7 +171,7 @@ class LockQueue:
                 owners.warn_of_own_hold(place.lease.what, entry.create_revision)
                 return
 
-    async def _wait_turn(
+    async def _wait_until_held(
         self, key: bytes, created: Revision, ahead: KeyValue | None, lease: LeaseHandle, deadline: Deadline
     ) -> bool:
         """Wait until the entry `key` holds the lock. Returns False at the deadline, and raises LockLost.

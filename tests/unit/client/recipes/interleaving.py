@@ -19,7 +19,7 @@ class Stopped(BaseException):
     """The others have ended."""
 
 
-class Turns:
+class Interleaving:
     """`modules` can be interrupted at any line, with the probability `share`."""
 
     def __init__(self, chance, modules=(), share=0.05):

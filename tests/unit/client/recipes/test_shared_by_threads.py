@@ -16,7 +16,7 @@ from raftkv.client.recipes.jobs.worker import waiting as job_waiting
 from raftkv.client.recipes.queue import AsyncQueue
 from raftkv.errors import NotAcquired
 from tests.unit.client.recipes.conftest import new_cluster
-from tests.unit.client.recipes.interleaving import Turns
+from tests.unit.client.recipes.interleaving import Interleaving
 
 pytestmark = pytest.mark.interpreter
 
@@ -50,7 +50,7 @@ KINDS = {
 @pytest.mark.parametrize("kind", KINDS)
 def test_each_thread_gets_jobs_until_there_are_none(monkeypatch, kind, seed):
     chance = random.Random(seed)
-    turns, cluster = Turns(chance, INTERRUPTED), new_cluster(monkeypatch, chance)
+    turns, cluster = Interleaving(chance, INTERRUPTED), new_cluster(monkeypatch, chance)
     make, submit, work_on = KINDS[kind]
     kv = cluster.connect()
     monkeypatch.setattr(testing._AsyncLine, "between", lambda _: turns.between())
