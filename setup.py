@@ -33,7 +33,10 @@ MODULES = {
     "server/store/keyspace": "lmdb_pages",
     "server/store/pools": "requests",
     "server/store/watch": "delivery watch_index",
-    "server/replica": "digests forwarding groups lessor reads replica service watch_service write_queue",
+    "server/replica": (
+        "admission digests forwarding groups large_rewrites lessor reads repeated_scans replica service watch_service "
+        "write_queue"
+    ),
     "server/storage": "journal storage",
     "server/member": "loop",
     "server/protocols/native": "connection",

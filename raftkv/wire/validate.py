@@ -445,7 +445,7 @@ class _TxnCheck:
 
     def _usual_operation_bytes(self, operation: Any) -> int:
         """Fast path for a PUT, or a single-key DELETE_RANGE or RANGE, without options."""
-        if type(operation) is not list or len(operation) < 5:
+        if type(operation) is not list or (fields := len(operation)) < 5:
             return 0
         # The variables are named after the items of a PUT. For a RANGE, `sequence` gets its flags and `flags` gets its
         # last filter (max_create). The fast path requires both to be 0 in either case.
@@ -458,21 +458,24 @@ class _TxnCheck:
             and type(flags) is int
             and sequence == 0
             and flags == 0
-            and 0 < len(key) <= self.key_bytes_max
+            and 0 < (key_bytes := len(key)) <= self.key_bytes_max
         ):
             return 0
-        if kind == PUT and len(operation) == 6 and len(data) <= self.value_bytes_max and _is_int64(operation[4]):
+        if kind == PUT and fields == 6:
+            lease, value_bytes = operation[4], len(data)
+            if value_bytes > self.value_bytes_max or type(lease) is not int or (lease and not _is_int64(lease)):
+                return 0
             self.puts.append(key)
-            return len(key) + len(data)
-        if kind == DELETE_RANGE and len(operation) == 5 and not data:
+            return key_bytes + value_bytes
+        if kind == DELETE_RANGE and fields == 5 and not data:
             self.deletes.append(key)
-            return len(key)
-        if kind == RANGE and len(operation) == 12 and not data:
+            return key_bytes
+        if kind == RANGE and fields == 12 and not data:
             for place in range(4, 12):
                 number = operation[place]
                 if type(number) is not int or number:
                     return 0
-            return len(key)
+            return key_bytes
         return 0
 
     def _operation_bytes(self, operation: Any, operations_max: int, depth: int) -> int:

@@ -37,7 +37,7 @@ from raftkv.server.store.store import Store
 from raftkv.server.store.tally import is_over_share, share_text
 from raftkv.wire import causes
 from raftkv.wire.admin_layouts import SetAlarmCommand
-from raftkv.wire.commands import APPEND, GUARDED, RESERVED, SET_ALARM, SYSTEM_WRITES, TXN, Answer, Command
+from raftkv.wire.commands import APPEND, GUARDED, RESERVED, SET_ALARM, SYSTEM_WRITES, TXN, Answer, Command, walk
 from raftkv.wire.layouts import view
 from raftkv.wire.rows import MemberHint
 from raftkv.wire.users import ISSUE_TOKEN
@@ -104,8 +104,9 @@ def refusals_by_cost(store: Store, commands: Sequence[Command], operations: set[
     """
     refusals: dict[int, Answer] = {}
     if not operations.isdisjoint((TXN, GUARDED, RESERVED)):
-        refusals |= refusals_of_rewrites(store, commands)
-        refusals |= refusals_of_scans(store, commands)
+        walked = [walk(command) for command in commands]
+        refusals |= refusals_of_rewrites(store, walked)
+        refusals |= refusals_of_scans(store, walked)
     if not operations.isdisjoint((APPEND, GUARDED)):
         refusals |= refusals_of_appends(store, commands)
     return refusals

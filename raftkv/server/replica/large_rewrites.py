@@ -11,19 +11,19 @@ from raftkv.common.limits import KIB, show_size
 from raftkv.errors import Overloaded, RaftKVError, RequestTooLarge
 from raftkv.server.store.answer_size import answer_bytes_max
 from raftkv.server.store.store import Store
-from raftkv.wire.commands import IGNORE_VALUE, PUT, Answer, Command, failure, walk
+from raftkv.wire.commands import IGNORE_VALUE, PUT, Answer, Command, failure
 
 VALUE_BYTES_MIN = 8 * KIB  # A smaller value counts as this much, which bounds the number of keys to look up.
 
 
-def refusals_of_rewrites(store: Store, commands: Sequence[Command]) -> dict[int, Answer]:
-    """The failures of those valid writes that copy too much, by their position in `commands`."""
+def refusals_of_rewrites(store: Store, writes: Sequence[list[Command]]) -> dict[int, Answer]:
+    """The failures of those valid writes that copy too much, by position. Each is given as `walk` lists it."""
     settings = store.cluster.settings
     bytes_max = answer_bytes_max(settings)
     refusals: dict[int, Answer] = {}
     checked_bytes = 0
-    for position, command in enumerate(commands):
-        keys = _rewritten_keys(command)
+    for position, operations in enumerate(writes):
+        keys = _rewritten_keys(operations)
         if len(keys) * settings.value_bytes_max <= bytes_max:
             continue
         try:
@@ -42,9 +42,9 @@ def refusals_of_rewrites(store: Store, commands: Sequence[Command]) -> dict[int,
     return refusals
 
 
-def _rewritten_keys(command: Command) -> set[bytes]:
+def _rewritten_keys(operations: list[Command]) -> set[bytes]:
     keys = set()
-    for operation in walk(command):
+    for operation in operations:
         if operation[0] == PUT:
             _, _, key, _, _, flags = operation
             if flags & IGNORE_VALUE:

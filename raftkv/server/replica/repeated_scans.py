@@ -29,7 +29,6 @@ from raftkv.wire.commands import (
     Answer,
     Command,
     failure,
-    walk,
 )
 
 FREE_SCANS: Final = 8  # A key that at most this many scans cover does not count.
@@ -41,12 +40,12 @@ PAGE_KEYS: Final = 1024
 _NEVER_ZERO: Final = (COMPARE_VERSION, COMPARE_CREATE, COMPARE_MOD)  # No existing key has 0 in these fields.
 
 
-def refusals_of_scans(store: Store, commands: Sequence[Command]) -> dict[int, Answer]:
-    """The failures of those valid writes that scan too much, by their position in `commands`."""
+def refusals_of_scans(store: Store, writes: Sequence[list[Command]]) -> dict[int, Answer]:
+    """The failures of those valid writes that scan too much, by position. Each is given as `walk` lists it."""
     refusals: dict[int, Answer] = {}
     counter: _KeyCounter | None = None
-    for position, command in enumerate(commands):
-        scans = _scans_of(command)
+    for position, operations in enumerate(writes):
+        scans = _scans_of(operations)
         if len(scans) > FREE_SCANS:
             counter = counter or _KeyCounter(store)
             try:
@@ -56,11 +55,11 @@ def refusals_of_scans(store: Store, commands: Sequence[Command]) -> dict[int, An
     return refusals
 
 
-def _scans_of(command: Command) -> list[Range]:
+def _scans_of(operations: list[Command]) -> list[Range]:
     """The ranges that a transaction and its nested ones may read to their end."""
     scans: list[Range] = []
     indexed: Range | None = None  # This range was the last one to be read in creation order.
-    for operation in walk(command):
+    for operation in operations:
         if operation[0] == TXN:
             _, _, compares, _, _ = operation
             for result, target, key, operand, range_end in compares:

@@ -226,7 +226,7 @@ def _execute(
         kind: int = operation[0]
         if kind == RANGE and size.is_dropped:
             continue  # A range changes nothing, and `_check_ranges` has raised all of its errors.
-        if mvcc.has_worked_a_step():
+        if operation is not _END and mvcc.has_worked_a_step():
             yield from _pause(mvcc, read_revision)
         if kind == TXN:
             inner: list[list[Any]] = []
@@ -242,7 +242,7 @@ def _execute(
             if previous is not None:
                 size.add_all((previous,))
             if not size.is_dropped:
-                responses.append([PUT, mvcc.revision_in_progress(), previous])
+                responses.append([PUT, mvcc.revision + 1, previous])
         elif kind == DELETE_RANGE:
             _, _, _, range_end, _ = operation
             if range_end:
