@@ -392,6 +392,8 @@ class Cluster:
         pool_deadline_ms = self.store.pool_deadline_ms
         if pool_deadline_ms is not None and pool_deadline_ms <= 1000 * (self.started_at + self.now_s) + 1:
             self._apply(builders.pool_tick())
+        elif pool_deadline_ms is not None:
+            self.expect(pool_deadline_ms / 1000 - self.started_at)
         if self._upkeep is not None:
             lost_keys = list(self.store.leases.lost_keys)
             self.store.leases.lost_keys.clear()
