@@ -49,7 +49,7 @@ from raftkv.client.results import (
     wait_result,
 )
 from raftkv.client.sansio import auth_requests, own_entries, requests, tracing
-from raftkv.client.sansio.auth_requests import AuthStatus, Kind, Permission, Quota
+from raftkv.client.sansio.auth_requests import AuthStatus, Permission, PermissionKind, Quota
 from raftkv.client.sansio.requests import (
     DEFRAGMENT_TIMEOUT_S,
     PAGE_KEYS,
@@ -64,10 +64,9 @@ from raftkv.client.sansio.requests import (
 from raftkv.client.sansio.retry import CONTROL, LEADER_READ, READ, STALE_READ, WRITE, WRITE_WITHOUT_SESSION
 from raftkv.common.units import Revision
 from raftkv.errors import DeadlineExceeded, FencingTokenStale, InvalidRequest, RaftKVError, Unsupported
-from raftkv.wire import causes
+from raftkv.wire import builders, causes
 from raftkv.wire.commands import (
     DELETE_RANGE,
-    GET,
     GUARDED,
     LIMITS,
     LIMITS_SET,
@@ -75,29 +74,12 @@ from raftkv.wire.commands import (
     PUT,
     RANGE,
     READ_TXN,
-    SERIALIZABLE,
     Answer,
     Command,
     as_read,
 )
 from raftkv.wire.layouts import GetAnswer, Header, LeasesAnswer, NumberAnswer, TakeCommand, TxnAnswer, TxnCommand, view
-from raftkv.wire.protocol import DEFRAGMENT, MEMBERS, MOVE_LEADER, PING, STATUS, WITH_USAGE
-from raftkv.wire.users import (
-    AUTH_DISABLE,
-    AUTH_ENABLE,
-    AUTH_LIST,
-    AUTH_STATUS,
-    LIST_ROLES,
-    LIST_USERS,
-    ROLE_ADD,
-    ROLE_DELETE,
-    ROLE_GET,
-    USER_CHANGE_PASSWORD,
-    USER_DELETE,
-    USER_GET,
-    USER_GRANT_ROLE,
-    USER_REVOKE_ROLE,
-)
+from raftkv.wire.protocol import DEFRAGMENT, MEMBERS, PING, STATUS, WITH_USAGE
 
 if TYPE_CHECKING:
     from raftkv.client.aio.watch import AsyncWatch
@@ -634,7 +616,7 @@ class AsyncVerbs(AsyncWrites):
             >>> await kv.get("job/2", b"unknown")
             b'unknown'
         """
-        command = [GET, SERIALIZABLE if stale else 0, key if type(key) is bytes else as_bytes(key)]
+        command = builders.get(as_bytes(key), serializable=stale)
         answer = await self._submit(command, STALE_READ if stale else READ, timeout)
         items = answer[2]
         if not items:
@@ -1355,7 +1337,7 @@ class AsyncVerbs(AsyncWrites):
                 elected.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        answer = await self._control([MOVE_LEADER, name], timeout)
+        answer = await self._control(builders.move_leader(name), timeout)
         return cast(Mapping[str, Any], answer[1]["leader"])
 
     async def defragment(self, address: str, *, timeout: float | None = None) -> Mapping[str, Any]:
@@ -1479,7 +1461,7 @@ class AsyncVerbs(AsyncWrites):
             InsecurePeers: The members do not use mutual TLS with each other.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        await self._write([AUTH_ENABLE, 0], timeout)
+        await self._write(builders.auth_enable(), timeout)
 
     async def auth_disable(self, *, timeout: float | None = None) -> None:
         """Disable authentication, so that everything is permitted without a login. This ends all logins.
@@ -1491,7 +1473,7 @@ class AsyncVerbs(AsyncWrites):
             PermissionDenied: Authentication is enabled, and the user lacks the role root.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        await self._write([AUTH_DISABLE, 0], timeout)
+        await self._write(builders.auth_disable(), timeout)
 
     async def auth_status(self, *, timeout: float | None = None) -> AuthStatus:
         """Ask whether authentication is enabled.
@@ -1505,7 +1487,7 @@ class AsyncVerbs(AsyncWrites):
         Raises:
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        return auth_requests.auth_status(await self._read([AUTH_STATUS, 0], False, timeout))
+        return auth_requests.auth_status(await self._read(builders.auth_status(), False, timeout))
 
     async def user_add(self, name: str, password: str | None, *, timeout: float | None = None) -> None:
         """Add a user, who has no roles yet.
@@ -1538,7 +1520,7 @@ class AsyncVerbs(AsyncWrites):
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         with auth_requests.hiding_password(name):
-            await self._write([USER_DELETE, 0, name], timeout)
+            await self._write(builders.user_delete(name), timeout)
 
     async def user_change_password(self, name: str, password: str, *, timeout: float | None = None) -> None:
         """Change the password of a user, and end the user's logins.
@@ -1554,7 +1536,7 @@ class AsyncVerbs(AsyncWrites):
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         with auth_requests.hiding_password(name):
-            await self._write([USER_CHANGE_PASSWORD, 0, name, await self._kv_engine.hash(password)], timeout)
+            await self._write(builders.user_change_password(name, await self._kv_engine.hash(password)), timeout)
 
     async def user_get(self, name: str, *, timeout: float | None = None) -> list[str]:
         """List the roles of a user.
@@ -1571,7 +1553,7 @@ class AsyncVerbs(AsyncWrites):
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         with auth_requests.hiding_password(name):
-            return list((await self._read([USER_GET, 0, name], False, timeout))[2])
+            return list((await self._read(builders.user_get(name), False, timeout))[2])
 
     async def user_list(self, *, timeout: float | None = None) -> list[str]:
         """List the users.
@@ -1586,7 +1568,7 @@ class AsyncVerbs(AsyncWrites):
             PermissionDenied: Authentication is enabled, and the user lacks the role root.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        return list((await self._read([AUTH_LIST, 0, LIST_USERS], False, timeout))[2])
+        return list((await self._read(builders.user_list(), False, timeout))[2])
 
     async def user_grant_role(self, user: str, role: str, *, timeout: float | None = None) -> None:
         """Give a role to a user.
@@ -1603,7 +1585,7 @@ class AsyncVerbs(AsyncWrites):
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         with auth_requests.hiding_password(user):
-            await self._write([USER_GRANT_ROLE, 0, user, role], timeout)
+            await self._write(builders.user_grant_role(user, role), timeout)
 
     async def user_revoke_role(self, user: str, role: str, *, timeout: float | None = None) -> None:
         """Take a role away from a user.
@@ -1620,7 +1602,7 @@ class AsyncVerbs(AsyncWrites):
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         with auth_requests.hiding_password(user):
-            await self._write([USER_REVOKE_ROLE, 0, user, role], timeout)
+            await self._write(builders.user_revoke_role(user, role), timeout)
 
     async def role_add(self, role: str, *, timeout: float | None = None) -> None:
         """Add a role, which has no permissions yet.
@@ -1634,7 +1616,7 @@ class AsyncVerbs(AsyncWrites):
             PermissionDenied: Authentication is enabled, and the user lacks the role root.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        await self._write([ROLE_ADD, 0, role], timeout)
+        await self._write(builders.role_add(role), timeout)
 
     async def role_delete(self, role: str, *, timeout: float | None = None) -> None:
         """Delete a role, and take it away from all users.
@@ -1649,7 +1631,7 @@ class AsyncVerbs(AsyncWrites):
             PermissionDenied: Authentication is enabled, and the user lacks the role root.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        await self._write([ROLE_DELETE, 0, role], timeout)
+        await self._write(builders.role_delete(role), timeout)
 
     async def role_get(self, role: str, *, timeout: float | None = None) -> list[Permission]:
         """List the permissions of a role.
@@ -1666,7 +1648,7 @@ class AsyncVerbs(AsyncWrites):
             RoleNotFound: The role does not exist.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        return auth_requests.permissions(await self._read([ROLE_GET, 0, role], False, timeout))
+        return auth_requests.permissions(await self._read(builders.role_get(role), False, timeout))
 
     async def role_list(self, *, timeout: float | None = None) -> list[str]:
         """List the roles.
@@ -1681,12 +1663,12 @@ class AsyncVerbs(AsyncWrites):
             PermissionDenied: Authentication is enabled, and the user lacks the role root.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        return list((await self._read([AUTH_LIST, 0, LIST_ROLES], False, timeout))[2])
+        return list((await self._read(builders.role_list(), False, timeout))[2])
 
     async def role_grant_permission(
         self,
         role: str,
-        kind: Kind,
+        kind: PermissionKind,
         key: Bytes | None = None,
         range_end: Bytes | None = None,
         *,
@@ -1790,7 +1772,7 @@ class AsyncVerbs(AsyncWrites):
             RoleNotFound: The role does not exist.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        return auth_requests.quotas(await self._read([ROLE_GET, 0, role], False, timeout))
+        return auth_requests.quotas(await self._read(builders.role_get(role), False, timeout))
 
     # Helpers that send a command as one of the kinds of retry.py.
 

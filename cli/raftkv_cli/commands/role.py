@@ -2,7 +2,7 @@
 
 from typing import Any, Callable, cast, get_args
 
-from raftkv.client.sansio.auth_requests import Kind, Permission, Quota
+from raftkv.client.sansio.auth_requests import Permission, PermissionKind, Quota
 from raftkv.wire.commands import prefix_range_end
 from raftkv_cli.call import Call, one_column
 from raftkv_cli.connection.connect import OPEN_END
@@ -57,7 +57,7 @@ def list_all(call: Call) -> None:
 
 
 def grant(call: Call) -> None:
-    kind = cast(Kind, call.argument("KIND", OneOf(*get_args(Kind))))
+    kind = cast(PermissionKind, call.argument("KIND", OneOf(*get_args(PermissionKind))))
     call.client.role_grant_permission(call.arguments["ROLE"], kind, **bounds(call))
     call.show_ok()
 

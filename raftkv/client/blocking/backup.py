@@ -17,12 +17,11 @@ from raftkv.errors import (
     Unreachable,
     from_code,
 )
-from raftkv.wire import causes
+from raftkv.wire import builders, causes
 from raftkv.wire.backup import trailer
 from raftkv.wire.commands import Answer, Command
-from raftkv.wire.protocol import BACKUP_CLOSE, BACKUP_OPEN, BACKUP_READ, BACKUP_WAIT
+from raftkv.wire.protocol import BACKUP_CLOSE, BACKUP_OPEN, BACKUP_WAIT
 from raftkv.wire.status import BackupCopy
-from raftkv.wire.users import AUTH_STATUS
 
 PIECE_BYTES: Final = 1 << 20
 ROUND_PAUSE_S: Final = 0.25
@@ -124,7 +123,7 @@ class Download:
         instead: the backup request will be refused as well, and with a message that is about backups.
         """
         try:
-            return int(self._ask(address, [AUTH_STATUS, 0], self._timeout_s)[1])  # it needs no key
+            return int(self._ask(address, builders.auth_status(), self._timeout_s)[1])  # it needs no key
         except RaftKVError as error:
             if error.retryable or error.code in REFUSED_LOGINS:
                 raise
@@ -148,7 +147,7 @@ class Download:
         """Write the store's file and the trailer. Returns `made` with the size and the checksum of both together."""
         checksum, digest = 0, sha256()
         while self._written_bytes < made["size_bytes"]:
-            command = [BACKUP_READ, made["id"], self._written_bytes, PIECE_BYTES]
+            command = builders.backup_read(made["id"], self._written_bytes, PIECE_BYTES)
             data = self._ask(address, command, max(self._timeout_s, STALL_S))[1]
             if not data:
                 break

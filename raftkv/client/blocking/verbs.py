@@ -30,7 +30,7 @@ from raftkv.client.results import (
     wait_result,
 )
 from raftkv.client.sansio import auth_requests, own_entries, requests, tracing
-from raftkv.client.sansio.auth_requests import AuthStatus, Kind, Permission, Quota
+from raftkv.client.sansio.auth_requests import AuthStatus, Permission, PermissionKind, Quota
 from raftkv.client.sansio.requests import (
     DEFRAGMENT_TIMEOUT_S,
     PAGE_KEYS,
@@ -45,10 +45,9 @@ from raftkv.client.sansio.requests import (
 from raftkv.client.sansio.retry import CONTROL, LEADER_READ, READ, STALE_READ, WRITE, WRITE_WITHOUT_SESSION
 from raftkv.common.units import Revision
 from raftkv.errors import DeadlineExceeded, FencingTokenStale, InvalidRequest, RaftKVError, Unsupported
-from raftkv.wire import causes
+from raftkv.wire import builders, causes
 from raftkv.wire.commands import (
     DELETE_RANGE,
-    GET,
     GUARDED,
     LIMITS,
     LIMITS_SET,
@@ -56,29 +55,12 @@ from raftkv.wire.commands import (
     PUT,
     RANGE,
     READ_TXN,
-    SERIALIZABLE,
     Answer,
     Command,
     as_read,
 )
 from raftkv.wire.layouts import GetAnswer, Header, LeasesAnswer, NumberAnswer, TakeCommand, TxnAnswer, TxnCommand, view
-from raftkv.wire.protocol import DEFRAGMENT, MEMBERS, MOVE_LEADER, PING, STATUS, WITH_USAGE
-from raftkv.wire.users import (
-    AUTH_DISABLE,
-    AUTH_ENABLE,
-    AUTH_LIST,
-    AUTH_STATUS,
-    LIST_ROLES,
-    LIST_USERS,
-    ROLE_ADD,
-    ROLE_DELETE,
-    ROLE_GET,
-    USER_CHANGE_PASSWORD,
-    USER_DELETE,
-    USER_GET,
-    USER_GRANT_ROLE,
-    USER_REVOKE_ROLE,
-)
+from raftkv.wire.protocol import DEFRAGMENT, MEMBERS, PING, STATUS, WITH_USAGE
 
 if TYPE_CHECKING:
     from raftkv.client.blocking.kept_lease import KeptLease
@@ -615,7 +597,7 @@ class Verbs(Writes):
             >>> kv.get("job/2", b"unknown")
             b'unknown'
         """
-        command = [GET, SERIALIZABLE if stale else 0, key if type(key) is bytes else as_bytes(key)]
+        command = builders.get(as_bytes(key), serializable=stale)
         answer = self._submit(command, STALE_READ if stale else READ, timeout)
         items = answer[2]
         if not items:
@@ -1331,7 +1313,7 @@ class Verbs(Writes):
                 elected.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        answer = self._control([MOVE_LEADER, name], timeout)
+        answer = self._control(builders.move_leader(name), timeout)
         return cast(Mapping[str, Any], answer[1]["leader"])
 
     def defragment(self, address: str, *, timeout: float | None = None) -> Mapping[str, Any]:
@@ -1455,7 +1437,7 @@ class Verbs(Writes):
             InsecurePeers: The members do not use mutual TLS with each other.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        self._write([AUTH_ENABLE, 0], timeout)
+        self._write(builders.auth_enable(), timeout)
 
     def auth_disable(self, *, timeout: float | None = None) -> None:
         """Disable authentication, so that everything is permitted without a login. This ends all logins.
@@ -1467,7 +1449,7 @@ class Verbs(Writes):
             PermissionDenied: Authentication is enabled, and the user lacks the role root.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        self._write([AUTH_DISABLE, 0], timeout)
+        self._write(builders.auth_disable(), timeout)
 
     def auth_status(self, *, timeout: float | None = None) -> AuthStatus:
         """Ask whether authentication is enabled.
@@ -1481,7 +1463,7 @@ class Verbs(Writes):
         Raises:
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        return auth_requests.auth_status(self._read([AUTH_STATUS, 0], False, timeout))
+        return auth_requests.auth_status(self._read(builders.auth_status(), False, timeout))
 
     def user_add(self, name: str, password: str | None, *, timeout: float | None = None) -> None:
         """Add a user, who has no roles yet.
@@ -1514,7 +1496,7 @@ class Verbs(Writes):
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         with auth_requests.hiding_password(name):
-            self._write([USER_DELETE, 0, name], timeout)
+            self._write(builders.user_delete(name), timeout)
 
     def user_change_password(self, name: str, password: str, *, timeout: float | None = None) -> None:
         """Change the password of a user, and end the user's logins.
@@ -1530,7 +1512,7 @@ class Verbs(Writes):
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         with auth_requests.hiding_password(name):
-            self._write([USER_CHANGE_PASSWORD, 0, name, self._kv_engine.hash(password)], timeout)
+            self._write(builders.user_change_password(name, self._kv_engine.hash(password)), timeout)
 
     def user_get(self, name: str, *, timeout: float | None = None) -> list[str]:
         """List the roles of a user.
@@ -1547,7 +1529,7 @@ class Verbs(Writes):
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         with auth_requests.hiding_password(name):
-            return list(self._read([USER_GET, 0, name], False, timeout)[2])
+            return list(self._read(builders.user_get(name), False, timeout)[2])
 
     def user_list(self, *, timeout: float | None = None) -> list[str]:
         """List the users.
@@ -1562,7 +1544,7 @@ class Verbs(Writes):
             PermissionDenied: Authentication is enabled, and the user lacks the role root.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        return list(self._read([AUTH_LIST, 0, LIST_USERS], False, timeout)[2])
+        return list(self._read(builders.user_list(), False, timeout)[2])
 
     def user_grant_role(self, user: str, role: str, *, timeout: float | None = None) -> None:
         """Give a role to a user.
@@ -1579,7 +1561,7 @@ class Verbs(Writes):
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         with auth_requests.hiding_password(user):
-            self._write([USER_GRANT_ROLE, 0, user, role], timeout)
+            self._write(builders.user_grant_role(user, role), timeout)
 
     def user_revoke_role(self, user: str, role: str, *, timeout: float | None = None) -> None:
         """Take a role away from a user.
@@ -1596,7 +1578,7 @@ class Verbs(Writes):
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         with auth_requests.hiding_password(user):
-            self._write([USER_REVOKE_ROLE, 0, user, role], timeout)
+            self._write(builders.user_revoke_role(user, role), timeout)
 
     def role_add(self, role: str, *, timeout: float | None = None) -> None:
         """Add a role, which has no permissions yet.
@@ -1610,7 +1592,7 @@ class Verbs(Writes):
             PermissionDenied: Authentication is enabled, and the user lacks the role root.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        self._write([ROLE_ADD, 0, role], timeout)
+        self._write(builders.role_add(role), timeout)
 
     def role_delete(self, role: str, *, timeout: float | None = None) -> None:
         """Delete a role, and take it away from all users.
@@ -1625,7 +1607,7 @@ class Verbs(Writes):
             PermissionDenied: Authentication is enabled, and the user lacks the role root.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        self._write([ROLE_DELETE, 0, role], timeout)
+        self._write(builders.role_delete(role), timeout)
 
     def role_get(self, role: str, *, timeout: float | None = None) -> list[Permission]:
         """List the permissions of a role.
@@ -1642,7 +1624,7 @@ class Verbs(Writes):
             RoleNotFound: The role does not exist.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        return auth_requests.permissions(self._read([ROLE_GET, 0, role], False, timeout))
+        return auth_requests.permissions(self._read(builders.role_get(role), False, timeout))
 
     def role_list(self, *, timeout: float | None = None) -> list[str]:
         """List the roles.
@@ -1657,12 +1639,12 @@ class Verbs(Writes):
             PermissionDenied: Authentication is enabled, and the user lacks the role root.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        return list(self._read([AUTH_LIST, 0, LIST_ROLES], False, timeout)[2])
+        return list(self._read(builders.role_list(), False, timeout)[2])
 
     def role_grant_permission(
         self,
         role: str,
-        kind: Kind,
+        kind: PermissionKind,
         key: Bytes | None = None,
         range_end: Bytes | None = None,
         *,
@@ -1766,7 +1748,7 @@ class Verbs(Writes):
             RoleNotFound: The role does not exist.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        return auth_requests.quotas(self._read([ROLE_GET, 0, role], False, timeout))
+        return auth_requests.quotas(self._read(builders.role_get(role), False, timeout))
 
     # Helpers that send a command as one of the kinds of retry.py.
 

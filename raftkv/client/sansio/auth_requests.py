@@ -17,7 +17,6 @@ from raftkv.wire.users import (
 )
 
 PermissionKind: TypeAlias = Literal["read", "write", "readwrite"]
-Kind: TypeAlias = PermissionKind
 _KINDS: Final[dict[str, int]] = {"read": READ, "write": WRITE, "readwrite": READWRITE}
 _NAMES: Final[dict[int, PermissionKind]] = {READ: "read", WRITE: "write", READWRITE: "readwrite"}
 

@@ -11,7 +11,8 @@ from typing import Final, Iterable, Sequence
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.requests import Guard, delete
 from raftkv.errors import InvalidRequest
-from raftkv.wire.commands import DELETE_RANGE, GUARDED, TXN, Command, walk
+from raftkv.wire import builders
+from raftkv.wire.commands import DELETE_RANGE, GUARDED, Command, walk
 from raftkv.wire.layouts import GuardedCommand
 
 KEPT_MAX: Final = 100
@@ -59,7 +60,7 @@ def delete_around(start: bytes, end: bytes, kept: Iterable[bytes], prev_kv: bool
             start = key + b"\0"
     if start < end or end == b"\0":
         deletes.append(delete(start, end, prev_kv))
-    return [TXN, 0, [], deletes, []]
+    return builders.txn([], deletes)
 
 
 def check_range(guards: Sequence[Guard], start: bytes, end: bytes, what: str) -> None:

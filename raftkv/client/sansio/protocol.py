@@ -14,14 +14,12 @@ from raftkv.client.sansio.endpoints import Handshake, peer_or_none
 from raftkv.client.sansio.session import DEFAULT_TTL_S, ClientSession
 from raftkv.errors import ClusterMismatch, KeyTooLarge, ProtocolError, RaftKVError, RequestTooLarge, ValueTooLarge
 from raftkv.errors.base import how_to_raise
-from raftkv.wire import causes
+from raftkv.wire import builders, causes
 from raftkv.wire.commands import FAILED, OK, PUT, Answer, Command, error_of
 from raftkv.wire.layouts import PutCommand
 from raftkv.wire.protocol import (
     ACK,
-    AUTHENTICATE,
     FORWARD,
-    HELLO,
     PING,
     PREFACE,
     PROTOCOL_VERSION,
@@ -96,7 +94,7 @@ class ClientProtocol:
         """The first bytes of a connection."""
         session_id = None if self.session is None else self.session.id
         options = hello_options(cluster_name=self._cluster_name, session=session_id, client=self.client_name)
-        return PREFACE + bytes(self.pack((HELLO_ID, timeout_ms(timeout_s), [HELLO, options])))
+        return PREFACE + bytes(self.pack((HELLO_ID, timeout_ms(timeout_s), builders.hello(options))))
 
     def request(self, command: Command, timeout_s: float) -> tuple[int, bytes]:
         """Number and encode a request. Raises KeyTooLarge, ValueTooLarge or RequestTooLarge before anything is sent.
@@ -236,7 +234,7 @@ class ClientProtocol:
                 else:
                     self._greeted = handshake
                     self._reply = bytes(
-                        self.pack((LOGIN_ID, timeout_ms(LOGIN_TIMEOUT_S), [AUTHENTICATE, *self._login]))
+                        self.pack((LOGIN_ID, timeout_ms(LOGIN_TIMEOUT_S), builders.authenticate(*self._login)))
                     )
         return self.broken is None
 

@@ -41,6 +41,7 @@ from typing import Final, Iterable
 from raftkv.client.recipes.jobs.model.job import Job, as_id, find_job
 from raftkv.client.results import KeyValue, RangeResult
 from raftkv.client.sansio.txn import Compare
+from raftkv.wire import builders
 from raftkv.wire.commands import COMPARE_CREATE, COMPARE_MOD, EQUAL, prefix_range_end
 
 DOCUMENT_TABLE: Final = b"j/"
@@ -187,7 +188,7 @@ class JobKeys:
         return has_no_keys(self.need_prefix(job_id))
 
     def unchanged(self, job: Job) -> Compare:
-        return Compare([EQUAL, COMPARE_MOD, self.job_key(job.id), job.revision, b""])
+        return Compare(builders.compare(EQUAL, COMPARE_MOD, self.job_key(job.id), job.revision))
 
 
 class FleetKeys:
@@ -241,4 +242,4 @@ class LogKeys:
 
 
 def has_no_keys(prefix: bytes) -> Compare:
-    return Compare([EQUAL, COMPARE_CREATE, prefix, 0, prefix_range_end(prefix)])
+    return Compare(builders.compare(EQUAL, COMPARE_CREATE, prefix, 0, prefix_range_end(prefix)))

@@ -21,6 +21,7 @@ from raftkv.client.recipes.jobs.model.label_entries import LABEL, is_label_entry
 from raftkv.client.recipes.jobs.storage.keys import AWAITED_TABLE, FOLLOWED_TABLE, LABEL_WAIT_TABLE, has_no_keys
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Compare, Delete, ModRevision, Operation, Put, exists
+from raftkv.wire import builders
 from raftkv.wire.commands import COMPARE_CREATE, EQUAL, prefix_range_end
 
 ENTRY_VALUE: Final = b"raftkv label wait"
@@ -227,4 +228,4 @@ async def _end(table: Table, wait: LabelWait, is_over: Sequence[Compare], deleti
 
 
 def _is_empty(start: bytes, end: bytes) -> Compare:
-    return Compare([EQUAL, COMPARE_CREATE, start, 0, end])
+    return Compare(builders.compare(EQUAL, COMPARE_CREATE, start, 0, end))

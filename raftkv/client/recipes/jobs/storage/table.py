@@ -64,6 +64,7 @@ from raftkv.errors import (
     RaftKVError,
     TooManyKeys,
 )
+from raftkv.wire import builders
 from raftkv.wire.commands import COMPARE_CREATE, EQUAL
 
 ENTRIES_AT_ONCE: Final = 52
@@ -538,7 +539,7 @@ def _ends_first_wait(old: Job, new: Job) -> bool:
 
 def is_claim(claim: KeyValue) -> Compare:
     """The condition that this claim still exists."""
-    return Compare([EQUAL, COMPARE_CREATE, claim.key, claim.create_revision, b""])
+    return Compare(builders.compare(EQUAL, COMPARE_CREATE, claim.key, claim.create_revision))
 
 
 def batches(changes: Iterable[Change], jobs_max: int = BATCH_JOBS_MAX) -> Iterator[list[Change]]:

@@ -23,6 +23,7 @@ from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.results import KeyValue, RangeResult
 from raftkv.client.sansio.txn import Compare, Get, Operation, missing
 from raftkv.common.units import Revision
+from raftkv.wire import builders
 from raftkv.wire.commands import COMPARE_CREATE, LESS
 
 TEXT_LENGTH_MAX: Final = 4096
@@ -129,7 +130,7 @@ class ReadAhead:
     @property
     def conditions(self) -> list[Compare]:
         """The conditions that the queue is not paused, and no job of a higher priority was queued since the read."""
-        is_first = Compare([LESS, COMPARE_CREATE, self._queue, self._revision + 1, self._priority])
+        is_first = Compare(builders.compare(LESS, COMPARE_CREATE, self._queue, self._revision + 1, self._priority))
         return [missing(self._table.paused_key), is_first]
 
     @property
