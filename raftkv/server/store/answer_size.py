@@ -84,23 +84,24 @@ class AnswerSize:
 class EntryAnswers:
     """Shares one limit among the answers to the writes of a log entry. `size` counts that of the write in progress."""
 
-    __slots__ = ("_left_bytes", "_write_bytes_max", "has_too_large", "size")
+    __slots__ = ("_left_bytes", "_next_bytes_max", "_write_bytes_max", "has_too_large", "size")
 
     def __init__(self) -> None:
         self.size = AnswerSize(0)
         self._write_bytes_max = 0
         self._left_bytes = 0
+        self._next_bytes_max = GRANTED_BYTES
         self.has_too_large = False
 
     def begin_entry(self, settings: Settings, is_awaited: bool) -> None:
         """`is_awaited` is False if no client waits for the answers from this member."""
         self._write_bytes_max = answer_bytes_max(settings)
-        self._left_bytes = max(ENTRY_ANSWERS_BYTES_MAX, self._write_bytes_max) if is_awaited else 0
+        self._set_left(max(ENTRY_ANSWERS_BYTES_MAX, self._write_bytes_max) if is_awaited else 0)
         self.has_too_large = False
 
     def begin_write(self, kept_bytes_max: int) -> None:
         """`kept_bytes_max` is the size of the largest answer that the write's session keeps, or 0 without a session."""
-        self.size.restart(max(GRANTED_BYTES, min(self._write_bytes_max, self._left_bytes)), kept_bytes_max)
+        self.size.restart(self._next_bytes_max, kept_bytes_max)
 
     def repeat(self, answer: Answer, size_bytes: int) -> Answer:
         """Like `end_write` for an answer that a session has kept."""
@@ -113,5 +114,10 @@ class EntryAnswers:
         if self.size.is_too_large:
             self.has_too_large = True
             return TOO_LARGE
-        self._left_bytes -= self.size.size_bytes
+        if self.size.size_bytes:
+            self._set_left(self._left_bytes - self.size.size_bytes)
         return answer
+
+    def _set_left(self, left_bytes: int) -> None:
+        self._left_bytes = left_bytes
+        self._next_bytes_max = max(GRANTED_BYTES, min(self._write_bytes_max, left_bytes))

@@ -219,7 +219,7 @@ def _check_owner(state: State, session: StoredSession, user: Any) -> None:
 def _run_once(state: State, session: StoredSession, commands: list[Any]) -> Steps[list[Answer]]:
     """Run the commands that the session has not seen. A retried command only gets the answer of its first run."""
     settings = state.cluster.settings
-    kept = session.answers
+    kept, kept_bytes = session.answers, kept_bytes_max(settings)
     window_start = session.ack_below
     window_end = window_start + settings.session_window
     answers: list[Answer] = []
@@ -244,7 +244,7 @@ def _run_once(state: State, session: StoredSession, commands: list[Any]) -> Step
                     kept[sequence] or failure(AnswerDropped()), session.large.get(sequence, 0)
                 )
             elif window_start <= sequence < window_end:
-                answer = _run(state, command, kept_bytes_max(settings))
+                answer = _run(state, command, kept_bytes)
                 if type(answer) is not list:
                     answer = yield from _run_steps(state, answer)
                 if state.answers.size.is_dropped:
@@ -266,8 +266,8 @@ def _next_plain_puts(state: State, commands: list[Any], start: int) -> list[Comm
 
     The list is empty if only one command is left, because this fast path does not pay off for a single command.
     """
-    cluster = state.cluster
-    if len(commands) - start < 2 or cluster.alarms:
+    first = commands[start]
+    if type(first) is not list or not first or first[0] != PUT or len(commands) - start < 2 or state.cluster.alarms:
         return []
     end = start + count_plain_puts(commands, start, state.key_bytes_max, state.fast_value_bytes_max)
     if state.auth_enabled:

@@ -247,7 +247,7 @@ class Mvcc:
         """Put a key whose previous record `old` the caller has just read (None: the key does not exist)."""
         active = self.active
         revision = self.revision + 1
-        held_by = 0
+        held_by = old_bytes = 0
         header: bytes
         if old is None:
             if self.indexes is not None:
@@ -257,9 +257,10 @@ class Mvcc:
             create_revision, version, held_by = _unpack_generation(old, POINTER_BYTES)
             header = _pack_header(revision, self.sub, PUT_EVENT, create_revision, version + 1, lease, len(key))
             active.supersede(key, old[:POINTER_BYTES])
-            active.superseded_bytes += len(old)
+            old_bytes = len(old)
+            active.superseded_bytes += old_bytes
         record = header + key + value
-        self.count_bytes(len(record) if old is None else len(record) + len(old))
+        self.work += (len(record) + old_bytes) // BYTES_PER_WORK
         if self.sizes is not None:
             self.sizes.change(key, old, record)
         active.add(key, record, record)

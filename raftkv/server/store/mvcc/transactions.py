@@ -48,13 +48,15 @@ class Plan:
     `operations` are in the order of execution: each TXN, the outermost first, is followed by the operations of its
     selected branch, and then by `_END`. `outcomes` says for each TXN whether its compares hold. These lists are flat,
     because an object and a generator for each nested transaction would cost as much as its operations.
+    `can_fail` is False if there are only deletes and plain puts, which need no check.
     """
 
-    __slots__ = ("operations", "outcomes")
+    __slots__ = ("can_fail", "operations", "outcomes")
 
     def __init__(self) -> None:
         self.operations: list[Command] = []
         self.outcomes: list[bool] = []
+        self.can_fail = False
 
 
 def apply_txn(mvcc: Mvcc, command: Command, reply_bytes_max: int, size: AnswerSize) -> Steps[Answer]:
@@ -64,8 +66,9 @@ def apply_txn(mvcc: Mvcc, command: Command, reply_bytes_max: int, size: AnswerSi
     """
     assert not mvcc.sub, "no other command is in progress"
     plan = yield from _plan(mvcc, command)
-    yield from _check_puts(mvcc, plan)
-    _check_ranges(mvcc, plan)
+    if plan.can_fail:
+        yield from _check_puts(mvcc, plan)
+        _check_ranges(mvcc, plan)
     mvcc.stats.txns += 1
     responses = yield from _execute(mvcc, plan, reply_bytes_max, size)
     return [OK, mvcc.finish(), plan.outcomes[0], responses]
@@ -90,6 +93,12 @@ def _plan(mvcc: Mvcc, command: Command, revision: Revision | None = None) -> Ste
         operation = waiting.pop()
         plan.operations.append(operation)
         kind: int = operation[0]
+        if kind == PUT:
+            _, _, _, _, lease, flags = operation
+            if lease or flags:
+                plan.can_fail = True
+        elif kind == RANGE:
+            plan.can_fail = True
         if kind != TXN:
             continue
         _, _, compares, success, failure = operation
@@ -114,8 +123,7 @@ def _plan(mvcc: Mvcc, command: Command, revision: Revision | None = None) -> Ste
         plan.outcomes.append(succeeded)
         branch: list[Command] = success if succeeded else failure
         waiting.append(_END)
-        for inner in reversed(branch):
-            waiting.append(inner)  # noqa: PERF402 (compiled, this loop needs no iterator)
+        waiting += branch[::-1]
     return plan
 
 

@@ -16,6 +16,7 @@ from raftkv.wire.commands import (
     SORT_CREATE,
     SORT_DESCEND,
     SORT_MOD,
+    walk,
 )
 from raftkv.wire.identity import ANONYMOUS
 from raftkv.wire.versions import SINCE
@@ -119,7 +120,7 @@ def test_the_retry_of_an_applied_write_gets_its_answer_although_the_range_has_gr
 def test_the_check_lists_few_keys(members, monkeypatch):
     def check(commands):
         before = members.store.keys_scanned
-        refusals = repeated_scans.refusals_of_scans(members.store, commands)
+        refusals = repeated_scans.refusals_of_scans(members.store, list(map(walk, commands)))
         return len(refusals), members.store.keys_scanned - before
 
     assert check([ALLOWED["a few scans"], ALLOWED["disjoint"], ALLOWED["holder of a lock"], WRITE]) == (0, 0)
