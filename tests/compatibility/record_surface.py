@@ -568,11 +568,24 @@ class Answers:
         return made
 
 
+class Internals:
+    """What is behind a recipe of the blocking client. Each of its methods is a coroutine that does nothing."""
+
+    def __getattr__(self, name):
+        return self
+
+    def __call__(self, *arguments, **options):
+        return self
+
+    def send(self, value):
+        raise StopIteration
+
+
 class StandIn:
     """A client, a lock, a pool or the like, whose methods answer without a cluster."""
 
     def __init__(self, answers, members):
-        self._answers, self._members = answers, members
+        self._answers, self._members, self._async = answers, members, Internals()
 
     def __getattr__(self, name):
         if name.startswith("_"):
