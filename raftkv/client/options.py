@@ -64,7 +64,7 @@ class Options(NamedTuple):
 
     @property
     def connect_timeout_s(self) -> float:
-        """The time to connect and complete the handshake: half of an attempt, which also has to cover a disk write."""
+        """The least time to connect, or to be greeted: half of an attempt, which also has to cover a disk write."""
         return self.attempt_timeout_s / 2
 
     def awaits_start(self, timeout_s: float) -> bool:

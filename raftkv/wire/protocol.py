@@ -67,6 +67,10 @@ AUTHENTICATE: Final = 125
 # (server/api/reports.py). Clients cannot send it. Older members refuse it like any unknown write.
 REPORT: Final = 126
 
+# With this option of HELLO, a member repeats [id of the HELLO, [OK]] while a large request arrives. A ping would wait
+# behind that request, so the client has no other sign of life. Older members ignore the option.
+WITH_PROGRESS: Final = "progress"
+
 SESSION_ID_BYTES: Final = 16
 
 

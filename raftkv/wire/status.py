@@ -33,6 +33,8 @@ class Greeting(TypedDict):
     leader: Mapping[str, Any] | None
     members: Sequence[Mapping[str, Any]]
     limits: GreetingLimits
+    forwards_control: NotRequired[bool]
+    """FORWARD also accepts CHANGE_MEMBERS and MOVE_LEADER."""
 
 
 class PrefixRow(TypedDict):

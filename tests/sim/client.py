@@ -80,6 +80,7 @@ class Link:
         "connect_deadline",
         "connection",
         "greeted",
+        "handshake",
         "out",
         "queue",
         "received_at",
@@ -247,15 +248,14 @@ class SimClient:
         if link is None:
             link = Link(address, Connection(self, self.world.machine_at(address), self._sessions.current.id))
             link.session = self._sessions.current
-            link.connect_deadline = now + self._attempt_timeout_s / 2
+            link.connect_deadline = now + _retry_of(call).current.connect_timeout_s
             self._links[address] = link
             link.connection.connect()
         if not link.greeted:
             link.queue.append(call)
             return
         command = call.command
-        current = _retry_of(call).current
-        if current is not None and current.forward:
+        if _retry_of(call).on_sending(now, link.handshake):
             command = self._forwarded(call)
         self._last_id += 1
         call.sent_at = now
@@ -333,7 +333,7 @@ class SimClient:
             return
         now = self._now()
         link.greeted, link.received_at = True, now
-        handshake = parse_handshake(hello)
+        handshake = link.handshake = parse_handshake(hello)
         try:
             self.directory.on_handshake(link.address, handshake)
         except ClusterMismatch as error:

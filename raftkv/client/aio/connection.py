@@ -15,8 +15,16 @@ from raftkv.client.aio.home_loop import detach_from_parent
 from raftkv.client.aio.stall_timeout import StallTolerantTimeout
 from raftkv.client.options import Options
 from raftkv.client.process.name_lookup import note_accepting, resolve_async
-from raftkv.client.sansio.endpoints import split_address
-from raftkv.client.sansio.protocol import LOGIN_TIMEOUT_S, READ_BYTES, TIMEOUT_MS_MAX, ClientProtocol, oversize
+from raftkv.client.sansio.endpoints import Handshake, Route, split_address
+from raftkv.client.sansio.protocol import (
+    HELLO_ID,
+    LOGIN_TIMEOUT_S,
+    READ_BYTES,
+    TIMEOUT_MS_MAX,
+    TRANSFER_BYTES_MIN,
+    ClientProtocol,
+    oversize,
+)
 from raftkv.client.sansio.retry import Retry, connect_error, connection_lost_error, no_handshake_error
 from raftkv.client.sansio.session import ClientSession
 from raftkv.client.sansio.tracing import RetryListener
@@ -82,6 +90,8 @@ class MemberConnection(asyncio.Protocol):
         loop = asyncio.get_running_loop()
         self.wire = wire
         self.received_at = loop.time()
+        self.route = Route()
+        """It has the round-trip time. The dispatcher replaces it with the cluster view's."""
         self.closed: asyncio.Future[RaftKVError] = loop.create_future()
         """Resolves when the connection has closed. Its result is the reason."""
         self._options = options
@@ -92,16 +102,27 @@ class MemberConnection(asyncio.Protocol):
         self._handshake_ended = asyncio.Event()
         self._reason: RaftKVError | None = None
         self._address = ""
+        self._hello_sent_at: float | None = None  # until the member's first bytes arrive
 
-    async def open(self, address: str) -> None:
-        """Connect, do the handshake, and log in.
+    @property
+    def handshake(self) -> Handshake:
+        """What the member at the other end has said about itself."""
+        assert self.wire.handshake is not None, "an open connection is greeted"
+        return self.wire.handshake
+
+    async def open(self, address: str, timeout_s: float = 0.0) -> None:
+        """Connect, wait for the greeting, and log in. `timeout_s` can extend the time for each of the first two steps.
 
         Raises Unreachable, ClusterMismatch, ProtocolError, or the error of a refused login.
         """
         self._address = address
+        timeout_s = max(timeout_s, self._options.connect_timeout_s)
         try:
             async with self._timeout:
-                await self._connect(*split_address(address))
+                self._timeout.restart(timeout_s)
+                await self._connect(*split_address(address), timeout_s)
+                if self._hello_sent_at is not None:
+                    self._timeout.restart(timeout_s)
                 await self._handshake_ended.wait()
             if self.wire.broken is not None or self.closed.done():
                 raise self.wire.broken or self.closed.result()
@@ -112,7 +133,7 @@ class MemberConnection(asyncio.Protocol):
                 raise connect_error(error) from None
             raise
 
-    async def _connect(self, host: str, port: int) -> None:
+    async def _connect(self, host: str, port: int, timeout_s: float) -> None:
         """Connect to the first address of the host that accepts the connection.
 
         The addresses share the connect timeout, so that an address that drops packets leaves time for the next.
@@ -123,7 +144,7 @@ class MemberConnection(asyncio.Protocol):
         for *_, target in found:
             is_last = target is found[-1][4]
             try:
-                async with asyncio.timeout(None if is_last else self._options.connect_timeout_s / len(found)):
+                async with asyncio.timeout(None if is_last else timeout_s / len(found)):
                     await loop.create_connection(lambda: self, target[0], port, **self._options.arguments(host))
                 if len(found) > 1:
                     note_accepting(host, port, target)
@@ -153,7 +174,11 @@ class MemberConnection(asyncio.Protocol):
         self._transport = stream
         if hasattr(stream, "max_size"):  # asyncio's own transports have this attribute, uvloop's do not
             stream.max_size = READ_BYTES
+        self._hello_sent_at = self._time()
         stream.write(self.wire.greeting(self._options.connect_timeout_s))
+
+    def data_received(self, data: bytes) -> None:
+        self._receive(data)
 
     def connection_lost(self, exc: Exception | None) -> None:
         stream, self._transport = self._transport, None
@@ -167,6 +192,8 @@ class MemberConnection(asyncio.Protocol):
 
     def _receive(self, data: bytes) -> list[tuple[int, Answer]]:
         """Decode received bytes and advance the handshake and the login. Returns all other answers."""
+        if self._hello_sent_at is not None:
+            self.route.round_trip_s, self._hello_sent_at = self._time() - self._hello_sent_at, None
         answers = self.wire.receive(data)
         if reply := self.wire.take_reply():
             self._write(reply)
@@ -211,6 +238,8 @@ class Connection(MemberConnection):
         or suspected to be broken.
         """
         self.draining = False
+        self.progress_at = 0.0
+        """When the transfer of large requests or answers has last made progress."""
         self.timers: list[asyncio.TimerHandle] = []
         """The link's timers for this connection. They are cancelled when the connection closes."""
         self._link = link
@@ -221,7 +250,7 @@ class Connection(MemberConnection):
         # True if the last write held a single request. The next lone request is then sent without waiting for others.
         self._sends_one = False
         self._paused = False
-        self._suspect = False
+        self._suspect: asyncio.TimerHandle | None = None
 
     # Sending calls.
 
@@ -233,7 +262,7 @@ class Connection(MemberConnection):
         wire = self.wire
         command = call.command
         retry = call.retry
-        if retry is not None and retry.current is not None and retry.current.forward:
+        if retry is not None and retry.on_sending(now, self.handshake):
             command = wire.forward(command, call.session)
         request_id = wire.last_id + 1
         remaining_s = call.deadline - now
@@ -246,12 +275,11 @@ class Connection(MemberConnection):
             call.fail(error)
             return
         if len(frame) > wire.request_bytes_max:
-            assert wire.handshake is not None, "only greeted connections take calls"
             # A connection that is older than the call may have outdated limits, so the call gets a new connection.
             if self._opened_at < call.started_at and wire.may_fit_now(command):
                 self._link.on_outdated_limits(self, call)
             else:
-                call.fail(oversize(command, len(frame), wire.handshake))
+                call.fail(oversize(command, len(frame), self.handshake))
             return
         wire.last_id = request_id
         call.sent_at = now
@@ -272,9 +300,10 @@ class Connection(MemberConnection):
         if max(self.received_at, next(iter(self.waiters.values())).sent_at) <= since:
             self.ping()
 
-    def mark_suspect(self) -> None:
-        """Accept no calls until the member has answered a ping. Used after a long idle time."""
-        self._suspect = True
+    def mark_suspect(self, timeout_s: float) -> None:
+        """Accept no calls until the member has answered a ping, and close if it does not. Used after an idle time."""
+        self._suspect = asyncio.get_running_loop().call_later(timeout_s, self.close)
+        self.timers.append(self._suspect)
         self._update_usable()
         self.ping()
 
@@ -297,17 +326,20 @@ class Connection(MemberConnection):
 
     def data_received(self, data: bytes) -> None:
         wire = self.wire
-        self.received_at = self._time()
+        now = self.received_at = self._time()
+        if len(data) >= TRANSFER_BYTES_MIN:
+            self.progress_at = now
         if self.usable:
             messages = wire.decode(data)
         else:
             messages = self._receive(data)
-            was_suspect, self._suspect = self._suspect, False
+            suspect, self._suspect = self._suspect, None
             self._update_usable()
-            if was_suspect:
+            if suspect is not None:
+                suspect.cancel()
                 self._link.on_writable(self)
         failed: list[tuple[AsyncCall, Answer]] | None = None
-        waiters = self.waiters
+        waiters, call = self.waiters, None
         for message in messages:
             try:
                 request_id, answer = message
@@ -320,6 +352,8 @@ class Connection(MemberConnection):
                 if request_id == 0:
                     wire.refuse(message)
                     break
+                if request_id == HELLO_ID:
+                    self.progress_at = now
                 continue  # the answer to a ping, or to a call that has been sent to another member since
             if status == OK:
                 session = call.session
@@ -333,6 +367,8 @@ class Connection(MemberConnection):
                 failed = [(call, answer)]
             else:
                 failed.append((call, answer))
+        if call is not None and now - call.sent_at < self.route.round_trip_s:
+            self.route.round_trip_s = now - call.sent_at
         self._link.on_answers(self, failed)
         if wire.broken is not None or (self.draining and not waiters):
             self.close()

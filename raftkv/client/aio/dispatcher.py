@@ -9,9 +9,10 @@ retry.py.
 
 import asyncio
 from collections import deque
+from contextlib import suppress
 from typing import Any, Awaitable, Coroutine, Final, Protocol
 
-from raftkv.client.aio.connection import AsyncCall, Connection
+from raftkv.client.aio.connection import AsyncCall, Connection, MemberConnection
 from raftkv.client.aio.deadline_timer import NEVER, DeadlineTimer, split_expired
 from raftkv.client.aio.home_loop import PARENT_LOOP, check_loop, require_loop
 from raftkv.client.aio.links import Link
@@ -249,10 +250,12 @@ class AsyncNativeDispatcher:
                 return
             call.attempt_deadline = decision.attempt_deadline
             link = self._link(decision.address)
-            link.submit(call, now)
+            link.submit(call, now, decision.connect_timeout_s)
             self._prefer(link)
             self._timer.arm(now, call.attempt_deadline)
+            self.start_probes()
         elif type(decision) is Wait:
+            self.start_probes()
             self._waiting[call] = self.loop.call_at(decision.until, self._on_wait_over, call)
         else:
             assert type(decision) is Stop, "ExtendAttempt is for an attempt under way"
@@ -320,6 +323,18 @@ class AsyncNativeDispatcher:
                 {"message": "raftkv client: a task failed", "exception": task.exception(), "task": task}
             )
 
+    def start_probes(self) -> None:
+        """Start a task for each probe that the cluster view asks for."""
+        for address, timeout_s in self.cluster_view.take_probes(self._options.connect_timeout_s):
+            self.spawn(self._probe(address, timeout_s))
+
+    async def _probe(self, address: str, timeout_s: float) -> None:
+        connection = MemberConnection(self._options._replace(login=None).new_wire(None), self._options)
+        with suppress(RaftKVError):
+            await connection.open(address, timeout_s)
+            connection.close()
+            self.cluster_view.on_probed(address, connection.handshake, connection.route.round_trip_s)
+
     def _link(self, address: str) -> Link:
         link = self._links.get(address)
         if link is None:
@@ -345,10 +360,9 @@ class AsyncNativeDispatcher:
         """The link has a new connection. These calls waited for it."""
         connection = link.connection
         assert connection is not None, "a link that is ready has a connection"
-        handshake = connection.wire.handshake
-        assert handshake is not None, "and the connection was greeted"
+        handshake = connection.handshake
         try:
-            self.cluster_view.on_handshake(link.address, handshake)
+            connection.route = self.cluster_view.on_handshake(link.address, handshake, connection.route.round_trip_s)
         except ClusterMismatch as error:
             link.retire()
             self.on_link_failed(calls, error)
@@ -399,6 +413,8 @@ class AsyncNativeDispatcher:
         self, link: Link, connection: Connection, failed: list[tuple[AsyncCall, Answer]] | None
     ) -> None:
         """Answers have arrived. `failed` has the calls whose answer is an error; each is now failed or retried."""
+        if connection is not self._fast_connection and connection is link.connection:
+            self.cluster_view.on_answer(link.address)
         if failed is not None:
             self._on_failures(link, connection, failed)
         if self._window_queue:
@@ -414,11 +430,12 @@ class AsyncNativeDispatcher:
                 self._retire_links()
             retry = self._retry_of(call, link)
             stale = self._options.login is not None and error.code in STALE_LOGINS
-            # A connection logs in only when it is opened, so the retry needs a new one.
-            if stale:
+            decision = retry.on_stale_login(now, error) if stale else retry.on_refused(now, error)
+            # A connection logs in only when it is opened, so the retry after a stale login needs a new one, too.
+            if stale or retry.leaves_connection:
                 self._avoid(connection)
                 link.retire(connection)
-            self._execute(call, retry.on_stale_login(now, error) if stale else retry.on_refused(now, error), now)
+            self._execute(call, decision, now)
         if link.member_id != self.cluster_view.leader_id:
             self._avoid(connection)
 
@@ -457,18 +474,23 @@ class AsyncNativeDispatcher:
         due = [(request_id, call) for request_id, call in waiters.items() if call.attempt_deadline <= now]
         for request_id, call in due:
             retry = self._retry_of(call, link)
-            is_alive = connection.received_at > max(call.sent_at, now - attempt_s / 2)
+            is_alive = connection.received_at > max(
+                call.sent_at, now - max(attempt_s, retry.attempt_s(link.address)) / 2
+            )
             decision: Decision
             if now >= call.deadline:
                 retry.on_abandoned()
-                decision = retry.on_expired(now)
+                decision, leaves = retry.on_expired(now), not is_alive
             else:
-                decision = retry.on_silence(now, is_alive=is_alive)
-            if type(decision) is ExtendAttempt and not call.future.done():
+                progress_at = max(call.sent_at, connection.progress_at)
+                decision = retry.on_silence(now, is_alive=is_alive, progress_at=progress_at)
+                leaves = type(decision) is not ExtendAttempt and retry.leaves_connection
+            # A cancelled call stays until its member has proved to be alive or silent.
+            if type(decision) is ExtendAttempt and not (is_alive and call.future.done()):
                 call.attempt_deadline = decision.attempt_deadline
                 continue
             del waiters[request_id]
-            if not is_alive:
+            if leaves:
                 self._avoid(connection)
                 link.retire(connection)
             self._execute(call, decision, now)

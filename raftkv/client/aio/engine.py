@@ -151,7 +151,7 @@ class AsyncNativeEngine(AsyncBaseEngine[AsyncNativeDispatcher]):
     def _new_watches(self, dispatcher: AsyncNativeDispatcher) -> "Watches":
         from raftkv.client.aio.watch import AsyncWatches
 
-        return AsyncWatches(self.cluster_view, self.options)
+        return AsyncWatches(self.cluster_view, self.options, dispatcher.start_probes)
 
     def _new_renewer(self, dispatcher: AsyncNativeDispatcher) -> AsyncClosingRenewer:
         from raftkv.client.aio.lease_keepalive import AsyncLeaseRenewer

@@ -56,11 +56,12 @@ class Link:
         self._opening: Connection | None = None
         self._task: asyncio.Task[None] | None = None
         self._loop = asyncio.get_running_loop()
+        self._connect_timeout_s = 0.0
         self._closed = False
 
     @property
     def member_id(self) -> NodeId:
-        """The id of the member at this address, or NO_NODE while there is no connection."""
+        """The id of the member on the current connection, or NO_NODE while there is no connection."""
         connection = self.connection
         if connection is None or connection.wire.handshake is None:
             return NO_NODE
@@ -76,7 +77,7 @@ class Link:
             if connection.waiters:
                 connection.ping()
 
-    def submit(self, call: AsyncCall, now: float) -> None:
+    def submit(self, call: AsyncCall, now: float, connect_timeout_s: float) -> None:
         """Send the call, or queue it until a connection is usable."""
         connection = self.connection
         if connection is not None and connection.usable:
@@ -84,10 +85,9 @@ class Link:
                 connection.send(call, now)
                 return
             # A half-open connection looks like an idle one: a firewall may have dropped it without notice.
-            connection.mark_suspect()
-            connection.timers.append(
-                self._loop.call_later(self._options.connect_timeout_s, self._close_if_unusable, connection)
-            )
+            connection.mark_suspect(max(connect_timeout_s, self._options.connect_timeout_s))
+        # The calls in the queue share one attempt to connect, which takes the longest of their times.
+        self._connect_timeout_s = max(connect_timeout_s, self._connect_timeout_s if self.queue else 0.0)
         self.queue.append(call)
         self._connect_if_needed()
 
@@ -140,7 +140,7 @@ class Link:
     async def _connect(self) -> None:
         connection = self._opening = Connection(self, self._dispatcher.new_wire(), self._options)
         try:
-            await connection.open(self.address)
+            await connection.open(self.address, self._connect_timeout_s)
         except RaftKVError as error:
             self._task = self._opening = None
             self._dispatcher.on_link_failed(self._take_queue(), error)
@@ -154,8 +154,3 @@ class Link:
     def _take_queue(self) -> list[AsyncCall]:
         calls, self.queue = self.queue, []
         return calls
-
-    def _close_if_unusable(self, connection: Connection) -> None:
-        """Close a suspect connection if the member has not answered the ping."""
-        if not connection.usable:
-            connection.close()

@@ -11,7 +11,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections import deque
 from contextlib import suppress
-from typing import Any, AsyncIterator, Final, Iterator
+from typing import Any, AsyncIterator, Callable, Final, Iterator
 
 from raftkv.client.aio.connection import MemberConnection
 from raftkv.client.aio.home_loop import PARENT_LOOP, check_loop, is_over, running_loop
@@ -355,7 +355,8 @@ class Watches(ABC):
 class AsyncWatches(Watches):
     """The watches on a raftkv cluster. A task keeps a connection open for as long as there is a watch."""
 
-    def __init__(self, cluster_view: ClusterView, options: Options) -> None:
+    def __init__(self, cluster_view: ClusterView, options: Options, start_probes: Callable[[], None]) -> None:
+        self._start_probes = start_probes
         self._cluster_view = cluster_view
         self._options = options
         self._loop = asyncio.get_running_loop()
@@ -413,16 +414,16 @@ class AsyncWatches(Watches):
 
     async def _run(self) -> None:
         """Connect to one member after another and serve the watches there, until no watch is left."""
-        selector = MemberSelector(self._cluster_view, draw)
+        selector = MemberSelector(self._cluster_view, draw, self._options.attempt_timeout_s)
         while self._watches:
             address, pause_s = selector.choose(self._loop.time())
             if pause_s:
+                self._start_probes()
                 await asyncio.sleep(pause_s)
             connection = _WatchConnection(self, self._options)
             try:
-                await connection.open(address)
-                assert connection.wire.handshake is not None, "the connection is greeted"
-                self._cluster_view.on_handshake(address, connection.wire.handshake)
+                await connection.open(address, selector.connect_timeout_s(address))
+                self._cluster_view.on_handshake(address, connection.handshake, connection.route.round_trip_s)
             except RaftKVError as error:
                 connection.close()
                 self._on_failed(selector, address, error)
@@ -443,7 +444,7 @@ class AsyncWatches(Watches):
 
     async def _keep_alive(self, connection: _WatchConnection, selector: MemberSelector) -> RaftKVError:
         """Ping the member when it is silent, until the connection ends. Returns the reason."""
-        every_s = self._options.attempt_timeout_s
+        every_s = max(self._options.attempt_timeout_s, connection.route.round_trip_s)
         while not connection.closed.done():
             waited_since = self._loop.time()
             await asyncio.wait([connection.closed], timeout=every_s)

@@ -1,9 +1,11 @@
 """The client's view of the cluster: the addresses of its members, the leader, and which addresses to avoid. No I/O.
 
-A member has two kinds of addresses: endpoints that the client was given, and the address that the member advertises.
-They may differ, for example with published container ports. Once a handshake has shown that an endpoint leads to a
-member, that endpoint is preferred to the advertised address. An address that has failed is tried last for a while,
-longer after each failure, but is never dropped. retry.py uses this view to route each call.
+An address is not a member. Behind a load balancer it leads to another member at each connect, so only a connection
+knows who answers, and this view only says where to try first. The addresses that members advertise may be unreachable
+from here, or lead to something else. So a call uses one only if the client is in the members' network, or a probe has
+met the cluster there. A probe is a handshake in the background, for which no call waits.
+
+An address that has failed is tried last, but is never dropped. retry.py uses this view to route each call.
 """
 
 from typing import Any, Final, Mapping, NamedTuple, Sequence
@@ -21,6 +23,18 @@ UNREACHABLE_PENALTY_S: Final = 1.0
 UNREACHABLE_PENALTY_S_MAX: Final = 10.0
 REFUSAL_PENALTY_S: Final = 1.0
 MISMATCH_PENALTY_S: Final = 30.0
+SLOW_FAILURES: Final = frozenset({causes.TIMED_OUT, causes.NO_ANSWER, causes.NO_ROUTE, causes.UNKNOWN_HOST})
+"""Finding out that an address still fails for one of these causes can take a whole timeout."""
+
+ROUND_TRIPS: Final = 3
+"""One step takes up to this many round trips: TCP with TLS, or a request and then a ping."""
+GROWTH_MAX: Final = 4
+"""Once the cluster was reached, the time to connect grows only by this factor, because it delays recovery."""
+
+# While calls are forwarded, the pause between probes doubles. A short program finishes before the first one.
+PROBE_PAUSE_S: Final = 2.0
+PROBE_PAUSE_S_MAX: Final = 60.0
+OUTAGE_PROBE_PAUSE_S: Final = 1.0
 
 
 def parse_endpoints(endpoints: str | Sequence[str]) -> tuple[str, ...]:
@@ -118,17 +132,30 @@ class Handshake(NamedTuple):
     session_ttl_s: float
     request_bytes_ceiling: int = 0
     """`request_bytes_max` can rise up to this while the connection is open. 0 for members before 0.3.2."""
+    forwards_control: bool = False
+    """Whether the member forwards changes of the membership and of the leader. Members up to 0.5.0 do not."""
 
 
-class _Health:
-    """The recent failures of one address."""
+class Route:
+    """What connections to one address have shown."""
 
-    __slots__ = ("bad_until", "failures", "unreachable")
+    __slots__ = ("bad_until", "fails_slowly", "failures", "member_id", "round_trip_s", "unreachable")
 
-    def __init__(self) -> None:
+    def __init__(self, member_id: NodeId = NO_NODE, round_trip_s: float = 0.0) -> None:
+        self.member_id = member_id
+        """The member of the latest handshake. Other connections to the address may lead to other members."""
+        self.round_trip_s = round_trip_s
+        """The time of the latest greeting. A connection lowers it when an answer is faster."""
+        self.forget_failures()
+
+    def forget_failures(self) -> None:
         self.bad_until = 0.0
         self.failures = 0
         self.unreachable = False
+        self.fails_slowly = False
+
+
+_UNTRIED: Final = Route()
 
 
 class Replacement:
@@ -153,17 +180,27 @@ class ClusterView:
         self._versions: dict[NodeId, str] = {}
         self._cluster_id = 0
         self._cluster_name = ""
-        self._member_of: dict[str, NodeId] = {}
-        self._health: dict[str, _Health] = {}
+        self._routes: dict[str, Route] = {}
+        self._in_use = _UNTRIED  # the route that has answered last
+        self._shares_network = False  # whether this client has an address in common with what the members advertise
+        self._probes: list[str] = []
+        self._sought_leader: NodeId = NO_NODE
+        self._probe_pause_s = PROBE_PAUSE_S
+        self._probed_at = self._outage_probed_at = float("-inf")
 
     def learn_from(self, other: "ClusterView") -> None:
         """Add what another view knows of the cluster and its members. Another thread may be changing `other`."""
         self._cluster_id = self._cluster_id or other._cluster_id
         self._cluster_name = self._cluster_name or other._cluster_name
         self.members = other.members.copy() | self.members
+        self._shares_network |= other._shares_network
+        for address, known in other._routes.copy().items():
+            if address not in self._routes:
+                route = self._routes[address] = Route(known.member_id, known.round_trip_s)
+                route.unreachable = route.fails_slowly = known.fails_slowly
         if other.was_reached and not self.was_reached:
             self.was_reached = True
-            self._member_of = other._member_of.copy()
+            self._in_use = Route(round_trip_s=other._in_use.round_trip_s)
             self.leader_id = other.leader_id
 
     def are_members_since(self, version: Version) -> bool:
@@ -173,7 +210,7 @@ class ClusterView:
 
     # Updates from handshakes, hints and failures.
 
-    def on_handshake(self, address: str, handshake: Handshake) -> None:
+    def on_handshake(self, address: str, handshake: Handshake, round_trip_s: float = 0.0) -> Route:
         """Record a handshake. Raises ClusterMismatch if the client has talked to a different cluster before."""
         if self._cluster_id and handshake.cluster_id and handshake.cluster_id != self._cluster_id:
             self.replacement.is_suspected = True
@@ -187,8 +224,7 @@ class ClusterView:
         self.was_reached = True
         # Replace the dict instead of changing it, because other threads may be iterating over it.
         self._versions = {**self._versions, handshake.member_id: handshake.version}
-        self._member_of[address] = handshake.member_id
-        self._health.pop(address, None)
+        route = self._in_use = self._on_met(address, handshake.member_id, round_trip_s)
         self.on_hint(handshake.leader, handshake.members)
         leader_name = "unknown" if handshake.leader is None else handshake.leader.name
         debug(
@@ -199,6 +235,19 @@ class ClusterView:
             handshake.cluster_name,
             leader_name,
         )
+        return route
+
+    def _on_met(self, address: str, member_id: NodeId, round_trip_s: float) -> Route:
+        route = self._routes.setdefault(address, Route())
+        route.member_id, route.round_trip_s = member_id, round_trip_s
+        route.forget_failures()
+        return route
+
+    def on_answer(self, address: str) -> None:
+        """A connection to this address works, even if another one has failed since its handshake."""
+        route = self._in_use = self._routes.get(address, _UNTRIED)
+        if route.unreachable:
+            route.forget_failures()
 
     def on_hint(self, leader: Peer | None, members: Sequence[Peer]) -> None:
         """Record the leader and the members that a member has named. `leader` is None during an election."""
@@ -211,30 +260,33 @@ class ClusterView:
         """Record the members that a member has named, without changing the known leader."""
         if members:
             self.members = {peer.id: peer for peer in members}
+            self._shares_network |= not set(self.endpoints).isdisjoint(self._advertised())
 
     def on_refusal(self, address: str, now: float) -> None:
         """The member answered that it cannot serve (no quorum, shutting down): try it last for a while."""
-        health = self._health.setdefault(address, _Health())
-        health.bad_until, health.unreachable = now + REFUSAL_PENALTY_S, False
+        route = self._routes.setdefault(address, Route())
+        route.bad_until, route.unreachable, route.fails_slowly = now + REFUSAL_PENALTY_S, False, False
         self._forget_leader_at(address)
 
-    def on_unreachable(self, address: str, now: float) -> None:
+    def on_unreachable(self, address: str, now: float, cause: str = "") -> None:
         """The member did not answer, or its connection was lost: try it last for a while, twice as long each time.
 
-        Every call on a lost connection reports the failure, but it is counted only once.
+        After one of the SLOW_FAILURES it stays last until it has answered. Every call on a lost connection reports the
+        failure, but it is counted only once.
         """
-        health = self._health.setdefault(address, _Health())
+        route = self._routes.setdefault(address, Route())
+        route.fails_slowly = cause in SLOW_FAILURES
         self._forget_leader_at(address)
-        if health.unreachable and now < health.bad_until:
+        if route.unreachable and now < route.bad_until:
             return
-        penalty_s = min(UNREACHABLE_PENALTY_S_MAX, UNREACHABLE_PENALTY_S * 2 ** min(health.failures, 8))
-        health.failures += 1
-        health.bad_until, health.unreachable = now + penalty_s, True
+        penalty_s = min(UNREACHABLE_PENALTY_S_MAX, UNREACHABLE_PENALTY_S * 2 ** min(route.failures, 8))
+        route.failures += 1
+        route.bad_until, route.unreachable = now + penalty_s, True
 
     def on_mismatch(self, address: str, now: float) -> None:
         """The address belongs to another cluster."""
-        health = self._health.setdefault(address, _Health())
-        health.bad_until, health.unreachable = now + MISMATCH_PENALTY_S, True
+        route = self._routes.setdefault(address, Route())
+        route.bad_until, route.unreachable = now + MISMATCH_PENALTY_S, True
 
     def _forget_leader_at(self, address: str) -> None:
         if self.leader_id != NO_NODE and address in self.addresses_of(self.leader_id):
@@ -243,47 +295,111 @@ class ClusterView:
     @property
     def is_silent(self) -> bool:
         """Whether a call has failed at some address, and no leader is known."""
-        return self.leader_id == NO_NODE and bool(self._health)
+        return self.leader_id == NO_NODE and any(route.bad_until for route in self._routes.copy().values())
 
     # Where to send calls.
 
     def addresses_of(self, member_id: NodeId) -> list[str]:
         """The addresses of this member, the preferred one first."""
-        found = [address for address in self.endpoints if self._member_of.get(address) == member_id]
+        found = [address for address in self.endpoints if self.member_at(address) == member_id != NO_NODE]
         peer = self.members.get(member_id)
         if peer is not None and peer.address and peer.address not in found:
             found.append(peer.address)
         return found
 
     def member_at(self, address: str) -> NodeId:
-        """The member that answered at this address, or NO_NODE."""
-        return self._member_of.get(address, NO_NODE)
+        """The member that has answered last at this address, or NO_NODE."""
+        return self._routes.get(address, _UNTRIED).member_id
 
     def has_member_at(self, address: str) -> bool:
         """Whether a current member of this client's cluster has answered at this address, or advertises it."""
         return self.member_at(address) in self.members or any(peer.address == address for peer in self.members.values())
 
-    def is_unreachable(self, address: str, now: float) -> bool:
-        health = self._health.get(address)
-        return health is not None and health.unreachable and now < health.bad_until
+    def may_be_balancer(self, address: str) -> bool:
+        """Whether a new connection may lead to another member, because the address is not that of exactly one."""
+        return sum(peer.address == address for peer in self.members.values()) != 1
 
-    def unknown_endpoints(self, now: float) -> list[str]:
-        """Endpoints that have neither answered nor failed: any member may be there."""
-        return [a for a in self.endpoints if a not in self._member_of and not self.is_unreachable(a, now)]
+    def is_unreachable(self, address: str, now: float) -> bool:
+        route = self._routes.get(address, _UNTRIED)
+        return route.fails_slowly or (route.unreachable and now < route.bad_until)
+
+    def is_usable(self, address: str) -> bool:
+        """Whether calls may go to this endpoint or advertised address."""
+        return self._shares_network or address in self.endpoints or self.member_at(address) != NO_NODE
+
+    def ways_to_leader(self, now: float, attempt_timeout_s: float) -> list[str]:
+        """The addresses at which the leader was met, and those at which it may be.
+
+        On a slow network only the former count: a further handshake costs far more than the hop from a follower.
+        """
+        if self.leader_id == NO_NODE:
+            return []
+        ways = self.addresses_of(self.leader_id)
+        if self.network_s() <= attempt_timeout_s:
+            advertised = self._advertised()
+            ways += [a for a in self.endpoints if self.member_at(a) == NO_NODE and a not in advertised]
+        else:
+            ways = [address for address in ways if self.member_at(address) == self.leader_id]
+        return [address for address in ways if self.is_usable(address) and not self.is_unreachable(address, now)]
 
     def candidates(self, now: float) -> list[str]:
-        """All addresses in the order to try: endpoints, then advertised addresses; those that failed recently last."""
-        met = {self._member_of[address] for address in self.endpoints if address in self._member_of}
-        addresses = list(self.endpoints)
-        for peer in self.members.values():
-            if peer.id not in met and peer.address and peer.address not in addresses:
-                addresses.append(peer.address)
-        bad_until = {address: self._bad_until(address, now) for address in addresses}
-        return sorted(addresses, key=bad_until.__getitem__)
+        """All usable addresses in the order to try: endpoints, then advertised ones; those that have failed last."""
 
-    def _bad_until(self, address: str, now: float) -> float:
-        health = self._health.get(address)
-        return health.bad_until if health is not None and health.bad_until > now else 0.0
+        def rank(address: str) -> tuple[bool, float]:
+            route = self._routes.get(address, _UNTRIED)
+            return route.fails_slowly, route.bad_until if route.fails_slowly or route.bad_until > now else 0.0
+
+        return sorted(filter(self.is_usable, self._addresses()), key=rank)
+
+    def _advertised(self) -> list[str]:
+        return [peer.address for peer in self.members.values() if peer.address]
+
+    def _addresses(self) -> list[str]:
+        return list(dict.fromkeys((*self.endpoints, *self._advertised())))
+
+    # How long to wait.
+
+    def network_s(self, address: str = "") -> float:
+        """The time that the network needs for one step. Without a measurement there, that of the address in use."""
+        route = self._routes.get(address, _UNTRIED)
+        return ROUND_TRIPS * (self._in_use if route.member_id == NO_NODE else route).round_trip_s
+
+    def connect_timeout_s(self, address: str, timeout_min_s: float, timeouts: int) -> float:
+        """The time to connect, and then again to be greeted, after this many timeouts at the address in a row."""
+        # An address that has answered before is more likely down than far, so its time grows more slowly.
+        growth = max(1, timeouts * (GROWTH_MAX if self.member_at(address) == NO_NODE else 2))
+        return max(self.network_s(address), timeout_min_s * (min(growth, GROWTH_MAX) if self.was_reached else growth))
+
+    # Probes.
+
+    def on_forwarded(self, now: float) -> None:
+        """A call is forwarded. Now and then, probe all addresses: the leader may be reachable, or have changed."""
+        if self._sought_leader != self.leader_id:
+            self._sought_leader, self._probed_at, self._probe_pause_s = self.leader_id, now, PROBE_PAUSE_S
+        elif now >= self._probed_at + self._probe_pause_s:
+            self._probed_at, self._probe_pause_s = now, min(2 * self._probe_pause_s, PROBE_PAUSE_S_MAX)
+            self._probes = self._addresses()
+
+    def on_all_failed(self, now: float) -> None:
+        """No usable address has served a call or a watch, so probe the others."""
+        others = [address for address in self._addresses() if not self.is_usable(address)]
+        if others and now >= self._outage_probed_at + OUTAGE_PROBE_PAUSE_S:
+            self._outage_probed_at, self._probes = now, others
+
+    def take_probes(self, timeout_min_s: float) -> list[tuple[str, float]]:
+        """The addresses to probe now, each with its time to connect.
+
+        A probe does not log in, because anything may answer. Only its success is reported, to `on_probed`.
+        """
+        probes, self._probes = self._probes, []
+        return [(address, self.connect_timeout_s(address, timeout_min_s, GROWTH_MAX)) for address in probes]
+
+    def on_probed(self, address: str, handshake: Handshake, round_trip_s: float) -> None:
+        """A probe was greeted. Another cluster at this address says nothing about the client's own."""
+        if handshake.cluster_id == self._cluster_id != 0:
+            self._on_met(address, handshake.member_id, round_trip_s)
+            if handshake.leader is not None:
+                self.on_hint(handshake.leader, handshake.members)
 
 
 def hint_of(error: RaftKVError) -> tuple[Peer | None, list[Peer]]:

@@ -23,6 +23,7 @@ from raftkv.wire.protocol import (
     PING,
     PREFACE,
     PROTOCOL_VERSION,
+    WITH_PROGRESS,
     hello_options,
     new_packer,
 )
@@ -30,7 +31,10 @@ from raftkv.wire.status import Greeting
 
 ANSWER_BYTES_MAX: Final = 64 * 1024 * 1024
 HELLO_ID: Final = 1
+"""After the greeting, an answer with this id says that the member is receiving a large request."""
 LOGIN_ID: Final = 2
+TRANSFER_BYTES_MIN: Final = 512
+"""A read of this size is progress of a transfer. It fits into any TCP segment, and exceeds many answers to pings."""
 READ_BYTES: Final = 64 * 1024
 """The size of a socket read. From 128 KiB on, glibc would map a new buffer for each read, with three system calls."""
 LOGIN_TIMEOUT_S: Final = 10.0
@@ -94,7 +98,9 @@ class ClientProtocol:
         """The first bytes of a connection."""
         session_id = None if self.session is None else self.session.id
         options = hello_options(cluster_name=self._cluster_name, session=session_id, client=self.client_name)
-        return PREFACE + bytes(self.pack((HELLO_ID, timeout_ms(timeout_s), builders.hello(options))))
+        return PREFACE + bytes(
+            self.pack((HELLO_ID, timeout_ms(timeout_s), builders.hello(options | {WITH_PROGRESS: True})))
+        )
 
     def request(self, command: Command, timeout_s: float) -> tuple[int, bytes]:
         """Number and encode a request. Raises KeyTooLarge, ValueTooLarge or RequestTooLarge before anything is sent.
@@ -157,6 +163,9 @@ class ClientProtocol:
                 del messages[position:]
                 break
         while self.handshake is None and messages:
+            if self._greeted is not None and messages[0][0] == HELLO_ID:
+                del messages[0]  # the member has received a part of the login
+                continue
             opened = self._on_greeted if self._greeted is None else self._on_logged_in
             if not opened(*messages.pop(0)):
                 messages.clear()  # no request was sent before the greeting
@@ -289,6 +298,7 @@ def parse_handshake(mapping: Greeting) -> Handshake:
         value_bytes_max=int(limits.get("value_bytes_max", request_bytes_max)),
         session_ttl_s=int(limits.get("session_ttl_ms", DEFAULT_TTL_S * 1000)) / 1000,
         request_bytes_ceiling=int(limits.get("request_bytes_ceiling", 0)),
+        forwards_control=mapping.get("forwards_control") is True,
     )
 
 

@@ -3,7 +3,9 @@
 A dispatcher reports the outcome of each attempt to an `on_*` method, with the current time, and gets the next
 Decision: Send, ExtendAttempt, Wait or Stop. Both clients and the simulator run this code. The rules:
 - After a leader hint or `no_quorum`, the next attempt follows at once. During an election the call waits 10 to 50 ms.
-- If a member does not answer within the attempt timeout, the call moves on to another member.
+- A request for the leader goes there if a way is at hand. Otherwise the member of its connection forwards it.
+- If a member does not answer within the attempt timeout, the call moves on to another member. That time follows the
+  measured round trip, grows after timeouts, and does not run while data is transferred.
 - A write that was sent and not answered is "uncertain". It is retried only in a session (dissertation 6.3), and
   otherwise ends with OutcomeUnknown.
 - An attempt that the call's deadline cuts short does not replace a member's earlier answer in the call's error.
@@ -16,10 +18,10 @@ import os
 from typing import Callable, Final, Mapping, NamedTuple, TypeAlias
 
 from raftkv.client.sansio.debug_log import debug
-from raftkv.client.sansio.endpoints import ClusterView, hint_of
+from raftkv.client.sansio.endpoints import ClusterView, Handshake, hint_of
 from raftkv.client.sansio.session import ENDS_SESSION, ClientSession
 from raftkv.client.sansio.tracing import RetryListener
-from raftkv.common.units import NO_NODE, NodeId
+from raftkv.common.units import NO_NODE
 from raftkv.errors import (
     ClusterMismatch,
     Compacted,
@@ -51,7 +53,8 @@ LEADER_READ: Final = 4
 WRITE_WITHOUT_SESSION: Final = 5
 """A write without a session: repeated only after a refusal."""
 CONTROL: Final = 6
-"""A request to the leader that is neither written to the log nor forwarded."""
+"""A change of the membership or of the leader. It is repeated only after a refusal."""
+_FOR_LEADER: Final = (WRITE, LEADER_READ, WRITE_WITHOUT_SESSION, CONTROL)
 
 
 STALE_LOGINS: Final = frozenset({"auth_old_revision", "user_empty"})
@@ -67,12 +70,11 @@ may only have met a stray endpoint during an outage.
 
 
 class Send(NamedTuple):
-    """Send the command to this address. Connect by `connect_deadline`, and expect the answer by `attempt_deadline`."""
+    """Send the command to this address, and expect the answer by `attempt_deadline`."""
 
     address: str
-    forward: bool
-    """Ask this member to forward the command to the leader, which cannot be reached from here."""
-    connect_deadline: float
+    connect_timeout_s: float
+    """If a connection is needed: the time to open it, and then again to be greeted."""
     attempt_deadline: float
 
 
@@ -283,6 +285,8 @@ ATTEMPT_TIMEOUT_S_MAX: Final = 1.0
 BACKOFF_S_MIN: Final = 0.010
 BACKOFF_S_MAX: Final = 0.050
 ROUND_BACKOFF_S_MAX: Final = 0.500
+UNSERVED_S_MAX: Final = 0.25
+"""Behind a balancer, a call reconnects once its member has been unable to serve for longer than a quick election."""
 LOGINS_MAX: Final = 3
 START_S_MAX: Final = 30.0
 """How long a call may take while the cluster is just starting."""
@@ -331,20 +335,25 @@ class Retry:
         "_attempt_timeout_s",
         "_awaits_start",
         "_cluster_view",
+        "_connect_timeouts",
         "_draw",
         "_errors",
         "_hops",
         "_kind",
         "_listener",
         "_logins",
+        "_may_forward",
         "_mismatches",
         "_rounds",
         "_session",
+        "_silences",
         "_started_at",
         "_timeout_s",
+        "_unserved_since",
         "_visited",
         "current",
         "deadline",
+        "leaves_connection",
         "reached",
         "uncertain",
     )
@@ -370,6 +379,8 @@ class Retry:
         """An attempt of a write was sent, and its outcome is not known."""
         self.reached = False
         """At least one member was reached."""
+        self.leaves_connection = False
+        """After `on_refused` or `on_silence`: the dispatcher must replace its connections to that address."""
         self._cluster_view = cluster_view
         self._kind = kind
         self._started_at = now
@@ -382,7 +393,16 @@ class Retry:
         self._errors: dict[str, RaftKVError] = {}
         self._visited: set[str] = set()
         self._mismatches: dict[str, ClusterMismatch] = {}
-        self._rounds = self._hops = self._logins = 0
+        self._connect_timeouts: dict[str, int] = {}
+        self._unserved_since: dict[str, float] = {}
+        self._may_forward = kind in _FOR_LEADER  # whether the attempt's member can, and was not asked to
+        self._rounds = self._hops = self._logins = self._silences = 0
+
+    def attempt_s(self, address: str) -> float:
+        """How long the member at this address may be silent."""
+        # Members up to 0.5.0 are silent while they receive a large request, so repeated silence doubles the time.
+        growth = 1 << max(0, self._silences - 1)
+        return growth * max(self._attempt_timeout_s, self._cluster_view.network_s(address))
 
     # Events.
 
@@ -394,7 +414,7 @@ class Retry:
         """Record a first attempt that the dispatcher made without a Retry, on the leader's connection."""
         self.reached = True
         self._visited.add(address)
-        self.current = Send(address, False, attempt_deadline, attempt_deadline)
+        self.current = Send(address, 0.0, attempt_deadline)
 
     def move_to_session(self, session: ClientSession) -> None:
         """Continue a write under another session. It must not be uncertain."""
@@ -402,7 +422,7 @@ class Retry:
         self._session = session
 
     def on_connected(self, now: float) -> Decision:
-        """The handshake is complete. A request for the leader is redirected if the handshake named another leader."""
+        """The handshake is complete. A request for the leader is redirected if there is a more direct way."""
         current = self._current_attempt()
         self.reached = True
         if now >= self.deadline:
@@ -411,14 +431,22 @@ class Retry:
         leader_id = self._cluster_view.leader_id
         if leader_id != NO_NODE:
             self._note_cluster_started(now)
-        misplaced = (
-            self._kind in (WRITE, LEADER_READ, WRITE_WITHOUT_SESSION, CONTROL)
-            and leader_id != NO_NODE
-            and not current.forward
-        )
-        if misplaced and self._cluster_view.member_at(current.address) != leader_id:
+            self._connect_timeouts.clear()
+        is_at_follower = self._kind in _FOR_LEADER and self._cluster_view.member_at(current.address) != leader_id
+        if is_at_follower and self._way_to_leader(now):
+            self._visited.discard(current.address)  # it can still forward
             return self._next_attempt(now)
-        return self._send(now, current.address, current.forward)
+        return self._send(now, current.address)
+
+    def on_sending(self, now: float, handshake: Handshake) -> bool:
+        """The command is about to be sent on a connection with this handshake. Returns whether it is forwarded."""
+        can_forward = handshake.forwards_control if self._kind == CONTROL else self._kind in _FOR_LEADER
+        # While no leader is known, the plain request gets either its answer or a hint.
+        is_forwarded = can_forward and self._cluster_view.leader_id not in (NO_NODE, handshake.member_id)
+        self._may_forward = can_forward and not is_forwarded
+        if is_forwarded:
+            self._cluster_view.on_forwarded(now)
+        return is_forwarded
 
     def on_unreachable(self, now: float, error: RaftKVError) -> Decision:
         """The connection or its handshake failed, so the command was not sent."""
@@ -431,7 +459,10 @@ class Retry:
         if self._awaits_start and not self._cluster_view.members:
             is_starting = is_starting_here(address, error)
             self.deadline = self._started_at + START_S_MAX if is_starting else min(self.deadline, now + self._timeout_s)
-        self._cluster_view.on_unreachable(address, now)
+        cause = causes.cause_of(error)
+        if cause == causes.TIMED_OUT:
+            self._connect_timeouts[address] = self._connect_timeouts.get(address, 0) + 1
+        self._cluster_view.on_unreachable(address, now, cause)
         return self._next_attempt(now)
 
     def on_lost(self, now: float, error: RaftKVError) -> Decision:
@@ -439,29 +470,39 @@ class Retry:
         address = self._current_attempt().address
         self.reached = True
         self._record_failure(now, address, error)
-        self._cluster_view.on_unreachable(address, now)
+        self._cluster_view.on_unreachable(address, now, causes.cause_of(error))
         return self._after_uncertain(now, error)
 
-    def on_silence(self, now: float, *, is_alive: bool) -> Decision:
+    def on_silence(self, now: float, *, is_alive: bool, progress_at: float = float("-inf")) -> Decision:
         """The attempt's deadline has passed.
 
         `is_alive` says that the member has sent something else recently, so it is working and only the request is slow.
+        `progress_at` is when the request was sent, or a transfer on its connection has last made progress.
         """
-        current = self._current_attempt()
+        address = self._current_attempt().address
         self.reached = True
+        if is_alive and self._kind == LONG_READ:
+            self._silences = 0  # a wait can outlast many failures that have nothing to do with each other
+        attempt_s = self.attempt_s(address)
         if is_alive and (self._kind == LONG_READ or now < (self._started_at + self.deadline) / 2):
             # A large range may take longer than one attempt. Half of the call's time is kept for another member.
-            return ExtendAttempt(min(self.deadline, now + self._attempt_timeout_s))
+            return ExtendAttempt(min(self.deadline, now + attempt_s))
+        if progress_at + attempt_s > now + BACKOFF_S_MIN:
+            return ExtendAttempt(min(self.deadline, progress_at + attempt_s))
         error = no_answer_error(is_alive)
-        self._record_failure(now, current.address, error)
+        self._record_failure(now, address, error)
+        self.leaves_connection = not is_alive or self._cluster_view.may_be_balancer(address)
         if not is_alive:
-            self._cluster_view.on_unreachable(current.address, now)
+            self._silences += 1
+            self._cluster_view.on_unreachable(address, now, causes.NO_ANSWER)
         return self._after_uncertain(now, error)
 
     def on_refused(self, now: float, error: RaftKVError) -> Decision:
         """The member answered with an error."""
-        self.reached = True
-        self._record_error(self._current_attempt().address, error)
+        address = self._current_attempt().address
+        self.reached, self.leaves_connection = True, False
+        self._record_error(address, error)
+        self._cluster_view.on_answer(address)
         if self._awaits_start and had_no_leader(error):
             self.deadline = self._started_at + START_S_MAX
         else:
@@ -484,7 +525,7 @@ class Retry:
         if now >= self.deadline:
             return self._expired(now)
         self._log_retry(now, current.address)
-        return self._send(now, current.address, current.forward)
+        return self._send(now, current.address)
 
     def on_outdated_limits(self, now: float) -> Decision:
         """The request was not sent, because it exceeds a size limit from a handshake that is older than the call.
@@ -493,7 +534,7 @@ class Retry:
         limits.
         """
         current = self._current_attempt()
-        return self._expired(now) if now >= self.deadline else self._send(now, current.address, current.forward)
+        return self._expired(now) if now >= self.deadline else self._send(now, current.address)
 
     def on_wait_over(self, now: float) -> Decision:
         """The pause that a Wait asked for is over."""
@@ -512,13 +553,22 @@ class Retry:
     # Reactions to refusals.
 
     def _on_not_leader(self, now: float, error: RaftKVError) -> Decision:
+        address = self._current_attempt().address
         leader, members = hint_of(error)
         self._cluster_view.on_hint(leader, members)
+        # This member is in touch with a quorum, so longer waits for silent ones would only delay the call.
+        self._connect_timeouts.clear()
         if leader is None:
+            self._note_unserved(now)
             return self._after_uncertain(now, error) if error.may_have_happened else self._back_off(now)
         # Follow the newest hint, even if this call has already asked that member.
         self._visited.difference_update(self._cluster_view.addresses_of(leader.id))
-        self._visited.add(self._current_attempt().address)
+        if self._may_forward:
+            self._visited.discard(address)
+        else:
+            self._visited.add(address)
+            # An older member does not forward such a request, but the next connection may lead to the leader.
+            self.leaves_connection = self._kind == CONTROL and self._cluster_view.may_be_balancer(address)
         return self._after_uncertain(now, error) if error.may_have_happened else self._next_attempt(now)
 
     def _on_cannot_serve(self, now: float, error: RaftKVError) -> Decision:
@@ -527,6 +577,7 @@ class Retry:
         leader, members = hint_of(error)
         self._cluster_view.on_members(members)
         self._cluster_view.on_refusal(address, now)
+        self._note_unserved(now)
         if leader is not None and leader.id != self._cluster_view.member_at(address):
             self._cluster_view.on_hint(leader, members)
         return self._after_uncertain(now, error) if error.may_have_happened else self._next_attempt(now)
@@ -576,6 +627,14 @@ class Retry:
             self._awaits_start = False
             self.deadline = min(self.deadline, now + self._timeout_s)
 
+    def _note_unserved(self, now: float) -> None:
+        """The member cannot serve. If that lasts, leave it, because its address may lead to others as well."""
+        address = self._current_attempt().address
+        unserved_s = now - self._unserved_since.setdefault(address, now)
+        if unserved_s >= min(UNSERVED_S_MAX, self._attempt_timeout_s) and self._cluster_view.may_be_balancer(address):
+            del self._unserved_since[address]
+            self.leaves_connection = True
+
     def _after_uncertain(self, now: float, error: RaftKVError) -> Decision:
         """Continue after an attempt that may have done the write, if repeating it is safe."""
         refused = self._stop_if_retry_is_unsafe(now, error)
@@ -603,62 +662,37 @@ class Retry:
         if self._hops > hops_max:
             # Too many redirects without a pause: two members probably name each other as the leader.
             return self._back_off(now)
-        target = self._leader_target(now) or self._any_target(now)
-        if target is None:
+        address = self._way_to_leader(now) or self._first_unvisited(cluster_view.candidates(now))
+        if address is None:
+            cluster_view.on_all_failed(now)
             self._visited.clear()
             self._rounds += 1
             return self._back_off(now)
         if self.current is not None:
-            self._log_retry(now, target[0])
-        return self._send(now, *target)
+            self._log_retry(now, address)
+        return self._send(now, address)
 
-    def _leader_target(self, now: float) -> tuple[str, bool] | None:
-        """The address of the leader or of a member that may reach it, and whether that member has to forward.
-
-        Returns None if no leader is known, if the call does not need it, or if this round has tried all such addresses.
-        """
-        cluster_view = self._cluster_view
-        leader_id = cluster_view.leader_id
-        if leader_id == NO_NODE or self._kind == STALE_READ:
+    def _way_to_leader(self, now: float) -> str | None:
+        """An address that probably leads to the leader, unless this round has tried all, or any member will do."""
+        if self._kind == STALE_READ:
             return None
-        for address in cluster_view.addresses_of(leader_id):
-            if address not in self._visited and not cluster_view.is_unreachable(address, now):
-                return address, False
-        if self._kind not in (WRITE, LEADER_READ, WRITE_WITHOUT_SESSION):
-            return None
-        # An endpoint that has not been tried yet may lead to the leader, which is better than forwarding.
-        for address in cluster_view.unknown_endpoints(now):
-            if address not in self._visited:
-                return address, False
-        return self._relay(now, leader_id)
+        return self._first_unvisited(self._cluster_view.ways_to_leader(now, self._attempt_timeout_s))
 
-    def _relay(self, now: float, leader_id: NodeId) -> tuple[str, bool] | None:
-        """A reachable member that can forward the command to an unreachable leader."""
-        cluster_view = self._cluster_view
-        if any(not cluster_view.is_unreachable(address, now) for address in cluster_view.addresses_of(leader_id)):
-            return None
-        for address in cluster_view.candidates(now):
-            known = cluster_view.member_at(address)
-            relayed = (address + " forward") in self._visited
-            if known not in (NO_NODE, leader_id) and not relayed and not cluster_view.is_unreachable(address, now):
-                return address, True
-        return None
+    def _first_unvisited(self, addresses: list[str]) -> str | None:
+        # An unfinished generator would swallow the exception of a signal handler while it is finalized.
+        unvisited = [address for address in addresses if address not in self._visited]
+        return unvisited[0] if unvisited else None
 
-    def _any_target(self, now: float) -> tuple[str, bool] | None:
-        for address in self._cluster_view.candidates(now):
-            if address not in self._visited:
-                return address, False
-        return None
-
-    def _send(self, now: float, address: str, forward: bool) -> Send:
+    def _send(self, now: float, address: str) -> Send:
         assert now < self.deadline, "nothing is sent after the deadline"
-        self._visited.add(address + " forward" if forward else address)
-        attempt_deadline = min(self.deadline, now + self._attempt_timeout_s)
+        self._visited.add(address)
+        attempt_deadline = min(self.deadline, now + self.attempt_s(address))
         if self._kind in (WRITE_WITHOUT_SESSION, CONTROL):
             # Such a request cannot be retried on another member after a silence, so the attempt gets all of the time.
             attempt_deadline = self.deadline
-        connect_deadline = min(self.deadline, now + self._attempt_timeout_s / 2)
-        self.current = Send(address, forward, connect_deadline, attempt_deadline)
+        timeouts = self._connect_timeouts.get(address, 0)
+        connect_timeout_s = self._cluster_view.connect_timeout_s(address, self._attempt_timeout_s / 2, timeouts)
+        self.current = Send(address, connect_timeout_s, attempt_deadline)
         return self.current
 
     def _back_off(self, now: float) -> Decision:
@@ -741,7 +775,7 @@ class PinnedRetry(Retry):
     No other member can answer it, so it may use all its time to connect, and reconnects once.
     """
 
-    __slots__ = ("_address", "_repeated", "_silences")
+    __slots__ = ("_address", "_repeated", "_silent_attempts")
 
     def __init__(
         self,
@@ -755,20 +789,19 @@ class PinnedRetry(Retry):
         super().__init__(cluster_view, kind, now, deadline, attempt_s, lambda: 0.0)
         self._address = address
         self._repeated = False
-        self._silences = 0  # consecutive attempts in which the member sent nothing
+        self._silent_attempts = 0  # consecutive attempts in which the member sent nothing
 
-    def _send(self, now: float, address: str, forward: bool) -> Send:
+    def _send(self, now: float, address: str) -> Send:
         """There is no other member to try, so connecting may take as long as the whole attempt."""
-        send = super()._send(now, address, forward)
-        self.current = send._replace(connect_deadline=send.attempt_deadline)
+        send = super()._send(now, address)
+        self.current = send._replace(connect_timeout_s=self.attempt_s(address))
         return self.current
 
-    def on_silence(self, now: float, *, is_alive: bool) -> Decision:
+    def on_silence(self, now: float, *, is_alive: bool, progress_at: float = float("-inf")) -> Decision:
         """Tolerate some silence during a long operation, because asking again would restart the operation."""
-        self._silences = 0 if is_alive else self._silences + 1
-        return super().on_silence(
-            now, is_alive=is_alive or (self._kind == LONG_READ and self._silences < SILENT_ATTEMPTS_MAX)
-        )
+        self._silent_attempts = 0 if is_alive else self._silent_attempts + 1
+        is_alive = is_alive or (self._kind == LONG_READ and self._silent_attempts < SILENT_ATTEMPTS_MAX)
+        return super().on_silence(now, is_alive=is_alive, progress_at=progress_at)
 
     def on_lost(self, now: float, error: RaftKVError) -> Decision:
         """An old connection may have been dead for some time, so the member is asked once more on a new one."""
@@ -777,13 +810,13 @@ class PinnedRetry(Retry):
             return decision
         self._repeated = True
         self._log_retry(now, self._address)
-        return self._send(now, self._address, False)
+        return self._send(now, self._address)
 
     def _next_attempt(self, now: float) -> Decision:
         if now >= self.deadline:
             return self._expired(now)
         if self.current is None:
-            return self._send(now, self._address, False)
+            return self._send(now, self._address)
         return Stop(self._errors[self._address])
 
     def _back_off(self, now: float) -> Decision:

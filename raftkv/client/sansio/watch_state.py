@@ -11,10 +11,17 @@ from typing import Any, Callable, Final, Literal, NamedTuple
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.endpoints import ClusterView, hint_of
 from raftkv.client.sansio.protocol import failure_of
-from raftkv.client.sansio.retry import BACKOFF_S_MAX, BACKOFF_S_MIN, REFUSED_LOGINS, ROUND_BACKOFF_S_MAX, STALE_LOGINS
-from raftkv.common.units import NO_NODE, Revision
+from raftkv.client.sansio.retry import (
+    ATTEMPT_TIMEOUT_S_MAX,
+    BACKOFF_S_MAX,
+    BACKOFF_S_MIN,
+    REFUSED_LOGINS,
+    ROUND_BACKOFF_S_MAX,
+    STALE_LOGINS,
+)
+from raftkv.common.units import Revision
 from raftkv.errors import ClusterMismatch, InvalidRequest, ProtocolError, RaftKVError, WatchCompacted
-from raftkv.wire import builders
+from raftkv.wire import builders, causes
 from raftkv.wire.commands import OK, Answer, Command
 from raftkv.wire.control_layouts import WatchStarted
 from raftkv.wire.layouts import WatchCommand, view
@@ -201,12 +208,25 @@ class MemberSelector:
     After a round in which every member has failed, it backs off.
     """
 
-    __slots__ = ("_cluster_view", "_draw", "_mismatches", "_replaced_since", "_rounds", "_visited")
+    __slots__ = (
+        "_attempt_timeout_s",
+        "_cluster_view",
+        "_connect_timeouts",
+        "_draw",
+        "_mismatches",
+        "_replaced_since",
+        "_rounds",
+        "_visited",
+    )
 
-    def __init__(self, cluster_view: ClusterView, draw: Callable[[], float]) -> None:
+    def __init__(
+        self, cluster_view: ClusterView, draw: Callable[[], float], attempt_timeout_s: float = ATTEMPT_TIMEOUT_S_MAX
+    ) -> None:
+        self._attempt_timeout_s = attempt_timeout_s
         self._cluster_view = cluster_view
         self._draw = draw
         self._visited: set[str] = set()
+        self._connect_timeouts: dict[str, int] = {}
         self._mismatches: set[str] = set()
         self._replaced_since: float | None = None
         """Since when another cluster answers at a member's address, and no member has answered."""
@@ -216,14 +236,10 @@ class MemberSelector:
         """The next address, and the seconds to wait before connecting."""
         cluster_view = self._cluster_view
         pause_s = 0.0
-        candidates = cluster_view.candidates(now)
-        if cluster_view.leader_id != NO_NODE:
-            leading = [
-                a for a in cluster_view.addresses_of(cluster_view.leader_id) if not cluster_view.is_unreachable(a, now)
-            ]
-            candidates = [*leading, *candidates]
+        candidates = [*cluster_view.ways_to_leader(now, self._attempt_timeout_s), *cluster_view.candidates(now)]
         fresh = [address for address in candidates if address not in self._visited]
         if not fresh:
+            cluster_view.on_all_failed(now)
             self._visited.clear()
             ceiling_s = min(ROUND_BACKOFF_S_MAX, BACKOFF_S_MAX * 2 ** min(self._rounds, 8))
             pause_s = BACKOFF_S_MIN + (ceiling_s - BACKOFF_S_MIN) * self._draw()
@@ -232,9 +248,15 @@ class MemberSelector:
         self._visited.add(fresh[0])
         return fresh[0], pause_s
 
+    def connect_timeout_s(self, address: str) -> float:
+        """The time to connect to the chosen address, and then again to be greeted."""
+        timeouts = self._connect_timeouts.get(address, 0)
+        return self._cluster_view.connect_timeout_s(address, self._attempt_timeout_s / 2, timeouts)
+
     def on_served(self) -> None:
         """The member serves the watches: the next search starts with all members."""
         self._visited.clear()
+        self._connect_timeouts.clear()
         self._mismatches.clear()
         self._replaced_since = None
         self._rounds = 0
@@ -264,5 +286,8 @@ class MemberSelector:
         elif error.code in STALE_LOGINS:
             self._visited.discard(address)
         elif not error.retryable or error.code == "unreachable":
-            cluster_view.on_unreachable(address, now)
+            cause = causes.cause_of(error)
+            if cause == causes.TIMED_OUT:
+                self._connect_timeouts[address] = self._connect_timeouts.get(address, 0) + 1
+            cluster_view.on_unreachable(address, now, cause)
         return None

@@ -21,14 +21,16 @@ from weakref import ref
 from raftkv.client.options import CONNECTIONS_MAX, Options
 from raftkv.client.process.name_lookup import note_accepting, resolve
 from raftkv.client.process.signal_safe_lock import SignalSafeLock
-from raftkv.client.sansio.endpoints import split_address
-from raftkv.client.sansio.protocol import LOGIN_TIMEOUT_S, READ_BYTES, ClientProtocol
+from raftkv.client.sansio.endpoints import Handshake, Route, split_address
+from raftkv.client.sansio.protocol import HELLO_ID, LOGIN_TIMEOUT_S, READ_BYTES, TRANSFER_BYTES_MIN, ClientProtocol
 from raftkv.client.sansio.requests import draw
 from raftkv.client.sansio.retry import connect_error, connection_lost_error, no_handshake_error
 from raftkv.client.sansio.session import ClientSession
 from raftkv.client.tls import TlsConnector
 from raftkv.errors import ClientClosed, DeadlineExceeded, RaftKVError
 from raftkv.wire.commands import Answer, Command
+
+POLL_S: Final = 0.005
 
 
 def open_socket(address: str, deadline: float, tls: TlsConnector | None = None) -> socket.socket:
@@ -85,17 +87,34 @@ class ConnectionLost(Exception):
 class BlockingConnection:
     """A connection to one member. `open` returns it with the handshake done."""
 
-    __slots__ = ("_is_encrypted", "_socket", "address", "is_idle", "opened_at", "received_at", "retire_at", "wire")
+    __slots__ = (
+        "_is_encrypted",
+        "_socket",
+        "_unsent",
+        "address",
+        "is_idle",
+        "opened_at",
+        "progress_at",
+        "received_at",
+        "retire_at",
+        "route",
+        "wire",
+    )
 
     def __init__(self, address: str, sock: socket.socket, wire: ClientProtocol) -> None:
         self.address = address
         self.wire = wire
         self.opened_at = monotonic()
         self.received_at = monotonic()
+        self.progress_at = 0.0
+        """When the transfer of a large request or answer has last made progress."""
+        self.route = Route()
+        """It has the round-trip time. The dispatcher replaces it with the cluster view's."""
         self.retire_at = float("inf")
         self.is_idle = False
         """Whether the connection can take the next request: it is open, and no answer is outstanding."""
         self._socket = sock
+        self._unsent: bytes | memoryview = b""  # the rest of the request, which `receive` sends
         self._is_encrypted = hasattr(sock, "getpeercert")  # an SSLSocket, recognised without importing ssl
 
     @classmethod
@@ -108,18 +127,22 @@ class BlockingConnection:
         *,
         tls: TlsConnector | None = None,
     ) -> "BlockingConnection":
-        """Connect, do the handshake, and log in. The login may take until `login_deadline`.
+        """Connect by `deadline`, wait as long again for the greeting, and log in. All ends by `login_deadline`.
 
         Raises Unreachable, ClusterMismatch, ProtocolError, or the error of a refused login.
         """
+        step_s = deadline - monotonic()
         try:
             connection = cls(address, open_socket(address, deadline, tls), wire)
         except (OSError, UnicodeError) as error:
             raise connect_error(error) from None
         try:
-            connection._send(wire.greeting(deadline - monotonic()), deadline)
+            deadline = max(deadline, min(login_deadline, monotonic() + step_s))
+            connection._send(wire.greeting(step_s), deadline)
             while wire.handshake is None:
                 connection.receive_all(deadline)
+                if not connection.route.round_trip_s:
+                    connection.route.round_trip_s = connection.received_at - connection.opened_at
                 reply = wire.take_reply()
                 if reply:
                     deadline = max(deadline, min(login_deadline, monotonic() + LOGIN_TIMEOUT_S))
@@ -141,16 +164,23 @@ class BlockingConnection:
             connection.close()
             raise
 
-    def send(self, command: Command, timeout_s: float, deadline: float) -> int:
-        """Send a request and return its id.
+    @property
+    def handshake(self) -> Handshake:
+        """What the member at the other end has said about itself."""
+        assert self.wire.handshake is not None, "an open connection is greeted"
+        return self.wire.handshake
 
-        Raises OSError when the socket is broken, TimeoutError when the member does not read it.
+    def send(self, command: Command, timeout_s: float, deadline: float) -> int:
+        """Send a request and return its id. What the socket has not taken by the deadline is left to `receive`.
+
+        Raises OSError when the socket is broken.
         """
         request_id, frame = self.wire.request(command, timeout_s)
         self.is_idle = False
         data = self.wire.notice() + frame
         if self._is_encrypted or deadline <= monotonic():
-            self._send(data, deadline)
+            self._unsent = memoryview(data)
+            self._flush(deadline)
             return request_id
         # Try a non-blocking send first. The socket nearly always has room, and waiting would take two more system
         # calls.
@@ -161,7 +191,8 @@ class BlockingConnection:
         except BlockingIOError:
             sent = 0
         if sent < len(data):
-            self._send(data[sent:], deadline)
+            self._unsent = memoryview(data)[sent:]
+            self._flush(deadline)
         return request_id
 
     def receive(self, request_id: int, deadline: float) -> Answer | None:
@@ -178,6 +209,8 @@ class BlockingConnection:
                 if answered_id == request_id:
                     self.is_idle = self.wire.broken is None
                     return answer
+                if answered_id == HELLO_ID:
+                    self.progress_at = self.received_at
             if self.wire.broken is not None:
                 raise ConnectionLost(self.wire.broken)
 
@@ -186,6 +219,9 @@ class BlockingConnection:
 
         Raises TimeoutError when nothing arrives in time, another OSError or ConnectionLost when the connection broke.
         """
+        if self._unsent and not self._flush(deadline):
+            # A proxy can take data in bursts that are seconds apart. The member's reports show the real progress.
+            deadline = monotonic() + POLL_S
         self._socket.settimeout(remaining_s(deadline))
         data = self._socket.recv(READ_BYTES)
         if not data:
@@ -193,11 +229,15 @@ class BlockingConnection:
                 raise ConnectionLost(no_handshake_error(None, self._is_encrypted, self.address in self.wire.greeted_by))
             raise ConnectionLost(connection_lost_error(None))
         self.received_at = monotonic()
+        if len(data) >= TRANSFER_BYTES_MIN:
+            self.progress_at = self.received_at
         return self.wire.receive(data)
 
     def ping(self, deadline: float) -> None:
         """Send a ping. Its answer, like any other, updates `received_at`. Raises OSError."""
-        self._send(self.wire.ping(max(0.0, deadline - monotonic())), deadline)
+        if not self._unsent:
+            self._unsent = self.wire.ping(max(0.0, deadline - monotonic()))
+            self._flush(deadline)
 
     def is_open(self) -> bool:
         """Whether the connection is still open, as far as the socket knows.
@@ -243,6 +283,19 @@ class BlockingConnection:
     def _send(self, data: bytes, deadline: float) -> None:
         self._socket.settimeout(remaining_s(deadline))
         self._socket.sendall(data)
+
+    def _flush(self, deadline: float) -> bool:
+        """Send `_unsent`, and return whether the socket has taken all of it by the deadline. Raises OSError."""
+        try:
+            while self._unsent:
+                self._socket.settimeout(remaining_s(deadline))
+                sent = self._socket.send(self._unsent)
+                self._unsent = self._unsent[sent:] or b""  # an empty view would keep the request in memory
+                if sent >= TRANSFER_BYTES_MIN:
+                    self.progress_at = monotonic()
+        except TimeoutError:
+            return False
+        return True
 
 
 OVERTAKE_S: Final = 0.05
@@ -366,7 +419,8 @@ class Pool:
         place = self._take(borrower, address, deadline)
         try:
             connection = place.connection
-            place.is_new = connection is None or not self._is_reusable(connection, session, connect_timeout_s)
+            check_s = min(connect_timeout_s, deadline - self._clock())
+            place.is_new = connection is None or not self._is_reusable(connection, session, check_s)
             if place.is_new:
                 if connection is not None:
                     connection.close()
@@ -391,10 +445,10 @@ class Pool:
             if self._waiters:
                 self._wake()
 
-    def drop_idle(self) -> None:
-        """Close idle connections. The next call opens a new one."""
+    def drop_idle(self, address: str | None = None) -> None:
+        """Close the idle connections to this address, or to all. The next call opens a new one."""
         with self._lock:
-            for place in self._all_places():
+            for place in self._all_places() if address is None else self._places.get(address, ()):
                 if place.connection is not None and place.is_free:
                     place.connection.close()
 

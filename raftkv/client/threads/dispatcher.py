@@ -12,6 +12,7 @@ its sequence number only while it runs (`Borrower`). Whatever it failed to give 
 """
 
 import threading
+from contextlib import suppress
 from time import monotonic, sleep
 from typing import Any, ContextManager, Coroutine, Protocol, TypeVar
 from weakref import ref
@@ -24,7 +25,7 @@ from raftkv.client.process.signal_safe_lock import SignalSafeLock
 from raftkv.client.sansio import tracing
 from raftkv.client.sansio.debug_log import debug
 from raftkv.client.sansio.denial import with_subject
-from raftkv.client.sansio.endpoints import ClusterView
+from raftkv.client.sansio.endpoints import ROUND_TRIPS, ClusterView
 from raftkv.client.sansio.protocol import failure_of
 from raftkv.client.sansio.requests import check_number, draw
 from raftkv.client.sansio.retry import (
@@ -51,7 +52,6 @@ from raftkv.client.threads.connection import (
     ConnectionLost,
     Pool,
 )
-from raftkv.common.units import NO_NODE
 from raftkv.errors import (
     ClientClosed,
     ClusterMismatch,
@@ -169,17 +169,21 @@ class NativeDispatcher:
                 self._assign_sequence(call, command, timeout_s)
             session = call.session if kind == WRITE or self._sessions is None else self._sessions.current
             place = self._pool.take_ready(call, self._leader, session) if self._leader else None
-            if place is not None:
-                assert place.connection is not None, "it is ready"
+            connection = None if place is None else place.connection
+            # Behind a balancer, the connections to one address lead to different members.
+            if place and connection and connection.handshake.member_id == self.cluster_view.leader_id:
+                attempt_timeout_s = min(timeout_s, max(attempt_timeout_s, ROUND_TRIPS * connection.route.round_trip_s))
                 # A write without a session cannot be sent to another member when this one does not answer.
                 attempt_deadline = call.deadline if kind >= WRITE_WITHOUT_SESSION else started_at + attempt_timeout_s
                 try:
-                    decision = self._exchange(call, place.connection, command, attempt_deadline)
+                    decision = self._exchange(call, connection, command, attempt_deadline)
                 finally:
                     self._pool.give_back(place)
                 if isinstance(decision, list):
                     return decision
             else:
+                if place is not None:
+                    self._pool.give_back(place)
                 call.retry = self._new_retry(call)
                 with self._lock:
                     decision = call.retry.start(monotonic())
@@ -223,6 +227,22 @@ class NativeDispatcher:
             self._closed = True
             self._write_ended.notify_all()
         self._pool.close()
+
+    def start_probes(self) -> None:
+        """Start a thread for each probe that the cluster view asks for. It exits after one attempt to connect."""
+        with self._lock:
+            probes = self.cluster_view.take_probes(self._options.connect_timeout_s)
+        for address, timeout_s in probes:
+            with suppress(RuntimeError):  # no thread can be started, for example because the program is exiting
+                fork.new_thread("raftkv-probe", self._probe, address, timeout_s, is_brief=True).start()
+
+    def _probe(self, address: str, timeout_s: float) -> None:
+        wire = self._options._replace(login=None).new_wire(None)
+        with suppress(RaftKVError):
+            connection = BlockingConnection.open(address, wire, monotonic() + timeout_s, tls=self._options.tls)
+            connection.close()
+            with self._lock:
+                self.cluster_view.on_probed(address, connection.handshake, connection.route.round_trip_s)
 
     # One call.
 
@@ -288,6 +308,7 @@ class NativeDispatcher:
             if type(decision) is Stop:
                 raise with_subject(decision.error, command, self._options.user)
             if type(decision) is Wait:
+                self.start_probes()
                 sleep(max(0.0, decision.until - monotonic()))
                 with self._lock:
                     decision = retry.on_wait_over(monotonic())
@@ -312,7 +333,7 @@ class NativeDispatcher:
                 call,
                 send.address,
                 session,
-                connect_timeout_s=max(0.0, send.connect_deadline - monotonic()),
+                connect_timeout_s=send.connect_timeout_s,
                 deadline=retry.deadline,
             )
         except (DeadlineExceeded, ClientClosed) as error:
@@ -330,23 +351,26 @@ class NativeDispatcher:
                     return decision
                 send = decision
             call.deadline = retry.deadline
-            if send.forward:
+            with self._lock:
+                is_forwarded = retry.on_sending(monotonic(), connection.handshake)
+            if is_forwarded:
+                self.start_probes()
                 command = connection.wire.forward(command, call.session)
             outcome = self._exchange(call, connection, command, send.attempt_deadline)
         finally:
             self._pool.give_back(place)
-        if isinstance(outcome, list) and not send.forward:
-            view = self.cluster_view
-            self._leader = send.address if view.leader_id == view.member_at(send.address) != NO_NODE else ""
+        if isinstance(outcome, list):
+            with self._lock:
+                self.cluster_view.on_answer(send.address)
+            self._leader = send.address if connection.handshake.member_id == self.cluster_view.leader_id else ""
         return outcome
 
     def _on_connected(self, retry: Retry, connection: BlockingConnection) -> Decision:
-        handshake = connection.wire.handshake
-        assert handshake is not None, "connections of the pool are greeted"
+        handshake, round_trip_s = connection.handshake, connection.route.round_trip_s
         now = monotonic()
         with self._lock:
             try:
-                self.cluster_view.on_handshake(connection.address, handshake)
+                connection.route = self.cluster_view.on_handshake(connection.address, handshake, round_trip_s)
             except ClusterMismatch as error:
                 connection.close()
                 return retry.on_unreachable(now, error)
@@ -360,8 +384,9 @@ class NativeDispatcher:
         """Send the command on a connection. Returns the answer, or what the Retry decides."""
         sent_at = monotonic()
         try:
-            request_id = connection.send(command, call.deadline - sent_at, attempt_deadline)
-            answer = connection.receive(request_id, (sent_at + attempt_deadline) / 2)
+            middle = (sent_at + attempt_deadline) / 2
+            request_id = connection.send(command, call.deadline - sent_at, middle)
+            answer = connection.receive(request_id, middle)
             outcome = answer or self._await_late_answer(call, connection, request_id, sent_at, attempt_deadline)
         except (KeyTooLarge, ValueTooLarge, RequestTooLarge):
             # A connection that is older than the call may have outdated limits, so the call gets a new connection.
@@ -371,7 +396,7 @@ class NativeDispatcher:
             with self._lock:
                 return self._retry_of(call, connection.address, attempt_deadline).on_outdated_limits(monotonic())
         except (OSError, ConnectionLost) as error:
-            connection.close()
+            self._leave(connection)
             reason = error.reason if isinstance(error, ConnectionLost) else connection_lost_error(error)
             now = monotonic()
             debug("%s: connection lost %.3f s after a request: %s", connection.address, now - sent_at, reason)
@@ -379,6 +404,8 @@ class NativeDispatcher:
                 return self._retry_of(call, connection.address, attempt_deadline).on_lost(now, reason)
         if not isinstance(outcome, list):
             return outcome
+        if connection.received_at - sent_at < connection.route.round_trip_s:
+            connection.route.round_trip_s = connection.received_at - sent_at
         if outcome[0] != OK:
             return self._on_refused(call, connection, outcome, attempt_deadline)
         if call.session is not None:
@@ -397,7 +424,7 @@ class NativeDispatcher:
 
         Called when half of the attempt has passed without an answer. The ping tells a slow member from a failed one.
         """
-        middle = (begun_at + attempt_deadline) / 2
+        sent_at, middle = begun_at, (begun_at + attempt_deadline) / 2
         while True:
             if monotonic() < call.deadline:
                 # If this process was stalled, the member still gets its time to answer the ping.
@@ -411,8 +438,15 @@ class NativeDispatcher:
                 if begun_at >= call.deadline:
                     retry.on_abandoned()
                     return retry.on_expired(begun_at)
-                decision = retry.on_silence(begun_at, is_alive=connection.received_at > middle)
+                recently = max(sent_at, min(middle, begun_at - retry.attempt_s(connection.address) / 2))
+                decision = retry.on_silence(
+                    begun_at,
+                    is_alive=connection.received_at > recently,
+                    progress_at=max(sent_at, connection.progress_at),
+                )
             if type(decision) is not ExtendAttempt:
+                if retry.leaves_connection:
+                    self._leave(connection)
                 return decision
             attempt_deadline = decision.attempt_deadline
             middle = (begun_at + attempt_deadline) / 2
@@ -433,7 +467,15 @@ class NativeDispatcher:
                 return retry.on_stale_login(monotonic(), error)
             if error.code in ENDS_SESSION and self._sessions is not None and call.session is not None:
                 self._sessions.expire(call.session)
-            return retry.on_refused(monotonic(), error)
+            decision = retry.on_refused(monotonic(), error)
+        if retry.leaves_connection:
+            self._leave(connection)
+        return decision
+
+    def _leave(self, connection: BlockingConnection) -> None:
+        """Close a connection that has failed. The idle ones to its address would probably fail alike, one by one."""
+        connection.close()
+        self._pool.drop_idle(connection.address)
 
     def on_forked(self) -> None:
         """In a forked child: start with a new session and new connections. The old ones belong to the parent."""

@@ -208,12 +208,16 @@ class Watch(ABC):
         self._release()
         self._on_closed(self)
 
+    @property
+    def _limit_s(self) -> float:
+        """For how long the watch may be without a member."""
+        return self._reconnect_timeout_s if self._state.began else self._timeout_s
+
     def _end_if_too_late(self, error: RaftKVError) -> bool:
         """End the watch if no member has served it for longer than its timeout. `error` is the last failure."""
-        limit_s = self._reconnect_timeout_s if self._state.began else self._timeout_s
-        if monotonic() - self._lost_at <= limit_s:
+        if monotonic() - self._lost_at <= self._limit_s:
             return False
-        text = f"no member served the watch within {limit_s:.3g} s: {error.message}"
+        text = f"no member served the watch within {self._limit_s:.3g} s: {error.message}"
         self._end(type(error)(text, details=error.details), quietly=False)
         return True
 
@@ -241,7 +245,7 @@ class NativeWatch(Watch):
         super().__init__(state, timeout_s, reconnect_timeout_s, on_closed)
         self._dispatcher = dispatcher
         self._options = options
-        self._selector = MemberSelector(dispatcher.cluster_view, draw)
+        self._selector = MemberSelector(dispatcher.cluster_view, draw, options.attempt_timeout_s)
         self._connection: BlockingConnection | None = None
         self._request_id = 0
         self._pinged_at = 0.0  # when the unanswered ping was sent; 0 if there is none
@@ -291,23 +295,24 @@ class NativeWatch(Watch):
         """Make one attempt to start the watch on the next member."""
         with self._dispatcher.lock:
             address, pause_s = self._selector.choose(monotonic())
+            timeout_s = self._selector.connect_timeout_s(address)
         if pause_s:
+            self._dispatcher.start_probes()
             sleep(pause_s)
         options = self._options
+        # A time that has grown must not carry the watch far beyond its own timeout.
+        timeout_s = max(options.connect_timeout_s, min(timeout_s, self._lost_at + self._limit_s - monotonic()))
         wire = options.new_wire(None)
         try:
-            connection = BlockingConnection.open(
-                address, wire, monotonic() + options.connect_timeout_s, tls=options.tls
-            )
+            connection = BlockingConnection.open(address, wire, monotonic() + timeout_s, tls=options.tls)
         except RaftKVError as error:
             self._on_failed(address, error)
             return
         with self._lock:
             self._connection, self._pinged_at = connection, 0.0
-        assert wire.handshake is not None, "an open connection is greeted"
         try:
             with self._dispatcher.lock:
-                self._dispatcher.cluster_view.on_handshake(address, wire.handshake)
+                self._dispatcher.cluster_view.on_handshake(address, connection.handshake, connection.route.round_trip_s)
             self._request_id = connection.send(self._state.command(), 0, monotonic() + options.attempt_timeout_s)
         except RaftKVError as error:
             if error.code != "cluster_mismatch":
@@ -317,7 +322,7 @@ class NativeWatch(Watch):
             self._lose(connection, connection_lost_error(error))
 
     def _read(self, connection: BlockingConnection, timeout_s: float) -> None:
-        every_s = self._options.attempt_timeout_s
+        every_s = max(self._options.attempt_timeout_s, connection.route.round_trip_s)
         try:
             answers = connection.receive_all(monotonic() + min(every_s, timeout_s))
         except TimeoutError:

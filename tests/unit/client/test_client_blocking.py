@@ -147,6 +147,8 @@ def test_a_request_for_which_the_socket_has_no_room_is_sent_whole(cluster, monke
     def send(sock: socket.socket, data: bytes) -> int:
         if threading.current_thread() is not threading.main_thread():  # a member
             return real(sock, data)
+        if not room and sock.gettimeout():  # a socket with a timeout waits for room
+            return real(sock, data)
         if not room:
             raise BlockingIOError
         return real(sock, data[:room])

@@ -62,6 +62,7 @@ from raftkv.wire.protocol import (
     PREFACE,
     PROTOCOL_VERSION,
     STATUS,
+    WITH_PROGRESS,
     check_keep_alive,
     check_session,
     new_packer,
@@ -96,6 +97,7 @@ def _columns(messages: list[Any]) -> tuple[Sequence[int], Sequence[int], Sequenc
 
 HELLO_TIMEOUT_S: Final = 5.0  # A connection that sends no HELLO in this time is closed, to free its file descriptor.
 CLOSE_TIMEOUT_S = 1.0  # A closing connection is aborted after this time if its client does not read the last answers.
+_PROGRESS_INTERVAL_S: Final = 0.1
 # At most this many requests are decoded at once, because decoded requests take more memory than their bytes.
 _DECODED_MAX: Final = 1024
 # After this many requests that were handled one by one, `_receive_all` checks whether it must defer the remaining ones.
@@ -169,6 +171,8 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._host = ""
         self._preface_left = len(PREFACE)
         self._has_greeted = False
+        self._progress_id = 0  # The id for reports of progress, if the client wants them.
+        self._next_progress_at = 0.0
         # The timer is first the timeout for the client's HELLO, and later the timeout for closing the connection.
         self._timer: asyncio.TimerHandle | None = None
         self._session: bytes | None = None
@@ -273,7 +277,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         size_bytes = len(part.data)
         try:
             if not part.add(data):
-                self._count_held(len(part.data))
+                self._on_incomplete(part)
                 return b""
             self._release()
             self._adopt_limits()
@@ -290,6 +294,13 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             return data[part.end - size_bytes :]
         self._submit()
         return b""
+
+    def _on_incomplete(self, part: RequestPart) -> None:
+        """More bytes of a request have arrived. Tell the client, which would otherwise take this member for silent."""
+        if self._progress_id and (now := asyncio.get_running_loop().time()) >= self._next_progress_at:
+            self._next_progress_at = now + _PROGRESS_INTERVAL_S
+            self._answer_now(self._progress_id, [OK])
+        self._count_held(len(part.data))
 
     def _receive_requests(self, data: bytes | bytearray) -> None:
         """Carry out the complete requests in `data`. Defer the rest once this event loop iteration's time is spent."""
@@ -331,7 +342,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
                 if is_incomplete:
                     part = self._part = RequestPart(self._limits)
                     part.add(data[decoded:])
-                    self._count_held(len(part.data))
+                    self._on_incomplete(part)
                     break
                 if decoded == size:
                     buffers.spare = unpackers
@@ -657,6 +668,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         check_session(options.get("session"))
         self._session = options.get("session")
         self._has_greeted = True
+        self._progress_id = request_id if options.get(WITH_PROGRESS) is True else 0
         self._cancel_timer()
         self._answer_now(request_id, [OK, self._api.view.hello()])
 

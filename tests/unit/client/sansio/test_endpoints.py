@@ -137,11 +137,15 @@ def test_advertised_addresses_come_after_the_endpoints():
     assert cluster_view.leader_id == 1
 
 
-def test_an_endpoint_replaces_the_advertised_address_of_its_member():
+def test_outside_the_network_of_the_members_an_advertised_address_needs_a_probe():
     cluster_view = ClusterView(["localhost:7"])
     cluster_view.on_handshake("localhost:7", handshake(2))
     assert cluster_view.addresses_of(2) == ["localhost:7", B]
-    assert cluster_view.candidates(0.0) == ["localhost:7", A, C], "the same member is not tried twice"
+    assert cluster_view.candidates(0.0) == ["localhost:7"]
+    cluster_view.on_all_failed(0.0)
+    assert [address for address, _ in cluster_view.take_probes(0.5)] == [A, B, C]
+    cluster_view.on_probed(C, handshake(3), 0.001)
+    assert cluster_view.candidates(0.0) == ["localhost:7", C]
 
 
 def test_a_leader_that_fails_is_forgotten():

@@ -44,7 +44,7 @@ def test_a_pinned_call_may_use_its_attempt_to_connect():
     """
     send = direct().start(100.0)
     assert type(send) is Send
-    assert send.connect_deadline == send.attempt_deadline == 101.0
+    assert 100.0 + send.connect_timeout_s == send.attempt_deadline == 101.0
 
 
 def test_a_long_pinned_call_tolerates_several_silent_attempts():

@@ -30,7 +30,7 @@ def test_the_greeting():
     assert data.startswith(PREFACE)
     request_id, timeout, (operation, options) = msgpack.unpackb(data[len(PREFACE) :])
     assert (request_id, timeout, operation) == (1, 500, HELLO)
-    assert options == {"protocol": 1, "cluster_name": "prod", "session": b"s" * 16, "client": "test"}
+    assert options == {"protocol": 1, "cluster_name": "prod", "session": b"s" * 16, "client": "test", "progress": True}
 
 
 def test_the_content_of_the_greeting():

@@ -33,11 +33,12 @@ KINDS = {"read": READ, "write": WRITE, "bare write": WRITE_WITHOUT_SESSION}
 DEADLINE = 105.0
 
 
-def greet(cluster_view: ClusterView, address: str, member_id: int, leader: Peer | None) -> None:
-    cluster_view.on_handshake(
-        address,
-        Handshake(member_id, f"n{member_id}", 7, "prod", leader, PEERS, "0.1.0", 1 << 20, 1 << 14, 1 << 20, 600.0),
-    )
+def handshake(member_id: int, leader: Peer | None = None) -> Handshake:
+    return Handshake(member_id, f"n{member_id}", 7, "prod", leader, PEERS, "0.1.0", 1 << 20, 1 << 14, 1 << 20, 600.0)
+
+
+def greet(view: ClusterView, address: str, member_id: int, leader: Peer | None, round_trip_s: float = 0.0) -> None:
+    view.on_handshake(address, handshake(member_id, leader), round_trip_s)
 
 
 def known_cluster(leader: Peer | None = PEERS[0]) -> ClusterView:
@@ -56,7 +57,7 @@ def retry(cluster_view: ClusterView, kind: int, *, drawn: float = 0.0, deadline:
 
 def sent_to(decision: Any) -> str:
     assert type(decision) is Send, decision
-    return decision.address + (" forward" if decision.forward else "")
+    return decision.address
 
 
 # What each refusal leads to. The call runs against the leader A; None as may_have_happened is the class's own.
@@ -179,23 +180,32 @@ def test_the_leader_is_first_tried_at_the_endpoints():
     assert cluster_view.addresses_of(2) == ["localhost:2381", B]
 
 
-def test_then_at_its_advertised_address_then_unknown_endpoints_then_through_another_member():
-    cluster_view = ClusterView(["x:1", "y:1"])
-    greet(cluster_view, "x:1", 1, PEERS[1])
+def names_leader(number: int) -> RaftKVError:
+    return errors.NotLeader(details={"leader": HINTS[number - 1], "members": HINTS})
+
+
+def test_a_write_tries_the_advertised_address_then_unknown_endpoints_and_is_then_forwarded():
+    cluster_view = ClusterView([A, "y:1"])
+    greet(cluster_view, A, 1, PEERS[1])
     call = retry(cluster_view, WRITE)
     assert sent_to(call.start(100.0)) == B
-    assert sent_to(call.on_unreachable(100.1, Unreachable("refused"))) == "x:1", "whoever answers may know more"
-    decision = call.on_refused(100.1, errors.NotLeader(details={"leader": HINTS[1], "members": HINTS}))
-    assert sent_to(decision) == "y:1", "any member may be behind an endpoint that never answered"
-    assert sent_to(call.on_unreachable(100.2, Unreachable("refused"))) == "x:1 forward"
+    assert sent_to(call.on_unreachable(100.1, Unreachable("refused"))) == A, "whoever answers may know more"
+    assert not call.on_sending(100.1, handshake(1))
+    assert sent_to(call.on_refused(100.1, names_leader(2))) == "y:1", "any member may be behind an unknown endpoint"
+    assert sent_to(call.on_unreachable(100.2, Unreachable("refused"))) == A
+    assert call.on_sending(100.2, handshake(1))
 
 
-def test_control_requests_and_reads_are_not_forwarded():
-    for kind in (READ, CONTROL):
-        cluster_view = known_cluster()
-        cluster_view.on_unreachable(A, 99.9)
-        cluster_view.on_hint(PEERS[0], PEERS)
-        assert sent_to(retry(cluster_view, kind).start(100.0)) in (B, C)
+@pytest.mark.parametrize(
+    ("kind", "is_new", "is_forwarded"), [(READ, True, False), (CONTROL, False, False), (CONTROL, True, True)]
+)
+def test_reads_are_not_forwarded_and_control_requests_only_by_newer_members(kind, is_new, is_forwarded):
+    cluster_view = known_cluster()
+    cluster_view.on_unreachable(A, 99.9)
+    cluster_view.on_hint(PEERS[0], PEERS)
+    call = retry(cluster_view, kind)
+    assert sent_to(call.start(100.0)) == B
+    assert call.on_sending(100.0, handshake(2)._replace(forwards_control=is_new)) is is_forwarded
 
 
 def test_a_failed_forward_is_repeated_through_the_next_member():
@@ -203,9 +213,65 @@ def test_a_failed_forward_is_repeated_through_the_next_member():
     cluster_view.on_unreachable(A, 99.9)
     cluster_view.on_hint(PEERS[0], PEERS)
     call = retry(cluster_view, WRITE)
-    assert sent_to(call.start(100.0)) == "b:1 forward"
+    assert sent_to(call.start(100.0)) == B and call.on_sending(100.0, handshake(2))
+    assert sent_to(call.on_lost(100.1, Unreachable("lost"))) == C and call.on_sending(100.1, handshake(3))
+
+
+BALANCER = "balancer:1"
+
+
+def behind_balancer(member_id: int = 2, round_trip_s: float = 0.0) -> ClusterView:
+    cluster_view = ClusterView([BALANCER])
+    greet(cluster_view, BALANCER, member_id, PEERS[0], round_trip_s)
+    return cluster_view
+
+
+@pytest.mark.parametrize("met_last", [1, 2, 3])
+@pytest.mark.parametrize("of_connection", [1, 2])
+def test_the_connection_decides_whether_a_write_is_forwarded(met_last, of_connection):
+    call = retry(behind_balancer(met_last), WRITE)
+    assert sent_to(call.start(100.0)) == BALANCER
+    assert call.on_sending(100.0, handshake(of_connection)) is (of_connection != 1)
+
+
+@pytest.mark.parametrize(("cluster_id", "goes_to"), [(7, A), (8, BALANCER), (0, BALANCER)])
+def test_a_probe_finds_the_direct_way_unless_another_cluster_answers(cluster_id, goes_to):
+    cluster_view, probed_at = behind_balancer(), []
+    for second in range(200):
+        cluster_view.on_forwarded(second)
+        probed_at += [second for address, _ in cluster_view.take_probes(0.5) if address == A]
+    assert probed_at == [2, 6, 14, 30, 62, 122, 182]
+    cluster_view.on_probed(A, handshake(1, PEERS[0])._replace(cluster_id=cluster_id), 0.001)
+    assert sent_to(retry(cluster_view, WRITE).start(100.0)) == goes_to
+    assert not cluster_view.replacement.is_suspected
+
+
+def test_no_call_waits_again_for_a_leader_whose_address_has_timed_out():
+    cluster_view = known_cluster()
+    cluster_view.on_unreachable(A, 0.0, "timed_out")
     cluster_view.on_hint(PEERS[0], PEERS)
-    assert sent_to(call.on_lost(100.1, Unreachable("lost"))) in ("c:1 forward",)
+    assert [sent_to(retry(cluster_view, kind).start(100.0)) for kind in (READ, STALE_READ, WRITE)] == [B, B, B]
+
+
+@pytest.mark.parametrize("is_balancer", [True, False])
+def test_a_member_without_a_quorum_is_left_for_a_new_connection_only_behind_a_balancer(is_balancer):
+    call = retry(behind_balancer() if is_balancer else known_cluster(), WRITE)
+    decision, now, left = call.start(100.0), 100.0, False
+    while now < 101:
+        if type(decision) is Wait:
+            decision = call.on_wait_over(now := decision.until)
+        else:
+            decision = call.on_refused(now, errors.NoQuorum(may_have_happened=False))
+            left |= call.leaves_connection
+    assert left is is_balancer
+
+
+def test_a_control_request_reconnects_until_it_meets_an_older_leader():
+    call = retry(behind_balancer(), CONTROL)
+    call.start(100.0)
+    call.on_sending(100.0, handshake(2))
+    call.on_refused(100.0, names_leader(1))
+    assert call.leaves_connection
 
 
 def test_stale_reads_are_not_redirected():
@@ -222,10 +288,10 @@ def test_a_read_prefers_the_leader_so_that_one_connection_serves_all():
 
 def test_deadlines_of_attempts():
     call = retry(known_cluster(), WRITE)
-    assert call.start(100.0) == Send(A, False, 100.5, 101.0)
+    assert call.start(100.0) == Send(A, 0.5, 101.0)
     for kind in (WRITE_WITHOUT_SESSION, CONTROL):
         call = retry(known_cluster(), kind)
-        assert call.start(100.0) == Send(A, False, 100.5, DEADLINE), "its silence cannot be answered by asking another"
+        assert call.start(100.0) == Send(A, 0.5, DEADLINE), "its silence cannot be answered by asking another"
     assert default_attempt_timeout_s(0.3) == pytest.approx(0.1)
     assert default_attempt_timeout_s(60.0) == 1.0
 
@@ -240,6 +306,29 @@ def test_a_member_that_answers_pings_gets_half_of_the_call_s_time():
     call.start(100.0)
     assert call.on_silence(101.0, is_alive=True) == ExtendAttempt(102.0)
     assert sent_to(call.on_silence(102.0, is_alive=False)) == B, "it hangs now"
+
+
+def test_the_time_of_an_attempt_follows_the_round_trip():
+    assert retry(behind_balancer(round_trip_s=0.5), WRITE).start(100.0) == Send(BALANCER, 1.5, 101.5)
+
+
+@pytest.mark.parametrize(
+    ("view", "times_s"), [(lambda: ClusterView([BALANCER]), [0.5, 2, 4, 6]), (behind_balancer, [0.5, 1, 2, 2])]
+)
+def test_the_time_to_connect_grows_after_each_timeout(view, times_s):
+    call = retry(view(), READ, deadline=200.0)
+    decision = call.start(now := 100.0)
+    for expected_s in times_s:
+        assert decision.connect_timeout_s == expected_s
+        now = call.on_unreachable(now + expected_s, TIMED_OUT).until
+        decision = call.on_wait_over(now)
+
+
+def test_a_transfer_that_makes_progress_has_the_whole_time_of_its_call():
+    call = retry(known_cluster(), WRITE)
+    call.start(100.0)
+    assert call.on_silence(103.0, is_alive=True, progress_at=102.75) == ExtendAttempt(103.75)
+    assert sent_to(call.on_silence(103.75, is_alive=False, progress_at=102.75)) == B
 
 
 def test_rounds_of_refusals_back_off_longer_each_time():

@@ -90,7 +90,7 @@ def test_refusals():
 
 def test_the_leader_is_chosen_first_and_rounds_are_separated_by_pauses():
     cluster_view = ClusterView(["a:1", "b:1"])
-    cluster_view.on_hint(Peer(7, "c", "c:1"), [Peer(7, "c", "c:1")])
+    cluster_view.on_hint(Peer(7, "c", "c:1"), [Peer(1, "a", "a:1"), Peer(7, "c", "c:1")])
     places = MemberSelector(cluster_view, lambda: 0.5)
     assert places.choose(0.0) == ("c:1", 0.0)
     places.on_failed("c:1", 0.0, Unreachable())
