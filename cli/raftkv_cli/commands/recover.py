@@ -161,7 +161,10 @@ def has_quorum(client: "Client") -> bool:
     try:
         client.get(b"\0")
     except UserEmpty:
-        raise Failed("the cluster is still running: it asks for a login (--user). Nothing was changed") from None
+        raise Failed(
+            "the cluster is still running: it asks for a login. Nothing was changed; replace lost members with "
+            "`raftkv member remove --user NAME` and `raftkv serve --join`"
+        ) from None
     except RaftKVError:
         return False
     return True

@@ -77,6 +77,10 @@ REPAIRS_WITHOUT_MAJORITY = {"diverged": KEEP_DATA, "duplicate_member": f"stop th
 
 NAME_CERTIFICATE = "name a certificate with --cert and --key (RAFTKV_CERT, RAFTKV_KEY)"
 CORRECT_CA = "correct --cacert: it must have the CA of the member's certificate"
+UNCHECKED_LOGIN = (
+    "it runs, but cannot accept this login without a leader: run `raftkv doctor` without --user (RAFTKV_USER) if users "
+    "are off, or else with the right password"
+)
 CLIENT_REPAIRS = {
     causes.TOO_MANY_CONNECTIONS: (
         "close clients of this member, or raise its limit of open files and client_connections_max"
@@ -86,6 +90,8 @@ CLIENT_REPAIRS = {
     causes.OTHER_CLUSTER: "correct --endpoints: they name members of different clusters",
     "user_empty": "log in with --user NAME (RAFTKV_USER)",
     "auth_failed": "correct --user and --password (RAFTKV_USER, RAFTKV_PASSWORD)",
+    "no_quorum": UNCHECKED_LOGIN,
+    "not_leader": UNCHECKED_LOGIN,
     "no_password_user": "log in with the client certificate of this user, or as another user",
     "permission_denied": "log in as a user of this cluster, with --user NAME (RAFTKV_USER)",
     "protocol_error": "correct --endpoints: this is not a client port that this version can use",

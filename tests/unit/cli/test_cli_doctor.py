@@ -248,6 +248,12 @@ def test_a_member_that_has_lost_its_directory_is_replaced_while_the_others_serve
     assert "raftkv member remove n3" in found.repair
 
 
+@pytest.mark.parametrize("cause", ["no_quorum", "not_leader"])
+def test_a_member_that_cannot_check_a_login_is_not_reported_as_stopped(cause):
+    (found,) = diagnose([row(1, **unreachable(cause, "x"))], [])
+    assert "without --user" in found.repair and "restart" not in found.repair
+
+
 def test_a_member_that_joins_is_not_reported_as_missing():
     """It answers, and its address is recorded once it has caught up."""
     joining = member(2, address="", voter=False, learner=True)
