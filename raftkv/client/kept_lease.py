@@ -13,6 +13,7 @@ from typing import Awaitable, Callable, Final, Protocol
 
 from raftkv.client.aio.lease_keepalive import ANY_FAILURE, Event, clock
 from raftkv.client.engine import Renewer
+from raftkv.client.options import LanTimeout
 from raftkv.client.process import fork
 from raftkv.client.process.pickling import refuse_pickle
 from raftkv.client.process.reprs import shown
@@ -24,7 +25,7 @@ from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, LeaseExists, LeaseNotFound, RaftKVError, TooManyLeases, Unsupported
 from raftkv.wire.commands import RESERVED, Answer, Command
 
-WITHDRAW_S: Final = 2.0
+WITHDRAW_S: Final = LanTimeout(2.0)
 """The timeout for revoking a lease that is no longer needed. It is short, because the lease also expires by itself."""
 IDLE_MAX: Final = 8
 """The maximum number of idle leases for each lock name and TTL."""

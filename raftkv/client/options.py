@@ -21,6 +21,12 @@ class DefaultTimeout(float):
     __slots__ = ()
 
 
+class LanTimeout(float):
+    """Marks a short timeout that this library has chosen, not the program. A call adds the network's time to it."""
+
+    __slots__ = ()
+
+
 DEFAULT_TIMEOUT_S: Final = DefaultTimeout(5.0)
 DEFAULT_LIFETIME_S: Final = 600.0
 DEFAULT_IDLE_S: Final = 30.0

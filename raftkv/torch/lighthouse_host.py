@@ -18,6 +18,7 @@ from typing import Any, Callable, Coroutine, Final, Iterable
 
 from raftkv.client.client import AsyncClient
 from raftkv.client.kept_lease import AsyncKeptLease
+from raftkv.client.options import LanTimeout
 from raftkv.client.recipes.base.operations import WriteOperations
 from raftkv.client.recipes.base.outages import Expiring, raise_if_replaced, while_valid
 from raftkv.client.recipes.base.owners import process_name
@@ -54,7 +55,7 @@ REPLICA_ID_BYTES_MAX: Final = 1024
 RENEW_S: Final = 600.0  # how often the generation's lease, which lasts a day, is renewed
 FIRST_REPORT_S: Final = 10.0
 REPORT_S: Final = 30.0
-DESCRIBE_S: Final = 1.0  # for reading who is missing
+DESCRIBE_S: Final = LanTimeout(1.0)  # for reading who is missing
 BEFORE_TIMEOUT_S: Final = 0.1  # a call is failed this long before its timeout, so that its client gets the reason
 LEAVE_S: Final = 5.0
 _DEADLINE_EXCEEDED, _ABORTED = 4, 10  # status codes of gRPC

@@ -17,6 +17,7 @@ from raftkv.client.aio.deadline_timer import NEVER, DeadlineTimer, split_expired
 from raftkv.client.aio.home_loop import PARENT_LOOP, check_loop, require_loop
 from raftkv.client.aio.links import Link
 from raftkv.client.options import (
+    LanTimeout,
     Options,
 )
 from raftkv.client.process import fork
@@ -102,6 +103,8 @@ class AsyncNativeDispatcher:
             timeout_s, attempt_timeout_s = self._timeout_s, self._attempt_timeout_s
         else:
             check_number(timeout_s)
+            if isinstance(timeout_s, LanTimeout):
+                timeout_s += self.cluster_view.cold_call_s
             attempt_timeout_s = limit_attempt_s(self._options.attempt_timeout_s, kind, timeout_s)
         deadline = now + timeout_s
         future: asyncio.Future[Answer] = self._create_future()

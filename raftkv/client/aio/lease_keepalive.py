@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Callable, Final, Literal
 
 from raftkv.client.aio.dispatcher import AsyncDispatcher
 from raftkv.client.aio.home_loop import check_loop, running_loop
-from raftkv.client.options import Options
+from raftkv.client.options import LanTimeout, Options
 from raftkv.client.process import fork
 from raftkv.client.process.clock import lease_clock
 from raftkv.client.sansio import requests
@@ -165,7 +165,7 @@ class AsyncLeaseRenewer:
         """
         submit, held = self._dispatcher.submit, self._renewer.stop()
         self._renewer.disconnect()
-        revoking = [submit(requests.lease_revoke(lease), WRITE_WITHOUT_SESSION, REVOKE_S) for lease in held]
+        revoking = [submit(requests.lease_revoke(lease), WRITE_WITHOUT_SESSION, LanTimeout(REVOKE_S)) for lease in held]
         await asyncio.gather(*revoking, return_exceptions=True)
         # Limit the wait: a thread that is connecting ends only at its timeout, and it holds nothing.
         ends_at = monotonic() + REVOKE_S

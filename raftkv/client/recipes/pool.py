@@ -17,6 +17,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Mapping, NamedTuple, Sequence, TypedDict, Unpack
 
+from raftkv.client.options import LanTimeout
 from raftkv.client.process.clock import lease_clock
 from raftkv.client.process.pickling import PickledByArguments
 from raftkv.client.recipes.base.adapter import LeaseHandle, runtime_of
@@ -64,7 +65,7 @@ if TYPE_CHECKING:
     import asyncio
 
 
-WITHDRAW_S = 1.0
+WITHDRAW_S = LanTimeout(1.0)
 Amounts = Mapping[str, int]
 Granted = tuple[Revision, Mapping[str, str]]
 """The token of a grant (0 while the request waits), and the grant's machine in each pool."""

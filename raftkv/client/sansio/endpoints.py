@@ -364,6 +364,11 @@ class ClusterView:
         route = self._routes.get(address, _UNTRIED)
         return ROUND_TRIPS * (self._in_use if route.member_id == NO_NODE else route).round_trip_s
 
+    @property
+    def cold_call_s(self) -> float:
+        """The time that the network needs for a call that first has to connect and log in."""
+        return 2 * self.network_s()
+
     def connect_timeout_s(self, address: str, timeout_min_s: float, timeouts: int) -> float:
         """The time to connect, and then again to be greeted, after this many timeouts at the address in a row."""
         # An address that has answered before is more likely down than far, so its time grows more slowly.

@@ -9,12 +9,14 @@ is lost, whatever the cluster answers later, because its keys may belong to anot
 
 from heapq import heappop, heappush
 from itertools import count
-from typing import Callable, Final, Iterable, Protocol, Sequence, TypeAlias
+from typing import Callable, Final, Protocol, Sequence, TypeAlias
 
 # The next three are the shares of the TTL that are left when a lease is renewed, and when it becomes at risk.
 RENEW_BEFORE_END_MIN: Final = 0.62
 RENEW_BEFORE_END_MAX: Final = 0.72
 AT_RISK_BEFORE_END: Final = 0.5
+EARLIEST_RENEWAL_BEFORE_END: Final = 0.9
+"""On a slow network a renewal starts early enough to finish before the lease is at risk, but not before this."""
 RENEW_EARLY_TTL_SHARE: Final = 0.05
 """To batch renewals, a request also renews the leases that are due within this share of their TTL."""
 LEASES_PER_REQUEST: Final = 1000
@@ -177,9 +179,11 @@ class RenewalSchedule:
     when a lease's time changes; an entry whose time no longer matches its lease is skipped.
     """
 
-    __slots__ = ("_changes", "_entries", "_planned", "_ready", "_renewals")
+    __slots__ = ("_changes", "_entries", "_planned", "_ready", "_renewals", "network_s")
 
     def __init__(self) -> None:
+        self.network_s = 0.0
+        """The time that the network needs for a renewal. The owner keeps it current."""
         self._renewals: dict[int, Renewal] = {}
         # A tie-breaker in heap entries, so that Renewal objects are never compared.
         self._entries = count()
@@ -192,7 +196,7 @@ class RenewalSchedule:
 
     def add(self, renewal: Renewal) -> None:
         self._renewals[id(renewal)] = renewal
-        self._plan(renewal)
+        self._plan_renewed(renewal)
 
     def remove(self, renewal: Renewal) -> None:
         """Stop renewing a lease. Does nothing if it was removed before."""
@@ -243,16 +247,18 @@ class RenewalSchedule:
                 due.append(renewal)
         return due
 
-    def request_timeout_s(self, due: Iterable[Renewal], now: float, timeout_max_s: float) -> float:
+    def request_timeout_s(self, due: Sequence[Renewal], now: float, timeout_max_s: float) -> float:
         """The timeout for a renewal request, which ends when the first of its leases becomes at risk or lost.
 
         Other leases have to wait for this request, so their times limit it as well, but not to less than CLOCK_POLL_S,
-        which a new connection may need.
+        which a new connection may need. A request that the network could not finish would only be begun again, so it
+        has that time, too, unless one of its leases is lost before.
         """
         changes_at = min(r.valid_until if r.at_risk or now >= r.risk_at else r.risk_at for r in due)
         if (first := self._first_change()) and first[0] > now:
             changes_at = min(changes_at, max(first[0], now + CLOCK_POLL_S))
-        return max(REQUEST_S_MIN, min(timeout_max_s, changes_at - now))
+        needed_s = min(self.network_s, min(renewal.valid_until for renewal in due) - now)
+        return max(REQUEST_S_MIN, needed_s, min(timeout_max_s, changes_at - now))
 
     def on_answer(self, due: Sequence[Renewal], sent_at: float, now: float, ttls_ms: Sequence[int]) -> None:
         """Record the answer to a renewal request: the TTL of each lease, or 0 for a lease that does not exist."""
@@ -266,7 +272,7 @@ class RenewalSchedule:
             if renewal.lost:
                 self.remove(renewal)
             else:
-                self._plan(renewal)
+                self._plan_renewed(renewal)
 
     def on_failure(self, due: Sequence[Renewal], now: float) -> None:
         """The request failed or was not answered."""
@@ -282,6 +288,11 @@ class RenewalSchedule:
             renewal.lose()
         self._renewals.clear()
         return [renewal for renewal in renewals if not renewal.released]
+
+    def _plan_renewed(self, renewal: Renewal) -> None:
+        earliest = renewal.valid_until - EARLIEST_RENEWAL_BEFORE_END * renewal.ttl_s
+        renewal.renew_at = min(renewal.renew_at, max(earliest, renewal.risk_at - self.network_s))
+        self._plan(renewal)
 
     def _plan(self, renewal: Renewal) -> None:
         heappush(self._changes, (renewal.change_at, next(self._entries), renewal))

@@ -18,6 +18,7 @@ from typing import Any, ContextManager, Coroutine, Protocol, TypeVar
 from weakref import ref
 
 from raftkv.client.options import (
+    LanTimeout,
     Options,
 )
 from raftkv.client.process import fork
@@ -161,6 +162,8 @@ class NativeDispatcher:
             timeout_s, attempt_timeout_s = self._options.timeout_s, self._attempt_timeout_s
         else:
             check_number(timeout_s)
+            if isinstance(timeout_s, LanTimeout):
+                timeout_s += self.cluster_view.cold_call_s
             timeout_s = self._options.timeout_s if timeout_s is None else timeout_s
             attempt_timeout_s = limit_attempt_s(self._options.attempt_timeout_s, kind, timeout_s)
         call = BlockingCall(kind, started_at, timeout_s, attempt_timeout_s)

@@ -163,6 +163,7 @@ class LeaseRenewer:
         with self._lock:
             if self._closed:
                 raise ClientClosed()
+            self._schedule.network_s = self._network_s()
             self._schedule.add(renewal)
             if self._process is not None:
                 self._process.add(renewal)
@@ -205,11 +206,16 @@ class LeaseRenewer:
             self.thread.join(self._timeout_s)
 
     def revoke_all(self, ends_at: float) -> None:
-        """Like `close`, but leave the connections open and do not join the thread. Stops revoking at `ends_at`."""
+        """Like `close`, but leave the connections open and do not join the thread.
+
+        Stops revoking at `ends_at`, plus the time that the network needs.
+        """
+        ends_at += self._network_s()
         for lease in self.stop():
             if (left_s := ends_at - monotonic()) <= 0:
                 break
-            self._revoke(lease, left_s)
+            if self._revoke(lease, left_s):
+                ends_at += self._network_s() / 2
 
     def stop(self) -> list[int]:
         """Report all leases as lost, and end the thread and the lease process. Returns the leases to revoke."""
@@ -231,6 +237,13 @@ class LeaseRenewer:
     def disconnect(self) -> None:
         """Close the connections, which interrupts any request that the thread has in flight."""
         self._dispatcher.close()
+
+    def _network_s(self) -> float:
+        """The time that the network needs for a request of the thread, which may have to connect first."""
+        view = self._client_view
+        if isinstance(self._dispatcher, NativeDispatcher) and self._dispatcher.cluster_view.was_reached:
+            view = self._dispatcher.cluster_view
+        return 0.0 if view is None else view.cold_call_s
 
     def _wake(self) -> None:
         with suppress(RuntimeError):  # the thread was already woken, and has not run yet
@@ -261,6 +274,7 @@ class LeaseRenewer:
         with self._lock:
             now = _now()
             self._stalls.on_running(now)
+            self._schedule.network_s = self._network_s()
             lost = self._schedule.update(now)
             due = [] if self._is_paused else self._schedule.start_due(now)
             revokes = not due and bool(self._dropped) and now >= self._revokes_at
@@ -270,7 +284,7 @@ class LeaseRenewer:
             else:
                 step_s = self._until_next_check_s(now)
                 if revokes or checks:
-                    step_s = min(REVOKE_S, max(REVOKE_S_MIN, step_s))
+                    step_s = min(REVOKE_S, max(REVOKE_S_MIN, step_s)) + self._schedule.network_s
                 elif self._dropped:
                     step_s = min(step_s, self._revokes_at - now)
             self._stalls.expected_at = now + step_s

@@ -13,6 +13,7 @@ from contextlib import suppress
 from time import process_time, sleep
 from typing import Final
 
+from raftkv.client.options import LanTimeout
 from raftkv.client.process.clock import lease_clock
 from raftkv.client.process.detached import state_of
 from raftkv.client.process.lease_table import Lease, LeaseTable
@@ -34,7 +35,7 @@ SCAN_SHARE_MAX: Final = 0.05
 REQUEST_S_MIN: Final = 0.25
 REQUEST_S_MAX: Final = 3.0  # the end of the program is not noticed during a request
 PING_EVERY_S: Final = 60.0
-PING_S: Final = 0.5
+PING_S: Final = LanTimeout(0.5)
 # How long to retry revoking a lease during an outage. The leases also expire by themselves.
 REVOKE_S: Final = 10.0
 
@@ -84,7 +85,7 @@ class Keeper:
 
     def _renew(self, due: list[Lease]) -> None:
         sent_at = lease_clock()
-        timeout_s = min(self._timeout_s, max(REQUEST_S_MIN, due[0].ends_at - sent_at))
+        timeout_s = LanTimeout(min(self._timeout_s, max(REQUEST_S_MIN, due[0].ends_at - sent_at)))
         try:
             command = requests.keep_alive([lease.lease_id for lease in due])
             ttls_ms = self._dispatcher.call(command, LEADER_READ, timeout_s)[2]
@@ -107,7 +108,9 @@ class Keeper:
         ends_at = lease_clock() + REVOKE_S
         while lease_clock() < ends_at:
             try:
-                self._dispatcher.call(requests.lease_revoke(lease_id), WRITE_WITHOUT_SESSION, self._timeout_s)
+                self._dispatcher.call(
+                    requests.lease_revoke(lease_id), WRITE_WITHOUT_SESSION, LanTimeout(self._timeout_s)
+                )
             except RaftKVError as error:
                 if error.retryable or error.may_have_happened:
                     sleep(POLL_S)

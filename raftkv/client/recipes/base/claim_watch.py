@@ -10,6 +10,7 @@ import _thread
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Callable, Coroutine, Final, Mapping, Sequence
 
+from raftkv.client.options import LanTimeout
 from raftkv.client.process.clock import monotonic
 from raftkv.client.recipes.base.adapter import LeaseHandle, is_blocking, run, runtime_of
 from raftkv.client.recipes.base.outages import PAUSE_S
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     import asyncio
 
 WATCHED_AFTER_S: Final = 1.0
-CHECK_TIMEOUT_S: Final = 1.0
+CHECK_TIMEOUT_S: Final = LanTimeout(1.0)
 """The timeout of the read that checks the keys before the watch starts."""
 
 

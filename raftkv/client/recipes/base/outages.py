@@ -11,6 +11,7 @@ Recipes apply these rules themselves, so the command line and the adapters need 
 from contextlib import suppress
 from typing import Awaitable, Callable, Final, Protocol, TypeVar
 
+from raftkv.client.options import LanTimeout
 from raftkv.client.recipes.base.adapter import runtime_of
 from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.waiting import Deadline, OutageLog
@@ -30,7 +31,7 @@ PAUSE_S: Final = 1.0
 """The pause between two attempts. An attempt without an answer has already taken the client's timeout."""
 
 _PROBES: Final = 3
-_PROBE_S: Final = 2.0
+_PROBE_S: Final = LanTimeout(2.0)
 _FULL: Final = (NoSpace, TooManyLeases, TooManySessions)
 _UNANSWERED: Final = (OutcomeUnknown, SessionExpired, SessionWindow)
 

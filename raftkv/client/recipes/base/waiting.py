@@ -8,6 +8,7 @@ waiter learns in time that it has lost its place in a queue.
 from functools import partial, wraps
 from typing import Any, Awaitable, Callable, Final, Sequence, TypeVar, cast
 
+from raftkv.client.options import LanTimeout
 from raftkv.client.process.clock import monotonic
 from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.operations import ClientOperations
@@ -20,7 +21,7 @@ from raftkv.errors import DeadlineExceeded, InvalidRequest, RaftKVError, Unreach
 WAIT_S_MAX: Final = 60.0
 SAME_OUTAGE_S: Final = 2 * WAIT_S_MAX
 """Failures that follow each other within this time belong to one outage, which gets one line in the log."""
-CONFIRM_S: Final = 1.0
+CONFIRM_S: Final = LanTimeout(1.0)
 """How long `check_reachable` waits for an answer. The caller's timeout is over by then."""
 
 T = TypeVar("T")

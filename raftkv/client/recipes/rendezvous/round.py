@@ -16,6 +16,7 @@ from contextlib import suppress
 from hashlib import blake2b
 from typing import Final, NamedTuple, Sequence
 
+from raftkv.client.options import LanTimeout
 from raftkv.client.process.pickling import PickledByArguments
 from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import LeaseHandle
@@ -34,7 +35,7 @@ REPORTS_RANKS: Final = b"reports-ranks"  # exists beside it if the ranks keep ke
 RANKS_BYTES_MAX: Final = 512 * 1024
 CLOSED_TTL_S: Final = 600.0  # of the key below CLOSED_PREFIX
 RECORD_TTL_S: Final = 86_400.0  # One day, so that a participant that was cut off can still read the reason
-REASON_TIMEOUT_S: Final = 2.0
+REASON_TIMEOUT_S: Final = LanTimeout(2.0)
 REASON: Final = "reason"  # The key in `LockLost.details` that holds the reason if the round was closed
 _OLD_CLIENT: Final = "a client of version 0.3.2 or older, whose reason this user may not read"
 
