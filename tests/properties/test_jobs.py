@@ -33,7 +33,7 @@ from raftkv.server.upkeep import jobs_of
 from raftkv.wire.commands import RANGE, prefix_range_end
 from raftkv.wire.protocol import WAIT
 from tests.unit.client.recipes.conftest import lose_lease, new_cluster
-from tests.unit.client.recipes.interleaving import Turns
+from tests.unit.client.recipes.interleaving import Interleaving
 
 SEEDS = [*range(8), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(8, 300))]
 WORKERS = 5
@@ -150,8 +150,8 @@ class Story:
 
     def __init__(self, seed, monkeypatch, reply_bytes_max, threads=False):
         self.chance = random.Random(seed)
-        self.turns = Turns(self.chance, INTERRUPTED, 0.01) if threads else None
-        self.turn = self.turns.between if threads else partial(asyncio.sleep, 0)
+        self.interleaving = Interleaving(self.chance, INTERRUPTED, 0.01) if threads else None
+        self.switch = self.interleaving.between if threads else partial(asyncio.sleep, 0)
         self.cluster = new_cluster(monkeypatch, self.chance, range_reply_bytes_max=reply_bytes_max)
         for module in (job_model, job_table, job_upkeep):
             monkeypatch.setattr(module, "time", lambda: self.cluster.started_at + self.cluster.now_s + clock.get())
@@ -164,7 +164,7 @@ class Story:
         self.steps += 1
         assert self.steps < STEPS_MAX, f"these do not end: {self.unfinished()}"
         for _ in range(self.chance.randrange(4)):
-            await self.turn()
+            await self.switch()
 
     def client(self):
         kv = self.cluster.connect()
@@ -289,7 +289,7 @@ class Story:
         kv, lost_keys = self.client(), self.cluster.store.leases.lost_keys
         while True:
             for _ in range(self.chance.randrange(1, 40)):
-                await self.turn()
+                await self.switch()
             while lost_keys:
                 for prefix, name in jobs_of(lost_keys.popleft()[0]):
                     await self.do("lead", Upkeep(JobTable(kv, prefix)).settle(name.decode()))
@@ -326,7 +326,7 @@ class Story:
         self.is_calm = True
         while not self.is_over():
             for _ in range(50):
-                await self.turn()
+                await self.switch()
         self.cluster.on_write = lambda: None
 
     async def run(self):
@@ -346,7 +346,9 @@ class Story:
     def run_threads(self):
         """All workers share one object."""
         shared = self.worker(0)
-        self.turns.run([self.conduct(), *(self.work(shared) for _ in range(WORKERS)), self.operate(), self.lead()])
+        self.interleaving.run(
+            [self.conduct(), *(self.work(shared) for _ in range(WORKERS)), self.operate(), self.lead()]
+        )
 
 
 @pytest.mark.parametrize("seed", SEEDS)

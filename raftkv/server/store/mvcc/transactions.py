@@ -234,7 +234,7 @@ def _execute(
         kind: int = operation[0]
         if kind == RANGE and size.is_dropped:
             continue  # A range changes nothing, and `_check_ranges` has raised all of its errors.
-        if operation is not _END and mvcc.has_worked_a_step():
+        if mvcc.has_worked_a_step():
             yield from _pause(mvcc, read_revision)
         if kind == TXN:
             inner: list[list[Any]] = []
