@@ -49,6 +49,7 @@ SHORT_OF_MEMORY: Final = "short_of_memory"
 OVER_QUOTA: Final = "over_quota"
 UNKNOWN_OPERATION: Final = "unknown_operation"
 NO_KEY_PERMISSION: Final = "no_key_permission"
+CONDITION_NOT_MET: Final = "condition_not_met"  # A member has served a wait until its timeout.
 
 # A server process runs without its member (server/protocols/standby.py).
 WAITS_TO_JOIN: Final = "waits_to_join"
@@ -73,6 +74,7 @@ RELEASED_PHRASES: Final = (
     ("overloaded", "client_connections_max", TOO_MANY_CONNECTIONS),
     ("overloaded", "short of memory", SHORT_OF_MEMORY),
     ("no_space", "no_space: over the quota", OVER_QUOTA),
+    ("deadline_exceeded", "the condition did not hold before the deadline", CONDITION_NOT_MET),
     ("unsupported", " is not known", UNKNOWN_OPERATION),
     ("unreachable", "this member has no data, and waits to join the cluster", WAITS_TO_JOIN),
     ("unreachable", "was restored or recovered, and has found another cluster with its name", SECOND_CLUSTER),

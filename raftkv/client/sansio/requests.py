@@ -12,6 +12,7 @@ from raftkv.client.results import KeyValue, RangeResult, range_result
 from raftkv.common.units import Revision
 from raftkv.errors import DeadlineExceeded, InvalidRequest, LeaseTtlTooLarge, RaftKVError
 from raftkv.wire import builders
+from raftkv.wire.causes import CONDITION_NOT_MET, causes_of_call
 from raftkv.wire.commands import (
     COMPARE_VALUE,
     COMPARE_VERSION,
@@ -90,8 +91,6 @@ _WAIT_CONDITIONS: Final[dict[str, int]] = {
     "differs": UNTIL_DIFFERS,
 }
 
-_NOT_YET: Final = "the condition did not hold before the deadline"
-"""A member's message when a wait times out."""
 SHORT_WAIT_S: Final = 1.0
 """A shorter wait can end before a healthy member has answered. So its caller looks at the keys once more."""
 
@@ -402,8 +401,8 @@ def has_run_out(error: RaftKVError) -> bool:
 
     A member has then answered so, or there is no answer because the client's own timer fired first.
     """
-    answers = [*error.details.get("endpoints", {}).values()]
-    return isinstance(error, DeadlineExceeded) and (not answers or _NOT_YET in answers)
+    is_served = not error.details.get("endpoints") or CONDITION_NOT_MET in causes_of_call(error)
+    return isinstance(error, DeadlineExceeded) and is_served
 
 
 def wait_timeout_error(command: Command, timeout_s: float, error: RaftKVError | None = None) -> DeadlineExceeded:

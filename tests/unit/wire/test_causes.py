@@ -88,6 +88,7 @@ LOST = "this member has lost its data directory: /d was deleted."
         ("invalid_request", "the target of a compare is not known", "invalid_request"),
         ("unsupported", "operation 69 is not known here", causes.UNKNOWN_OPERATION),
         ("unsupported", "operation 30 needs version 0.3.2 on every member", "unsupported"),
+        ("deadline_exceeded", "the condition did not hold before the deadline", causes.CONDITION_NOT_MET),
         ("cluster_mismatch", "the client wants cluster 'a', this is 'b'", causes.OTHER_CLUSTER_NAME),
         ("overloaded", "44 client connections, as many as client_connections_max", causes.TOO_MANY_CONNECTIONS),
         ("overloaded", "this member is short of memory: 9 MiB are left", causes.SHORT_OF_MEMORY),

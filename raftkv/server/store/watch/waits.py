@@ -22,6 +22,7 @@ from raftkv.server.store.auth.access import Access
 from raftkv.server.store.mvcc.mvcc import Mvcc
 from raftkv.server.store.mvcc.records import DELETE_EVENT, HEADER_BYTES, POSITION_BYTES, key_of, key_value, revision_of
 from raftkv.server.store.tally import Tally
+from raftkv.wire.causes import CONDITION_NOT_MET
 from raftkv.wire.commands import OK, Answer, failure
 from raftkv.wire.layouts import WaitCommand
 from raftkv.wire.watching import UNTIL_CHANGED, UNTIL_DIFFERS, UNTIL_EXISTS
@@ -283,7 +284,13 @@ class Waits:
             if wait in self.pending:
                 self.remove(wait)
                 wait.answer(
-                    failure(DeadlineExceeded("the condition did not hold before the deadline", may_have_happened=False))
+                    failure(
+                        DeadlineExceeded(
+                            "the condition did not hold before the deadline",
+                            details={"cause": CONDITION_NOT_MET},
+                            may_have_happened=False,
+                        )
+                    )
                 )
 
     def fail_all(self, error: RaftKVError) -> None:

@@ -61,7 +61,7 @@ async def test_a_timeout_that_a_member_has_answered_needs_no_further_answer(clus
     async def wait_for(self, *args, timeout, **options):
         cluster.advance(timeout)
         cluster.disconnect(waiter)
-        raise DeadlineExceeded(details={"endpoints": {"n1": "the condition did not hold before the deadline"}})
+        raise DeadlineExceeded(details={"endpoints": {"n1": "x"}, "causes": {"n1": "condition_not_met"}})
 
     monkeypatch.setattr(type(waiter), "_wait_for", wait_for)
     with pytest.raises(NotAcquired):

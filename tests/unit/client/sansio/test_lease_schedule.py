@@ -126,3 +126,12 @@ def test_leases_that_are_no_longer_renewed_are_lost():
     owners = [Owner(plan, lease=number) for number in range(3)]
     plan.lose_all()
     assert [owner.told for owner in owners] == [["lost"]] * 3
+
+
+def test_on_a_slow_network_a_renewal_starts_earlier_and_is_not_cut_short():
+    plan = RenewalSchedule()
+    plan.network_s = 3.5
+    assert Owner(plan, ttl_s=10.0).renewal.renew_at == 1.5, "it is over before the lease is at risk"
+    short = Owner(plan, ttl_s=2.5, lease=8).renewal
+    assert short.renew_at == 0.25, "renewals never follow each other without a pause"
+    assert plan.request_timeout_s(plan.start_due(0.25), 0.25, 5.0) == 2.25, "only the loss of the lease ends it"
