@@ -6,6 +6,7 @@ from typing import Any, Final
 import grpc
 
 from raftkv.client.etcd.rpcs import Rpc
+from raftkv.client.sansio.retry import ATTEMPT_TIMEOUT_S_MAX
 from raftkv.client.tls import Tls
 from raftkv.errors import ConfigError
 
@@ -13,7 +14,6 @@ OPTIONS: Final = [
     ("grpc.max_receive_message_length", -1),  # etcd answers a range with one message of any size
     ("grpc.max_send_message_length", -1),
     ("grpc.initial_reconnect_backoff_ms", 100),  # retry.py has its own pauses
-    ("grpc.min_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 500),
     ("grpc.keepalive_time_ms", 6000),  # etcd disconnects clients that ping more often than every 5 s
     ("grpc.keepalive_timeout_ms", 3000),
@@ -25,10 +25,14 @@ OPTIONS: Final = [
 ]
 
 
-def options(tls: Tls | None) -> list[tuple[str, Any]]:
-    if tls is None or tls.server_name is None:
-        return OPTIONS
-    return [*OPTIONS, ("grpc.ssl_target_name_override", tls.server_name)]
+def options(tls: Tls | None, attempt_timeout_s: float = 0.0) -> list[tuple[str, Any]]:
+    # Despite its name, this option is the least time to connect. By default it is short: an RPC that times out while
+    # its channel connects has an unknown outcome. A far client asks for more by its attempt timeout.
+    connect_ms = int(500 * min(attempt_timeout_s, 60)) if attempt_timeout_s > ATTEMPT_TIMEOUT_S_MAX else 100
+    found: list[tuple[str, Any]] = [*OPTIONS, ("grpc.min_reconnect_backoff_ms", connect_ms)]
+    if tls is not None and tls.server_name is not None:
+        found.append(("grpc.ssl_target_name_override", tls.server_name))
+    return found
 
 
 def credentials(tls: Tls) -> Any:

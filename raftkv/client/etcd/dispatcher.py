@@ -102,10 +102,11 @@ class BaseEtcdDispatcher(ABC):
     def channel(self, address: str) -> Any:
         """Return the channel to this address, and open it at the first use."""
         if address not in self._channels:
+            given = options(self._tls, self.options.attempt_timeout_s)
             self._channels[address] = (
-                self._api.insecure_channel(address, options(self._tls))
+                self._api.insecure_channel(address, given)
                 if self._credentials is None
-                else self._api.secure_channel(address, self._credentials, options(self._tls))
+                else self._api.secure_channel(address, self._credentials, given)
             )
         return self._channels[address]
 
