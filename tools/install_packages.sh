@@ -61,8 +61,8 @@ fi
 for group; do
     case "$group" in
         network)  # namespaces, bad links, bad disks and bad clocks
-            { has ip nft strace iptables && exists /usr/lib/*/faketime/libfaketime.so.1; } ||
-                install "the tests with faults" iproute2 nftables strace iptables libfaketime || true ;;
+            { has ip nft strace iptables haproxy && exists /usr/lib/*/faketime/libfaketime.so.1; } ||
+                install "the tests with faults" iproute2 nftables strace iptables haproxy libfaketime || true ;;
         browser)
             has chromium || install "the tests of the console" chromium || true ;;
         promtool)

@@ -74,7 +74,7 @@ def parser() -> argparse.ArgumentParser:
         default=NAMESPACES,
         help=(
             "where the nodes run: network namespaces (proxies where they are not available), TCP proxies on loopback, "
-            "or the containers of docker-compose.yml"
+            "the containers of docker-compose.yml, or network namespaces behind haproxy"
         ),
     )
     known.add_argument("--loopback", dest="machines", action="store_const", const=PROXIES, help="--machines proxies")

@@ -23,7 +23,9 @@ PROXIES: Final = "proxies"
 """Loopback behind TCP proxies."""
 COMPOSE: Final = "compose"
 """The containers of docker-compose.yml."""
-MACHINES: Final = (NAMESPACES, PROXIES, COMPOSE)
+HAPROXY: Final = "haproxy"
+"""Network namespaces, with haproxy as the only way in for clients."""
+MACHINES: Final = (NAMESPACES, PROXIES, COMPOSE, HAPROXY)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -14,13 +14,14 @@ from raftkv_jepsen.clients.native import NativeClient, NativeUserConnection
 from raftkv_jepsen.machines import compose, containers, etcd_node
 from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster, ClusterOptions
 from raftkv_jepsen.machines.disk import DiskFaultUnavailable
+from raftkv_jepsen.machines.haproxy import HaproxyNetwork
 from raftkv_jepsen.machines.logins import enable_authentication
 from raftkv_jepsen.machines.loopdisk import LoopDisk
 from raftkv_jepsen.machines.netns import NamespacesUnavailable, Network
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.proxies import ProxyNetwork
 from raftkv_jepsen.nemesis import clocks
-from raftkv_jepsen.options import COMPOSE, ETCD, NAMESPACES, NATIVE, Options
+from raftkv_jepsen.options import COMPOSE, ETCD, HAPROXY, NAMESPACES, NATIVE, Options
 from raftkv_jepsen.testbuild import bugs, clock
 from raftkv_jepsen.testbuild.program import ENVIRONMENT, PROGRAM
 
@@ -129,6 +130,14 @@ class Testbed:
         return etcd_node.EtcdNode
 
     def _make_network(self) -> Network | ProxyNetwork:
+        """Raises ValueError when haproxy was asked for and cannot be used."""
+        if self._options.machines == HAPROXY:
+            if self._options.engine == ETCD:
+                raise ValueError("--machines haproxy checks /readyz of raftkv: it cannot be used with --engine etcd")
+            try:
+                return HaproxyNetwork(self._options.nodes)
+            except NamespacesUnavailable as error:
+                raise ValueError(f"--machines haproxy is not available: {error}") from error
         if self._options.machines == NAMESPACES:
             try:
                 return Network(self._options.nodes)
@@ -172,10 +181,16 @@ class Testbed:
                 node.environment |= {clock.FILE: str(file), **ENVIRONMENT}
         self.no_clocks = ""
 
+    def _client_addresses(self) -> tuple[list[str], dict[str, str]]:
+        """The endpoints of clients, and by name the addresses for operations that ask one particular member."""
+        if isinstance(self.network, HaproxyNetwork):
+            return [self.network.endpoint], self.network.member_endpoints
+        addresses = {node.name: node.client_endpoint for node in self.cluster.nodes}
+        return list(addresses.values()), addresses
+
     def make_user_connections(self) -> dict[str, Callable[[str, str], UserConnection]]:
         """The protocols that this engine supports, each with a function (user, password) -> UserConnection."""
-        addresses = {node.name: node.client_endpoint for node in self.cluster.nodes}
-        endpoints = list(addresses.values())
+        endpoints, addresses = self._client_addresses()
         user_connections: dict[str, Callable[[str, str], UserConnection]] = {
             "gateway": lambda user, password: GatewayUserConnection(addresses, (user, password))
         }
@@ -199,10 +214,9 @@ class Testbed:
 
     def make_client(self, number: int, session: bool) -> Client:
         """Each client begins at a different member."""
-        nodes = self.cluster.nodes
-        turn = number % len(nodes)
-        endpoints = [node.client_endpoint for node in (*nodes[turn:], *nodes[:turn])]
-        addresses = {node.name: node.client_endpoint for node in nodes}
+        endpoints, addresses = self._client_addresses()
+        turn = number % len(endpoints)
+        endpoints = endpoints[turn:] + endpoints[:turn]
         if self._options.engine != NATIVE:
             from raftkv_jepsen.clients.etcd import EtcdClient  # only these engines need grpcio
 

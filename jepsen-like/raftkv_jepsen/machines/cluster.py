@@ -37,6 +37,8 @@ class Place:
     listen: str = ""
     """Where it listens if there is a proxy in front of it."""
     listen_peer: str = ""
+    advertise: str = ""
+    """The address that it tells clients, if that is not `client_endpoint`."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -205,6 +207,6 @@ def _behind_proxies(place: Place) -> dict[str, str]:
     return {
         "listen": place.listen,
         "listen_peer": place.listen_peer,
-        "advertise": place.client_endpoint,
+        "advertise": place.advertise or place.client_endpoint,
         "advertise_peer": place.peer_endpoint,
     }
