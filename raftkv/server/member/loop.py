@@ -241,6 +241,12 @@ class ReplicaLoop:
         self._service.on_peer_reset(node_id)
         self._run_queue.schedule()
 
+    def on_peer_sending(self, node_id: NodeId) -> None:
+        """A part of a large message from that peer has arrived."""
+        self._raft.on_peer_sending(node_id)
+        if self._raft.has_effects:
+            self._wake()
+
     def on_peer_stopping(self, node_id: NodeId) -> None:
         """The peer is about to stop, so leadership must not be transferred to it."""
         self._raft.on_peer_stopping(node_id)

@@ -172,6 +172,10 @@ class Raft(State):
         """The link to `peer` broke, so what was sent may be lost."""
         replication.on_peer_unreachable(self, peer)
 
+    def on_peer_sending(self, peer: NodeId) -> None:
+        """A part of a large message from `peer` has arrived, so its link is slow and not silent."""
+        replication.on_peer_sending(self, peer)
+
     def on_peer_stopping(self, peer: NodeId) -> None:
         """`peer` has announced that it stops: no leadership is transferred to it."""
         self.stopping.add(peer)

@@ -83,6 +83,7 @@ class Progress:
         "catch_up_index",
         "commit_sent",
         "inflight",
+        "is_probe_repeated",
         "lease_until_ms",
         "match_index",
         "moved_tick",
@@ -105,6 +106,7 @@ class Progress:
         # True if an AppendEntries must be sent even without entries, as a probe or to deliver the commit index.
         self.append_due = True
         self.probe_tick: int | None = None  # The tick at which the unanswered probe was sent.
+        self.is_probe_repeated = False  # True once a probe at next_index went unanswered for a heartbeat interval.
         # The tick of the last answer in this term. A new follower counts as active for one election timeout.
         self.answered_tick = tick
         # The last tick at which match_index advanced or the leader checked for missing acknowledgements.
@@ -127,6 +129,7 @@ class Progress:
         self.inflight.clear()
         self.transfer = None
         self.probe_tick = None
+        self.is_probe_repeated = False
         self.append_due = True
         self.commit_sent = min(self.commit_sent, self.match_index)
 

@@ -5,6 +5,8 @@ for the whole batch. Messages are pipelined within a window (10.2.1). A lost mes
 because an acknowledgement is missing; then the leader probes again for the last index at which the logs agree.
 """
 
+from typing import Final
+
 from raftkv.common.units import NO_NODE, Index, NodeId, Term
 from raftkv.errors import Corruption
 from raftkv.server.raft import configurations, reads, snapshot, transfer
@@ -20,8 +22,10 @@ from raftkv.server.raft.messages import (
 )
 from raftkv.server.raft.progress import PROBE, REPLICATE, SNAPSHOT, Progress
 from raftkv.server.raft.quorum import joint_value
-from raftkv.server.raft.state import NO_DIGEST, State
+from raftkv.server.raft.state import NEVER, NO_DIGEST, State
 from raftkv.server.support.repairs import data_error
+
+REPEATED_PROBE_BYTES_MAX: Final = 4096
 
 # The leader's side: sending entries and committing them.
 
@@ -85,7 +89,13 @@ def _send_probe(state: State, progress: Progress) -> None:
     log = state.log
     entries: list[Entry] = []
     if progress.next_index <= log.last_index and state.is_active(progress):
-        entries, _ = log.slice(progress.next_index, log.last_index, state.limits.append_message_bytes_max)
+        bytes_max = state.limits.append_message_bytes_max
+        if progress.is_probe_repeated:
+            # On a slow link the first probe may still be in transit. Copies would queue up faster than they are sent.
+            bytes_max = min(bytes_max, REPEATED_PROBE_BYTES_MAX)
+        entries, _ = log.slice(
+            progress.next_index, log.last_index, bytes_max, at_least_one=not progress.is_probe_repeated
+        )
     _send_append(state, progress, entries)
     progress.probe_tick = state.ticks
 
@@ -107,6 +117,7 @@ def tick(state: State) -> None:
     for progress in state.progress.values():
         if progress.probe_tick is not None and state.ticks - progress.probe_tick >= heartbeat_ticks:
             progress.probe_tick = None
+            progress.is_probe_repeated = True
             progress.append_due = True
         if progress.state == REPLICATE and progress.commit_sent < commit_index:
             progress.append_due = True
@@ -352,7 +363,7 @@ def on_heartbeat(state: State, message: Heartbeat) -> None:
     if message.digest_index:
         state.effects.digests.append(PeerDigest(message.source, message.digest_index, message.digest, agreed=True))
     report, state.digest_report = state.digest_report, NO_DIGEST
-    unhealthy = state.unhealthy or state.lacks_store or state.lacks_before > 0
+    unhealthy = _is_unhealthy(state)
     state.answer(
         HeartbeatResponse(
             state.term, state.node_id, message.source, message.read_round, state.promise_ms, *report, unhealthy
@@ -360,3 +371,30 @@ def on_heartbeat(state: State, message: Heartbeat) -> None:
     )
     if state.lacks_store:
         snapshot.ask(state)
+
+
+def _is_unhealthy(state: State) -> bool:
+    return state.unhealthy or state.lacks_store or state.lacks_before > 0
+
+
+# Both sides: slow links.
+
+
+def on_peer_sending(state: State, peer: NodeId) -> None:
+    """A part of a large message has arrived. It counts as contact, because heartbeats and answers wait behind it.
+
+    This only postpones timeouts. It acknowledges no entry, confirms no read, and extends no leader lease.
+    """
+    if state.is_leader:
+        progress = state.progress.get(peer)
+        if progress is not None and state.is_active(progress):
+            progress.answered_tick = state.ticks
+        return
+    # After a connection reset, only a complete message shows that the peer still leads.
+    if peer != state.leader or state.contact_tick == NEVER:
+        return
+    if state.ticks - state.contact_tick > state.config.heartbeat_ticks:
+        state.follow(peer)
+        state.received_tick[peer] = state.ticks
+        # Without answers the leader would step down (6.2). No heartbeat has round 0, so this one confirms nothing.
+        state.answer(HeartbeatResponse(state.term, state.node_id, peer, 0, unhealthy=_is_unhealthy(state)))

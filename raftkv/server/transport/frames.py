@@ -219,21 +219,15 @@ def encode_frame(messages: Sequence[PeerMessage], entries: PackedEntries | None 
     return frame_of([encode_message(message, cache) for message in messages])
 
 
-def frames_of(packed: list[bytes], frame_bytes_max: int) -> list[bytes]:
-    """Encoded messages in as few frames as the limit allows, in order.
-
-    A message that is too large for such a frame gets one of its own.
-    """
-    frames: list[bytes] = []
-    parts: list[bytes] = []
-    part_bytes = FRAME_OVERHEAD_BYTES
-    for message in packed:
-        if parts and part_bytes + len(message) > frame_bytes_max:
-            frames.append(frame_of(parts))
-            parts, part_bytes = [], FRAME_OVERHEAD_BYTES
-        parts.append(message)
-        part_bytes += len(message)
-    return [*frames, frame_of(parts)]
+def take_batch(packed: list[bytes], frame_bytes_max: int) -> list[bytes]:
+    """Remove and return as many of the first encoded messages as fit into one frame, and at least one."""
+    count, size_bytes = 1, FRAME_OVERHEAD_BYTES + len(packed[0])
+    while count < len(packed) and size_bytes + len(packed[count]) <= frame_bytes_max:
+        size_bytes += len(packed[count])
+        count += 1
+    batch = packed[:count]
+    del packed[:count]
+    return batch
 
 
 def frame_of(parts: list[bytes]) -> bytes:

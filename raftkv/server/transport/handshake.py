@@ -70,6 +70,10 @@ class PeerEvents(Protocol):
         """Receive one peer's messages from one socket read, in order. Their source and target are already verified."""
         ...
 
+    def on_peer_sending(self, node_id: NodeId) -> None:
+        """A part of a large frame from the peer has arrived. Its later messages wait behind that frame."""
+        ...
+
     def on_peer_reset(self, node_id: NodeId) -> None:
         """The peer's connection to this member ended without a Goodbye: its process has probably failed."""
         ...

@@ -42,6 +42,8 @@ BACKLOG = 128
 TLS_RECORD = b"\x16\x03"  # A TLS handshake starts with these bytes. No valid peer frame does: it would be too long.
 _LOGGED_REFUSALS_MAX = 1024
 _GOODBYE_DEADLINE_S = 0.5
+# A shorter part of a frame is not reported. It may be a vote request, which must not count as contact with a leader.
+_PART_BYTES_MIN: Final = 1024
 _OF_HANDSHAKE: Final = (Hello, Refusal)
 
 
@@ -56,6 +58,8 @@ class ListenerOwner(Protocol):
     tls: PeerTls | None
 
     def on_incoming_messages(self, node_id: NodeId, messages: list[RoutedMessage], received_bytes: int) -> None: ...
+
+    def on_incoming_part(self, node_id: NodeId) -> None: ...
 
     def on_incoming_up(self, node_id: NodeId) -> None: ...
 
@@ -197,6 +201,8 @@ class IncomingConnection(asyncio.Protocol):
                 else:
                     routed.append(message)
             self._owner.on_incoming_messages(self.node_id, routed, len(data))
+            if self._reader.buffered_bytes >= _PART_BYTES_MIN:
+                self._owner.on_incoming_part(self.node_id)
         except RaftKVError as error:
             self._listener.log_refusal(self._remote_host(), f"{error.message}, from {self._remote_host()}")
             self.abort()

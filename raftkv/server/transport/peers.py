@@ -1,7 +1,7 @@
 """The peer transport: one outgoing link per member, and the listener for their connections (listener.py).
 
 Callbacks pass messages and connection events to the owner (server/member/loop.py), never while it calls the transport.
-Messages of one loop iteration share one frame and one write per peer. Log entries are encoded once for all peers.
+Small messages of one loop iteration share one frame and one write per peer. Entries are encoded once for all peers.
 
 After the handshake a connection carries messages in one direction only, like etcd's streams; the peer answers through
 its own link. So a link reads only a Hello, a Refusal or a Goodbye. Sending never blocks. Messages that cannot be sent,
@@ -39,7 +39,7 @@ from raftkv.server.transport.frames import (
     encode_frame,
     encode_message,
     frame_of,
-    frames_of,
+    take_batch,
 )
 from raftkv.server.transport.handshake import CheckMember, Identity, PeerEvents, Refused, find_refusal, read_refusal
 from raftkv.server.transport.listener import Listener
@@ -52,6 +52,8 @@ logger = logging.getLogger("raftkv.transport.links")
 
 _GOODBYE_DEADLINE_S = 0.5
 _CLOSE_DEADLINE_S = 1.0
+# Messages share a frame up to this size. The peer can answer none of them until the whole frame has arrived.
+_BATCH_BYTES_MAX = 512 * 1024
 
 _AddressInfos: TypeAlias = Sequence[tuple[socket.AddressFamily, socket.SocketKind, int, str, Any]]
 
@@ -89,6 +91,7 @@ class Link:
         self._connection: LinkConnection | None = None
         self._queue: list[bytes] = []  # encoded messages
         self._message_bytes_max = owner.limits.peer_frame_bytes_max - FRAME_OVERHEAD_BYTES
+        self._batch_bytes_max = min(owner.limits.peer_frame_bytes_max, _BATCH_BYTES_MAX)
         self.queued_bytes = 0
         self._lookup: asyncio.Future[_AddressInfos] | None = None
         self._wake = asyncio.Event()
@@ -130,12 +133,14 @@ class Link:
         transport = connection.transport
         if transport is None or transport.is_closing():
             return  # `on_connection_lost` follows, and drops the queue
-        fits = self.queued_bytes <= self._message_bytes_max
-        queue, self._queue, self.queued_bytes = self._queue, [], 0
-        statistics = self.statistics
-        statistics.messages_sent += len(queue)
-        for frame in (frame_of(queue),) if fits else frames_of(queue, self._owner.limits.peer_frame_bytes_max):
-            statistics.bytes_sent += len(frame)
+        # What does not fit into the write buffer stays queued. TLS passes its whole buffer on in one step, and reports
+        # no progress until that is sent. With many megabytes, a slow link would count as stalled.
+        while self._queue and not connection.writing_paused and not transport.is_closing():
+            batch = take_batch(self._queue, self._batch_bytes_max)
+            self.queued_bytes = self.queued_bytes - sum(map(len, batch)) if self._queue else 0
+            frame = frame_of(batch)
+            self.statistics.messages_sent += len(batch)
+            self.statistics.bytes_sent += len(frame)
             write_now(transport, connection.descriptor, frame)
 
     def _clear_queue(self) -> None:
@@ -675,6 +680,10 @@ class PeerTransport:
             link.statistics.messages_received += len(messages)
         if messages and not self._closed:
             self._events.on_messages(messages)
+
+    def on_incoming_part(self, node_id: NodeId) -> None:
+        if not self._closed:
+            self._events.on_peer_sending(node_id)
 
     def on_incoming_up(self, node_id: NodeId) -> None:
         link = self._links.get(node_id)

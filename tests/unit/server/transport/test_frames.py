@@ -26,7 +26,8 @@ from raftkv.server.transport.frames import (
     Refusal,
     encode_frame,
     encode_message,
-    frames_of,
+    frame_of,
+    take_batch,
 )
 from tests.unit.junk import changed, junk
 
@@ -122,7 +123,9 @@ def test_the_same_entries_are_packed_once() -> None:
 
 def test_frames_stay_below_the_limit() -> None:
     small = [Forward(number, 1, 2, b"y" * 100) for number in range(20)]
-    frames = frames_of([encode_message(message, PackedEntries()) for message in small], 512)
+    packed, frames = [encode_message(message, PackedEntries()) for message in small], []
+    while packed:
+        frames.append(frame_of(take_batch(packed, 512)))
     assert len(frames) > 4
     assert all(len(frame) <= 512 + 8 for frame in frames)
     assert FrameReader(512).feed(b"".join(frames)) == small

@@ -43,6 +43,7 @@ class Recorder:
         self.batches = 0
         self.log: list[tuple[str, int]] = []
         self.stopping: set[int] = set()
+        self.sending: set[int] = set()
         self.changed = asyncio.Event()
 
     def on_messages(self, messages: list[RoutedMessage]) -> None:
@@ -52,6 +53,9 @@ class Recorder:
 
     def on_peer_reset(self, node_id: int) -> None:
         self._note("reset", node_id)
+
+    def on_peer_sending(self, node_id: int) -> None:
+        self.sending.add(node_id)
 
     def on_peer_stopping(self, node_id: int) -> None:
         self.stopping.add(node_id)
@@ -140,6 +144,34 @@ def test_batches_both_ways_in_order(run: Run) -> None:
                 ("connected", 3),
                 ("connected", 2),
             ]
+
+    run(scenario())
+
+
+def test_a_large_frame_is_reported_while_it_arrives_and_a_small_one_is_not(run: Run) -> None:
+    async def scenario() -> None:
+        one, two = Member(1), Member(2)
+        async with members(one, two):
+            incoming = two.transport._listener.established[1]
+            for byte in encode_frame([raft.RequestVote(2, 1, 2, 5, 1, pre_vote=True)]):
+                incoming.data_received(bytes([byte]))
+            assert (len(two.events.messages), two.events.sending) == (1, set())
+            incoming.data_received(encode_frame([append(1, 2, 1, size=100_000)])[:1400])
+            assert (len(two.events.messages), two.events.sending) == (1, {1})
+
+    run(scenario())
+
+
+def test_a_burst_is_written_as_the_peer_takes_it_and_arrives_message_by_message(run: Run) -> None:
+    async def scenario() -> None:
+        one, two = Member(1, LinkSettings(stall_timeout_ms=60_000)), Member(2)
+        async with members(one, two):
+            sent = [append(1, 2, index, size=1 << 20) for index in range(1, 17)]
+            one.transport.send(sent, at_once=True)
+            assert one.transport.statistics()[2].queued_bytes > 0
+            await until(lambda: len(two.events.messages) == len(sent))
+            assert two.events.messages == sent
+            assert two.events.batches == len(sent)
 
     run(scenario())
 

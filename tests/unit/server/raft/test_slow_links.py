@@ -1,0 +1,56 @@
+"""Links on which one message takes longer than a heartbeat interval, or than an election timeout."""
+
+from raftkv.common.limits import MIB
+from raftkv.server.raft.messages import AppendEntries, HeartbeatResponse, Message, RequestVote
+from tests.unit.server.raft.cluster import TIMEOUT
+from tests.unit.server.raft.solo import Solo, of_kind, to
+
+
+def receive_slowly(solo: Solo, peer: int) -> list[Message]:
+    sent = []
+    for _ in range(3 * TIMEOUT):
+        solo.raft.on_peer_sending(peer)
+        sent += solo.tick()
+    return sent
+
+
+def test_a_large_probe_is_repeated_without_its_entries() -> None:
+    solo = Solo()
+    solo.lead()
+    solo.raft.on_peer_unreachable(2)
+    solo.raft.propose(1, bytes(MIB))
+    first, *repeated = of_kind(AppendEntries, to(2, solo.drain() + solo.tick(TIMEOUT - 1)))
+    assert len(first.entries) == 1
+    assert {len(probe.entries) for probe in repeated} == {0}
+    # This answer shows that the first probe was lost.
+    assert of_kind(AppendEntries, solo.step(solo.accept(2, 1)))[0].entries == first.entries
+
+
+def test_a_follower_answers_while_a_message_of_its_leader_arrives() -> None:
+    solo = Solo()
+    solo.step(solo.heartbeat(1))
+    sent = receive_slowly(solo, 2)
+    assert len(sent) > 3
+    assert all(message == HeartbeatResponse(1, 1, 2, 0, 0) for message in sent)
+    assert solo.raft.has_quorum_contact()
+    assert of_kind(RequestVote, solo.tick(TIMEOUT))
+
+
+def test_data_of_another_follower_postpones_no_election() -> None:
+    solo = Solo()
+    solo.step(solo.heartbeat(1))
+    assert of_kind(RequestVote, receive_slowly(solo, 3))
+
+
+def test_a_leader_stays_while_a_message_of_a_follower_arrives_and_confirms_nothing() -> None:
+    solo = Solo()
+    solo.lead()
+    solo.raft.propose(1, b"x")
+    solo.raft.read_index(7)
+    receive_slowly(solo, 2)
+    solo.step(solo.heartbeat_response(2, 0), solo.heartbeat_response(3, 0))
+    assert solo.raft.is_leader
+    assert solo.raft.commit_index == 1
+    assert not any(effects.reads for effects in solo.effects)
+    solo.tick(TIMEOUT)
+    assert not solo.raft.is_leader
