@@ -41,7 +41,7 @@ def test_no_path_leads_past_the_login(guarded: Cluster) -> None:
         with node.connect(login=None) as connection:
             for command in REQUESTS.values():
                 answers = {code_of(connection, command)}
-                if command[0] in commands.CLIENT_WRITES:
+                if command[0] in {*commands.CLIENT_WRITES, protocol.MOVE_LEADER, protocol.CHANGE_MEMBERS}:
                     answers.add(code_of(connection, [protocol.FORWARD, None, False, 0, command]))
                 assert answers <= {"user_empty", "not_leader"}, command
                 assert "user_empty" in answers or node is not leader, command

@@ -7,15 +7,18 @@ handler, a row in HANDLERS, and an entry in AUDITED or NOT_AUDITED (audit.py).
 """
 
 from functools import partial
-from typing import Callable, Final, NamedTuple, TypeAlias
+from typing import Callable, Final, NamedTuple, Sequence, TypeAlias
 
 from raftkv.common.units import Milliseconds
 from raftkv.errors import DeadlineExceeded, InvalidRequest, Overloaded, ProtocolError, RaftKVError
 from raftkv.server.api import audit
 from raftkv.server.api.local import LocalApi
+from raftkv.server.replica.groups import Group
 from raftkv.server.replica.reconfiguration import read_request
+from raftkv.server.replica.service import Service
 from raftkv.server.storage.backups import PIECE_BYTES_MAX
-from raftkv.wire.commands import OK, Answer, Command, failure
+from raftkv.wire import causes
+from raftkv.wire.commands import OK, Answer, Command, error_of, failure
 from raftkv.wire.control_layouts import BackupReadCommand
 from raftkv.wire.identity import Caller
 from raftkv.wire.protocol import (
@@ -55,6 +58,8 @@ class AdminRequest(NamedTuple):
     # `is_abandoned`, it may be called after the request is answered. The etcd API does not set it, because its snapshot
     # stream closes the backup itself.
     is_disconnected: Callable[[], bool] = lambda: False
+    # The request came inside a FORWARD, so a follower passes it on to the leader.
+    may_forward: bool = False
 
 
 def handle_admin_request(api: LocalApi, request: AdminRequest) -> None:
@@ -99,7 +104,10 @@ def _move_leader(api: LocalApi, request: AdminRequest) -> None:
     command = request.command
     if len(command) != 2 or type(command[1]) is not str:
         raise ProtocolError("MOVE_LEADER needs the name of a member")
-    api.move_leader(command[1], request.done)
+    if request.may_forward:
+        _Forwarded(api.service, request).send()
+    else:
+        api.move_leader(command[1], request.done)
 
 
 def _change_members(api: LocalApi, request: AdminRequest) -> None:
@@ -108,7 +116,31 @@ def _change_members(api: LocalApi, request: AdminRequest) -> None:
     except InvalidRequest as error:
         request.done(failure(error))
         return
-    api.service.change_members(change, request.done, request.timeout_ms)
+    if request.may_forward:
+        _Forwarded(api.service, request).send()
+    else:
+        api.service.change_members(change, request.done, request.timeout_ms)
+
+
+class _Forwarded:
+    """A valid MOVE_LEADER or CHANGE_MEMBERS on its way to the leader, which checks the caller's rights again."""
+
+    def __init__(self, service: Service, request: AdminRequest) -> None:
+        self._service = service
+        self._request = request
+        self.takes_answers = True
+
+    def send(self) -> None:
+        request = self._request
+        deadline_ms = self._service.deadline(request.timeout_ms)
+        self._service.forward(Group(self, [0], [request.command], deadline_ms=deadline_ms, caller=request.caller))
+
+    def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
+        (answer,) = answers
+        if answer[0] != OK and causes.cause_of(error_of(answer)) == causes.UNKNOWN_OPERATION:
+            # A leader up to 0.5.0 refuses a forwarded MOVE_LEADER (VersionGate), so the client has to ask it directly.
+            answer = failure(self._service.not_leader_error())
+        self._request.done(answer)
 
 
 def _open_backup(api: LocalApi, request: AdminRequest) -> None:

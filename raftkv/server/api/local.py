@@ -44,6 +44,7 @@ class LocalApi:
         self.is_stopping = False
         # Each call that waits for an event registers a function here. `end_waits` calls it to end the wait.
         self.on_stop: set[Callable[[RaftKVError], None]] = set()
+        self.service.move_leader = self.move_leader
 
     @property
     def limits(self) -> Limits:

@@ -423,6 +423,7 @@ class MemberStatusView:
             "incarnation": self._member.membership.incarnation,
             "leader": self._service.leader_hint(),
             "members": self._service.member_hints(),
+            "forwards_control": True,
             "limits": {
                 "key_bytes_max": limits.key_bytes_max,
                 "value_bytes_max": limits.value_bytes_max,

@@ -48,7 +48,7 @@ from raftkv.server.transport.addresses import split_address
 from raftkv.wire import builders, causes
 from raftkv.wire.commands import OK, Answer, Command, error_of
 from raftkv.wire.layouts import Failure, view
-from raftkv.wire.protocol import AUTHENTICATE, MEMBERS, PREFACE, hello_options
+from raftkv.wire.protocol import AUTHENTICATE, CHANGE_MEMBERS, FORWARD, HELLO, MEMBERS, PREFACE, hello_options
 
 log = logging.getLogger("raftkv.joining")
 
@@ -328,6 +328,9 @@ async def _ask(address: str, config: DaemonConfig, command: Command | None = Non
                     asked[0] == AUTHENTICATE and view(Failure, answer).code == AuthNotEnabled.code
                 ):
                     break
+                if asked[0] == HELLO and commands[-1][0] == CHANGE_MEMBERS and answer[1].get("forwards_control"):
+                    # The address that the leader advertises may be unreachable from here, or lead to something else.
+                    commands[-1] = [FORWARD, None, False, 0, command]
             return answer
         finally:
             writer.close()

@@ -62,7 +62,7 @@ from raftkv.wire.commands import (
     failure,
 )
 from raftkv.wire.identity import MEMBER
-from raftkv.wire.protocol import CHANGE_MEMBERS, REPORT
+from raftkv.wire.protocol import CHANGE_MEMBERS, MOVE_LEADER, REPORT
 from raftkv.wire.rows import MemberHint
 from raftkv.wire.settings import LimitsInForce
 
@@ -194,6 +194,8 @@ class Service:
         self.on_read_confirmed: Callable[[float], None] = lambda seconds: None
         self.answer_report: Callable[[Command], Answer] = lambda command: failure(Unsupported())
         """Answers a REPORT query, by which another member asks for this member's state. Set from outside this class."""
+        self.move_leader: Callable[[str, Callable[[Answer], None]], None] = lambda _, done: done(failure(Unsupported()))
+        """Carries out a forwarded MOVE_LEADER. Set from outside this class."""
 
     # Called by the protocol handlers.
 
@@ -290,6 +292,8 @@ class Service:
     def _submit_forwarded(self, group: Group) -> None:
         if group.commands[0][0] in LEADER_ONLY:
             self.submit_lease_request(group)
+        elif group.commands[0][0] == MOVE_LEADER:
+            self._move_leader_for(group)
         elif group.commands[0][0] != CHANGE_MEMBERS:
             self.submit_writes(group)
         elif (refusal := self.refusal_without_store()) is not None:
@@ -297,6 +301,15 @@ class Service:
         else:
             self._reconfiguration.change_for_group(group, self.access, self.now_ms)
             self.run_queue.schedule()
+
+    def _move_leader_for(self, group: Group) -> None:
+        command = group.commands[0]
+        try:
+            self.access.check(command, *group.caller)
+        except RaftKVError as error:
+            group.refuse(error)
+            return
+        self.move_leader(command[1], lambda answer: group.sink.on_answers(group, [answer]))
 
     def ask_member(self, group: Group, member: NodeId) -> None:
         """Ask another member for its state with a REPORT query. A member of an older version refuses the query."""

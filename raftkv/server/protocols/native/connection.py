@@ -56,8 +56,10 @@ from raftkv.wire.identity import ANONYMOUS, Caller, at_address
 from raftkv.wire.protocol import (
     ACK,
     AUTHENTICATE,
+    CHANGE_MEMBERS,
     FORWARD,
     HELLO,
+    MOVE_LEADER,
     PING,
     PREFACE,
     PROTOCOL_VERSION,
@@ -538,12 +540,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         if operation == ACK:
             self._receive_ack(command)
         elif operation in HANDLERS:
-            size_bytes = answer_bytes(command)
-            self._in_flight += 1
-            self._in_flight_bytes += size_bytes
-            done: Callable[[Answer], None] = partial(self._on_admin_answer, request_id, size_bytes)
-            request = AdminRequest(command, timeout_ms, done, self._caller, self._is_lost, self._is_lost)
-            handle_admin_request(self._api, request)
+            self._receive_admin(request_id, timeout_ms, command, may_forward=False)
         elif operation == AUTHENTICATE:
             self._receive_login(request_id, command)
         elif operation == FORWARD:
@@ -559,6 +556,14 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         else:
             text = f"operation {operation} is not known here"
             self._answer_now(request_id, failure(Unsupported(text, details={"cause": causes.UNKNOWN_OPERATION})))
+
+    def _receive_admin(self, request_id: int, timeout_ms: int, command: Command, *, may_forward: bool) -> None:
+        size_bytes = answer_bytes(command)
+        self._in_flight += 1
+        self._in_flight_bytes += size_bytes
+        done: Callable[[Answer], None] = partial(self._on_admin_answer, request_id, size_bytes)
+        request = AdminRequest(command, timeout_ms, done, self._caller, self._is_lost, self._is_lost, may_forward)
+        handle_admin_request(self._api, request)
 
     def _is_lost(self) -> bool:
         return self._transport is None
@@ -617,6 +622,9 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             raise ProtocolError("FORWARD needs session, register, ack_below and a command")
         _, session, register, ack_below, inner = command
         check_session(session)
+        if type(inner[0]) is int and inner[0] in (CHANGE_MEMBERS, MOVE_LEADER):
+            self._receive_admin(request_id, timeout_ms, inner, may_forward=True)
+            return
         try:
             if inner[0] in LEADER_ONLY:
                 check_lease_request(inner, self._limits)
