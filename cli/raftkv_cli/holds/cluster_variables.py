@@ -61,11 +61,18 @@ def names_a_member(call: Call, endpoints: str) -> bool:
     try:
         theirs = addresses(checked_endpoints(endpoints, "RAFTKV_ENDPOINTS"))
         ours = addresses(call.settings.endpoints)
-        if not ours & theirs:
-            members = call.client._kv_engine.cluster_view.members.values()
-            ours |= addresses(each.address for each in members if each.address)
+        if ours & theirs:
+            return True
+        members = call.client._kv_engine.cluster_view.members.values()
+        advertised = addresses(each.address for each in members if each.address)
     except (ValueError, ConfigError):
         return False
+    # Through a tunnel, the loopback addresses that members advertise are those of another machine.
+    loopback = {(host, port) for host, port in advertised if host in ("localhost", "::1") or host.startswith("127.")}
+    return overlap(ours | (advertised if overlap(ours, loopback) else advertised - loopback), theirs)
+
+
+def overlap(ours: set[tuple[str, int]], theirs: set[tuple[str, int]]) -> bool:
     # Names are resolved last, and only where the port agrees, because that can take seconds.
     ports = {port for _, port in ours} & {port for _, port in theirs}
     return bool(ours & theirs or resolved(ours, ports) & resolved(theirs, ports))

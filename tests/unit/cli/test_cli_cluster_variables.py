@@ -24,7 +24,7 @@ def passed(monkeypatch, capfd):
         given = {f"--{name.replace('_', '-')}": value for name, value in options.items()}
         call = Call({}, given, "value", resolve_settings(given, environment), verb="lock")
         view = ClusterView(call.settings.endpoints)
-        view.on_members([Peer(3, "n3", THIRD_OF_A), Peer(4, "n4", "")])
+        view.on_members([Peer(1, "n1", "127.0.0.1:7001"), Peer(3, "n3", THIRD_OF_A), Peer(4, "n4", "")])
         call.client = SimpleNamespace(_kv_engine=SimpleNamespace(cluster_view=view))
         found = cluster_variables(call)
         assert cluster_variables(call) == found
@@ -43,6 +43,11 @@ def test_without_variables_all_options_but_the_login_are_passed_on(passed, varia
 )
 def test_the_same_cluster_keeps_its_variables_and_gets_the_missing_ones(passed, endpoints):
     assert passed(ALL, {"endpoints": endpoints}) == ({"cluster_name": "a", **TLS}, "")
+
+
+def test_a_loopback_address_beyond_a_tunnel_is_not_that_of_this_machine(passed):
+    variables, warning = passed({**ALL, "endpoints": "127.0.0.1:9000"}, {"endpoints": THIRD_OF_A})
+    assert not variables and "different clusters" in warning
 
 
 @pytest.mark.parametrize(
