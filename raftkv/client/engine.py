@@ -8,7 +8,7 @@ in seconds; a timeout of None means the client's timeout. The kinds of commands 
 ends with an answer or a RaftKVError.
 """
 
-from typing import Awaitable, Callable, Protocol, Sequence, TypeAlias, TypeVar
+from typing import AsyncContextManager, Awaitable, Callable, ContextManager, Protocol, Sequence, TypeAlias, TypeVar
 
 from raftkv.client.options import Options, Target
 from raftkv.client.sansio.endpoints import ClusterView
@@ -78,6 +78,12 @@ class AsyncEngine(Protocol[AsyncWatch_co]):
     async def ask_status(self, addresses: Sequence[str], timeout_s: float | None) -> list[Status]:
         """The status of the member at each address."""
 
+    def separate(self) -> AsyncContextManager["AsyncEngine[AsyncWatch_co]"]:
+        """An engine that opens one new connection per address, and keeps it until the end of the `with` block.
+
+        An engine that does not manage connections gives itself.
+        """
+
     def open_watch(self, state: WatchState, timeout_s: float, reconnect_timeout_s: float | None) -> AsyncWatch_co:
         """Make a watch, which starts at its first use and ends when the engine closes at the latest.
 
@@ -118,6 +124,8 @@ class Engine(Protocol[Watch_co]):
     def ask(self, address: str, command: Command, timeout_s: float | None) -> Answer: ...
 
     def ask_status(self, addresses: Sequence[str], timeout_s: float | None) -> list[Status]: ...
+
+    def separate(self) -> ContextManager["Engine[Watch_co]"]: ...
 
     def open_watch(self, state: WatchState, timeout_s: float, reconnect_timeout_s: float | None) -> Watch_co: ...
 

@@ -59,7 +59,7 @@ class MemberEngine:
         self._caller = caller
         self._reads_here = reads_here
 
-    wait = ask = ask_status = open_watch = lease_renewer = hash = _refuse
+    wait = ask = ask_status = separate = open_watch = lease_renewer = hash = _refuse
 
     @property
     def cluster_view(self) -> NoReturn:

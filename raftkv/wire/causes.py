@@ -41,6 +41,7 @@ OF_CERTIFICATES: Final = frozenset(
 # The address does not lead to a client port of the wanted cluster.
 PEER_PORT: Final = "peer_port"
 OTHER_CLUSTER_NAME: Final = "other_cluster_name"
+OTHER_MEMBER: Final = "other_member"
 OTHER_CLUSTER: Final = "other_cluster"
 
 # A member refuses a connection or a request.

@@ -110,6 +110,8 @@ class StatusRow(LogEnd, Resources, total=False):
     commit_index: Required[Index]
     applied_index: Required[Index]
     errors: Required[list[str]]
+    answered_at: str
+    """Added by the client, if it has asked the member at another address than `endpoint`."""
     causes: list[str]
     """The cause of each error (wire/causes.py)."""
     term: Term

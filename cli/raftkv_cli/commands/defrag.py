@@ -1,8 +1,14 @@
 """`raftkv defrag [--all]`: members rewrite their database files without free pages, one member at a time."""
 
-from typing import Any
+from typing import Any, Mapping, cast
 
-from raftkv.errors import RaftKVError
+from raftkv.client.blocking.pinned import ask_member
+from raftkv.client.sansio.diagnosis import UNREACHABLE
+from raftkv.client.sansio.requests import DEFRAGMENT_TIMEOUT_S
+from raftkv.client.sansio.status_collector import way_to
+from raftkv.errors import RaftKVError, Unreachable
+from raftkv.wire.protocol import DEFRAGMENT
+from raftkv.wire.status import StatusRow
 from raftkv_cli.call import Call
 from raftkv_cli.commands.status import size_text
 from raftkv_cli.connection.connect import status_rows
@@ -15,13 +21,13 @@ HEADINGS = ("endpoint", "before", "after", "seconds", "error")
 def run(call: Call) -> None:
     rows: list[dict[str, Any]] = []
     failed: list[RaftKVError] = []
-    client, endpoints = call.client, list(call.settings.endpoints)
+    targets: list[tuple[str, StatusRow | None]] = [(endpoint, None) for endpoint in call.settings.endpoints]
     if call.flag("--all"):
-        endpoints = [member["endpoint"] for member in status_rows(client)]
-    for endpoint in endpoints:
+        targets = [(member["endpoint"], member) for member in status_rows(call.client)]
+    for endpoint, member in targets:
         row = {"endpoint": endpoint, "before_bytes": None, "after_bytes": None, "seconds": None, "error": ""}
         try:
-            row.update(client.defragment(endpoint))
+            row.update(call.client.defragment(endpoint) if member is None else defragment_member(call, member))
         except RaftKVError as error:
             failed.append(error)
             row["error"] = f"{error.code}: {error.message}"
@@ -33,6 +39,18 @@ def run(call: Call) -> None:
         raise failed[0]
     if failed:
         raise Failed("; ".join(f"{row['endpoint']}: {row['error']}" for row in rows if row["error"]))
+
+
+def defragment_member(call: Call, member: StatusRow) -> Mapping[str, Any]:
+    """Defragments the member of this status row, and no other that answers at its address. Raises RaftKVError."""
+    engine, endpoint = call.client._kv_engine, way_to(member)
+    if member.get("id") in engine.cluster_view.members:
+        if member["role"] == UNREACHABLE:
+            raise Unreachable(f"this machine cannot reach {member['name']}: {'; '.join(member['errors'])}")
+        if engine.cluster_view.may_be_balancer(endpoint):
+            answer = ask_member(engine, endpoint, member["id"], [DEFRAGMENT], DEFRAGMENT_TIMEOUT_S)
+            return cast(Mapping[str, Any], answer[1])
+    return call.client.defragment(endpoint)
 
 
 def table_row(row: dict[str, Any]) -> list[str]:

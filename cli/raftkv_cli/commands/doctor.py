@@ -4,6 +4,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
+from raftkv.client.blocking.pinned import ask_member
 from raftkv.client.results import Member
 from raftkv.client.sansio.diagnosis import (
     KEEP_DATA,
@@ -15,16 +16,18 @@ from raftkv.client.sansio.diagnosis import (
     diagnose,
     is_short_of_space,
 )
+from raftkv.client.sansio.status_collector import way_to
 from raftkv.common.printable import printable
 from raftkv.errors import ConfigError, Corruption, DataDirectoryInUse, RaftKVError, Unreachable
 from raftkv.wire import causes
+from raftkv.wire.protocol import STATUS, WITH_USAGE
 from raftkv.wire.status import PrefixRow, StatusRow, UsageReport, WriterRow
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.commands.status import size_text
 from raftkv_cli.connection.connect import require_raftkv, status_rows
 from raftkv_cli.extras import explaining_missing_packages, require_linux
-from raftkv_cli.output import readable, write_line, write_table
+from raftkv_cli.output import readable, write_line, write_message, write_table
 from raftkv_cli.spec import Option, UsageError, Verb
 
 if TYPE_CHECKING:
@@ -105,7 +108,11 @@ def read_usage(call: Call, rows: list[StatusRow]) -> UsageReport:
     error: RaftKVError = Unreachable("; ".join(text for row in rows for text in row["errors"]))
     for row in sorted(answering, key=lambda row: -row.get("db_size_in_use_bytes", 0)):
         try:
-            return cast(UsageReport, call.client.usage(row["endpoint"]))
+            if sum(way_to(other) == way_to(row) for other in answering) > 1:  # it is a balancer
+                status = ask_member(call.client._kv_engine, way_to(row), row["id"], [STATUS, WITH_USAGE], None)[1]
+                if "usage" in status:
+                    return cast(UsageReport, status["usage"])
+            return cast(UsageReport, call.client.usage(way_to(row)))
         except RaftKVError as refusal:
             error = refusal
     raise error
@@ -129,7 +136,10 @@ def usage_findings(usage: UsageReport) -> list[Finding]:
 def show_usage(call: Call) -> int:
     """Prints the full usage report, for `--usage`."""
     require_raftkv(call.settings, "doctor", "`etcdctl endpoint status`")
-    usage = read_usage(call, status_rows(call.client))
+    members = status_rows(call.client)
+    usage = read_usage(call, members)
+    if missing := [row["name"] or row["endpoint"] for row in members if row["role"] == UNREACHABLE]:
+        write_message("doctor", f"this is the report of {usage['member']}; cannot reach {', '.join(missing)}")
     if call.output == "json":
         rows = [{**row, "prefix": row["prefix"] and readable(row["prefix"])} for row in usage["prefixes"]]
         call.show({**usage, "prefixes": rows})

@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from raftkv.server.storage.etcd_file.contents import EtcdContents
 
 QUOTA_SHARE_NOTED = 0.8
-CONNECTION_LIFETIME_SECONDS = 7 * 86_400
 BARE_SECONDS_MIN = 3600
 NO_CHECKSUM = "this file has no checksum, so a changed value in it cannot be noticed"
 STEPS = {"copy": "the member copies and verifies its store", "download": "downloading"}
@@ -146,9 +145,7 @@ def fetch(
 ) -> Mapping[str, Any]:
     """Passes a backup to `write`, with its progress on a terminal. Raises RaftKVError."""
     is_stale = call.flag("--stale")
-    # Keep one connection for the whole download. Behind a load balancer, such as a Kubernetes Service, a new connection
-    # may reach a member that does not have this backup.
-    with open_client(call.settings, connection_lifetime=CONNECTION_LIFETIME_SECONDS) as client, ProgressLine() as line:
+    with open_client(call.settings) as client, ProgressLine() as line:
 
         def show(step: str, done_bytes: int, total_bytes: int) -> None:
             line.show(f"{STEPS[step]}: {size_text(done_bytes)} of {size_text(total_bytes)}")

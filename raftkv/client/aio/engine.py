@@ -6,7 +6,8 @@ its first use and closes them in order; a subclass supplies the parts. client/en
 
 import asyncio
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Awaitable, Generic, Protocol, Sequence, TypeVar
+from contextlib import asynccontextmanager, nullcontext
+from typing import TYPE_CHECKING, AsyncContextManager, AsyncIterator, Awaitable, Generic, Protocol, Sequence, TypeVar
 
 from raftkv.client.aio.dispatcher import AsyncDispatcher, AsyncNativeDispatcher
 from raftkv.client.aio.home_loop import check_loop, is_over
@@ -39,7 +40,7 @@ class AsyncBaseEngine(ABC, Generic[D]):
         self.options = options
         self.cluster_view = ClusterView(addresses)
         self._dispatcher: D | None = None
-        self._session_dispatchers: list[D] = []
+        self._other_dispatchers: list[D] = []
         self._watches: Watches | None = None
         self._renewer: AsyncClosingRenewer | None = None
         self._closed = False
@@ -89,6 +90,9 @@ class AsyncBaseEngine(ABC, Generic[D]):
 
         return await asyncio.gather(*map(ask_one, addresses))
 
+    def separate(self) -> AsyncContextManager["AsyncBaseEngine[D]"]:
+        return nullcontext(self)
+
     def open_watch(self, state: WatchState, timeout_s: float, reconnect_timeout_s: float | None) -> "AsyncWatch":
         from raftkv.client.aio.watch import AsyncWatch
 
@@ -117,7 +121,7 @@ class AsyncBaseEngine(ABC, Generic[D]):
             # The event loop is closed or belongs to the parent process, so nothing can run in it. The sockets close
             # when these objects are garbage collected.
             self._dispatcher = self._renewer = self._watches = None
-            self._session_dispatchers = []
+            self._other_dispatchers = []
         elif not self._closed:
             self.check_loop()
         self._closed = True
@@ -130,7 +134,7 @@ class AsyncBaseEngine(ABC, Generic[D]):
             await self._watches.close()
         if self._dispatcher is not None:
             await self._dispatcher.close()
-        for dispatcher in self._session_dispatchers:
+        for dispatcher in self._other_dispatchers:
             await dispatcher.close()
 
 
@@ -142,8 +146,23 @@ class AsyncNativeEngine(AsyncBaseEngine[AsyncNativeDispatcher]):
         if not self.options.session:
             return submit
         dispatcher = AsyncNativeDispatcher(self.cluster_view, self.options, window=window)
-        self._session_dispatchers.append(dispatcher)
+        self._other_dispatchers.append(dispatcher)
         return dispatcher.submit
+
+    @asynccontextmanager
+    async def separate(self) -> AsyncIterator["AsyncNativeEngine"]:
+        self._bound()
+        options = self.options._replace(session=False, lifetime_s=float("inf"))
+        engine = AsyncNativeEngine(self.cluster_view.endpoints, options)
+        engine.cluster_view.learn_from(self.cluster_view)
+        dispatcher = engine._bound()
+        self._other_dispatchers.append(dispatcher)
+        try:
+            yield engine
+        finally:
+            self._other_dispatchers = [each for each in self._other_dispatchers if each is not dispatcher]
+            self.cluster_view.learn_from(engine.cluster_view)
+            await dispatcher.close()
 
     def _new_dispatcher(self) -> AsyncNativeDispatcher:
         return AsyncNativeDispatcher(self.cluster_view, self.options)

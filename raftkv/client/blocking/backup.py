@@ -4,9 +4,10 @@ from contextlib import suppress
 from hashlib import sha256
 from inspect import isawaitable
 from time import monotonic, sleep
-from typing import Any, Callable, Final, Mapping, Sequence, cast
+from typing import Any, Callable, ContextManager, Final, Mapping, Sequence, cast
 from zlib import crc32
 
+from raftkv.client.blocking.pinned import Ask
 from raftkv.client.sansio.retry import REFUSED_LOGINS, STALE_LOGINS
 from raftkv.errors import (
     ClusterMismatch,
@@ -19,13 +20,14 @@ from raftkv.errors import (
 )
 from raftkv.wire import builders, causes
 from raftkv.wire.backup import trailer
-from raftkv.wire.commands import Answer, Command
 from raftkv.wire.protocol import BACKUP_CLOSE, BACKUP_OPEN, BACKUP_WAIT
 from raftkv.wire.status import BackupCopy
 
 PIECE_BYTES: Final = 1 << 20
 ROUND_PAUSE_S: Final = 0.25
 CLOSE_TIMEOUT_S: Final = 1.0
+BALANCER_ROUNDS: Final = 5  # how often a balancer is asked although its members refuse for good
+RESTARTS_MAX: Final = 3  # how often a connection that is lost midway renews the time for the search
 # The client gives up within seconds on a member that stops answering pings. The limits below are for a member that
 # answers pings, but whose disk is stuck.
 STALL_S: Final = 60.0
@@ -39,11 +41,11 @@ _FINAL_CODES: Final = REFUSED_LOGINS | STALE_LOGINS | {"permission_denied", "uns
 
 
 class Download:
-    """One call of `backup`, whose docstring explains the arguments. `ask` sends a command to one member."""
+    """One call of `backup`, whose docstring explains the arguments. `connect` is that of pinned.py."""
 
     def __init__(
         self,
-        ask: Callable[[str, Command, float], Answer],
+        connect: Callable[[str], ContextManager[Ask]],
         write: Callable[[bytes], object],
         restart: Callable[[], object] | None,
         progress: Callable[[str, int, int], object] | None,
@@ -52,7 +54,7 @@ class Download:
         timeout_s: float,
         finish: Callable[[], object] | None = None,
     ) -> None:
-        self._ask = ask
+        self._connect = connect
         self._write = write
         self._restart = restart
         self._progress = progress or (lambda step, done_bytes, total_bytes: None)
@@ -60,22 +62,28 @@ class Download:
         self._is_stale = stale
         self._timeout_s = timeout_s
         self._written_bytes = 0
+        self._is_midway = False  # whether this try is waiting for the copy, or downloading it
         self._is_downloaded = False
 
-    def run(self, addresses: Sequence[str]) -> Mapping[str, Any]:
+    def run(
+        self, addresses: Sequence[str], may_be_balancer: Callable[[str], bool] = lambda address: False
+    ) -> Mapping[str, Any]:
         """Ask the members in turn until one delivers a backup.
 
         Until the timeout, members whose error is temporary, as during an election, are asked again.
         """
         deadline = monotonic() + self._timeout_s
         errors: dict[str, RaftKVError] = {}
+        rounds = restarts = 0
         while True:
             for address in addresses:
+                self._is_midway = False
                 try:
                     if self._written_bytes and self._restart is not None:
                         _call(self._restart)
                         self._written_bytes = 0
-                    return {**self._fetch(address), "endpoint": address, "stale": self._is_stale}
+                    with self._connect(address) as ask:
+                        return {**self._fetch(ask), "endpoint": address, "stale": self._is_stale}
                 except _BadCallback as error:
                     raise InvalidRequest(str(error)) from None
                 except RaftKVError as error:
@@ -83,27 +91,36 @@ class Download:
                     if is_final or (self._written_bytes and self._restart is None):
                         raise
                     errors[address] = error
-            addresses = [address for address in addresses if errors[address].retryable]
+                    if self._is_midway and isinstance(error, Unreachable) and restarts < RESTARTS_MAX:
+                        deadline, restarts = monotonic() + self._timeout_s, restarts + 1
+            rounds += 1
+            addresses = [
+                address
+                for address in addresses
+                if errors[address].retryable or (rounds < BALANCER_ROUNDS and may_be_balancer(address))
+            ]
             if not addresses or monotonic() + ROUND_PAUSE_S >= deadline:
                 raise _error_of_all(errors)
             sleep(ROUND_PAUSE_S)
 
-    def _fetch(self, address: str) -> BackupCopy:
-        revision = 0 if self._is_stale else self._current_revision(address)
+    def _fetch(self, ask: Ask) -> BackupCopy:
+        revision = 0 if self._is_stale else self._current_revision(ask)
         command = [BACKUP_OPEN, {"stale": self._is_stale, "confirms": True}]
-        opened = self._ask(address, command, max(self._timeout_s, OLDER_MEMBER_TIMEOUT_S))[1]
+        opened = ask(command, max(self._timeout_s, OLDER_MEMBER_TIMEOUT_S))[1]
         close, close_timeout_s = [BACKUP_CLOSE, opened["id"]], CLOSE_TIMEOUT_S
         try:
             if isinstance(revision, RaftKVError):
                 raise revision
-            made = self._wait_for_copy(address, opened)
-            # Check the copy itself: an older member may have lost its store, and the address may lead to a different
-            # member than it did for the read above.
+            self._is_midway = True
+            made = self._wait_for_copy(ask, opened)
+            self._is_midway = False
+            # Check the copy itself: an older member may have lost its store.
             if not made["cluster_id"]:
                 raise Unreachable("this member has no store, so its backup would be empty")
             if made["revision"] < revision:
                 raise Unreachable(f"its copy has revision {made['revision']}, but the cluster is at {revision}")
-            saved = self._download(address, made)
+            self._is_midway = True
+            saved = self._download(ask, made)
             self._is_downloaded = True
             _call(self._finish)
             if saved.pop("confirms", False):
@@ -112,9 +129,9 @@ class Download:
         finally:
             # If this request fails, the member discards the copy by itself after a while, and does not count it.
             with suppress(RaftKVError):
-                self._ask(address, close, close_timeout_s)
+                ask(close, close_timeout_s)
 
-    def _current_revision(self, address: str) -> int | RaftKVError:
+    def _current_revision(self, ask: Ask) -> int | RaftKVError:
         """The revision of a linearizable read at this member, which the backup must have reached.
 
         This check is needed because a member up to version 0.3.0 copies whatever data it has.
@@ -123,13 +140,13 @@ class Download:
         instead: the backup request will be refused as well, and with a message that is about backups.
         """
         try:
-            return int(self._ask(address, builders.auth_status(), self._timeout_s)[1])  # it needs no key
+            return int(ask(builders.auth_status(), self._timeout_s)[1])  # it needs no key
         except RaftKVError as error:
             if error.retryable or error.code in REFUSED_LOGINS:
                 raise
             return error
 
-    def _wait_for_copy(self, address: str, state: Mapping[str, Any]) -> BackupCopy:
+    def _wait_for_copy(self, ask: Ask, state: Mapping[str, Any]) -> BackupCopy:
         copied_bytes, grown_at = 0, monotonic()
         while "size_bytes" not in state:
             if state["copied_bytes"] > copied_bytes:
@@ -140,15 +157,15 @@ class Download:
                     f"its copy of the store has made no progress for {stalled_s:.0f} s: check its disk"
                 )
             _call(self._progress, "copy", copied_bytes, max(copied_bytes, state["expected_bytes"]))
-            state = self._ask(address, [BACKUP_WAIT, state["id"]], max(self._timeout_s, STALL_S))[1]
+            state = ask([BACKUP_WAIT, state["id"]], max(self._timeout_s, STALL_S))[1]
         return cast(BackupCopy, state)
 
-    def _download(self, address: str, made: BackupCopy) -> BackupCopy:
+    def _download(self, ask: Ask, made: BackupCopy) -> BackupCopy:
         """Write the store's file and the trailer. Returns `made` with the size and the checksum of both together."""
         checksum, digest = 0, sha256()
         while self._written_bytes < made["size_bytes"]:
             command = builders.backup_read(made["id"], self._written_bytes, PIECE_BYTES)
-            data = self._ask(address, command, max(self._timeout_s, STALL_S))[1]
+            data = ask(command, max(self._timeout_s, STALL_S))[1]
             if not data:
                 break
             checksum = crc32(data, checksum)

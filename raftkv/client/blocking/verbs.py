@@ -1168,6 +1168,7 @@ class Verbs(Writes):
         """Ask every member for its own status.
 
         A member that does not answer causes no error. Its `role` is "unreachable", and its `errors` say why.
+        Members behind a load balancer are found with further connections.
 
         Args:
             timeout: Seconds to wait for a member. None uses the client's timeout.
@@ -1175,20 +1176,17 @@ class Verbs(Writes):
         Returns:
             One dict per member, with at least the keys `name`, `id`, `endpoint`, `role`, `term`, `leader`,
             `commit_index`, `applied_index`, `revision`, `db_size_bytes`, `version` and `errors`. `causes`
-            has a stable name for each of the errors, such as "connection_refused" or "no_quorum".
+            has a stable name for each of the errors, such as "connection_refused" or "no_quorum". `endpoint` is the
+            address that the member advertises. If it has answered at another one, `answered_at` has that.
 
         Raises:
             InvalidRequest: `timeout` is NaN.
         """
-        from raftkv.client.sansio.status_collector import StatusCollector
+        from raftkv.client.blocking.pinned import collect_status
 
         # Check the timeout here: an error from asking a member is not raised, but becomes part of its status.
         requests.check_number(timeout)
-        collector = StatusCollector(self._kv_engine.cluster_view)
-        while addresses := collector.next_addresses():
-            for address, reply in zip(addresses, self._kv_engine.ask_status(addresses, timeout), strict=True):
-                collector.add(address, reply)
-        return [dict(row) for row in collector.rows()]
+        return [dict(row) for row in collect_status(self._kv_engine, timeout)]
 
     def ping(self, *, timeout: float | None = None) -> float:
         """Measure the round trip to one member. This needs no quorum.
@@ -1334,7 +1332,9 @@ class Verbs(Writes):
                 is unchanged.
             RaftKVError: The member is unavailable, or has refused the call.
         """
-        answer = self._kv_engine.ask(address, [DEFRAGMENT], DEFRAGMENT_TIMEOUT_S if timeout is None else timeout)
+        from raftkv.client.blocking.pinned import ask
+
+        answer = ask(self._kv_engine, address, [DEFRAGMENT], DEFRAGMENT_TIMEOUT_S if timeout is None else timeout)
         return cast(Mapping[str, Any], answer[1])
 
     def usage(self, address: str, *, timeout: float | None = None) -> Mapping[str, Any]:
@@ -1356,7 +1356,9 @@ class Verbs(Writes):
                 has no store.
             RaftKVError: The member is unavailable, or has refused the call.
         """
-        status = self._kv_engine.ask(address, [STATUS, WITH_USAGE], timeout)[1]
+        from raftkv.client.blocking.pinned import ask
+
+        status = ask(self._kv_engine, address, [STATUS, WITH_USAGE], timeout)[1]
         if "usage" not in status:
             raise Unsupported(f"{address} reports no usage: that needs a member of raftkv 0.3.2 or newer with a store")
         return cast(Mapping[str, Any], status["usage"])
@@ -1376,15 +1378,12 @@ class Verbs(Writes):
         Unless `stale` is set, a quorum confirms that the member has every write that was acknowledged before the call.
         With asyncio, `write`, `restart`, `progress` and `finish` may be coroutine functions.
 
-        Behind a load balancer, give the client a `connection_lifetime` that is longer than the backup takes, because a
-        new connection may lead to another member.
-
         Args:
             write: Called with each piece of the backup, and must accept the whole piece. Together the pieces are a
                 file for `raftkv snapshot restore`.
             stale: For emergencies. Ask no quorum, and take the data of the most advanced member among the endpoints.
-            restart: Called to discard what `write` has received, so that a failed download can start again at the next
-                endpoint. With None, a download that fails midway raises its error.
+            restart: Called to discard what `write` has received, so that a failed download can start again on a new
+                connection. With None, a download that fails midway raises its error.
             progress: Called as `progress(step, done_bytes, total_bytes)` during the steps "copy" (on the member) and
                 "download". None reports no progress.
             finish: Called after the last piece, to make the backup durable. If it raises, the member does not count
@@ -1407,11 +1406,12 @@ class Verbs(Writes):
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         from raftkv.client.blocking.backup import Download, is_of_another_cluster, two_clusters_error
+        from raftkv.client.blocking.pinned import ask_status, connect
 
         requests.check_number(timeout)
         addresses = list(self._kv_engine.cluster_view.endpoints)
         if stale and len(addresses) > 1:
-            replies = list(zip(addresses, self._kv_engine.ask_status(addresses, timeout), strict=True))
+            replies = list(zip(addresses, ask_status(self._kv_engine, addresses, timeout), strict=True))
             for _, row in replies:
                 if isinstance(row, RaftKVError) and is_of_another_cluster(row):
                     raise two_clusters_error(row.message)
@@ -1419,9 +1419,15 @@ class Verbs(Writes):
             addresses.sort(key=applied.__getitem__, reverse=True)
         timeout_s = self._options.timeout_s if timeout is None else timeout
         download = Download(
-            self._kv_engine.ask, write, restart, progress, stale=bool(stale), timeout_s=timeout_s, finish=finish
+            lambda address: connect(self._kv_engine, address),
+            write,
+            restart,
+            progress,
+            stale=bool(stale),
+            timeout_s=timeout_s,
+            finish=finish,
         )
-        return download.run(addresses)
+        return download.run(addresses, self._kv_engine.cluster_view.may_be_balancer)
 
     # Users and roles: docs/auth.md.
 

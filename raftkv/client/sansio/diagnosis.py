@@ -118,6 +118,8 @@ CLIENT_REPAIRS = {
 
 SILENT = {causes.TIMED_OUT, causes.NO_ANSWER, causes.NO_ROUTE}
 """These causes leave open whether the member has failed, or the network between this machine and the member."""
+ELSEWHERE = {causes.OTHER_MEMBER, causes.OTHER_CLUSTER, causes.OTHER_CLUSTER_NAME}
+"""With these causes, something else has answered at the address of a member."""
 WITHOUT_DIRECTORY = {causes.DIRECTORY_LOST, causes.DIRECTORY_MOVED, causes.DIRECTORY_NOT_SAVED}
 
 START_AGAIN = (
@@ -224,15 +226,18 @@ def _hidden_members(rows: Sequence[StatusRow], members: Sequence[Member]) -> lis
     """
     answering = [row for row in rows if row["role"] != UNREACHABLE]
     sees_leader = any(row["role"] == "leader" for row in answering)
-    if not _has_leader(answering) or (sees_leader and _is_majority({row["id"] for row in answering}, rows, members)):
+    if not _has_leader(answering):
         return []
+    sees_quorum = sees_leader and _is_majority({row["id"] for row in answering}, rows, members)
     hidden = []
     for row in rows:
         links, found = _links(rows, row["id"]), _causes(row)
         # A refused connection usually means that the process is gone, so that needs evidence that it runs.
         may_run = found & {*SILENT, causes.UNKNOWN_HOST} or (causes.CONNECTION_REFUSED in found and links.connected_to)
+        # A member that is connected to its peers is not what has answered at its address.
+        is_elsewhere = found & ELSEWHERE and links.connected_to
         # If the other members cannot connect to it either, that is evidence against it.
-        if row["id"] and may_run and not links.error:
+        if row["id"] and (is_elsewhere or (may_run and not sees_quorum)) and not links.error:
             hidden.append(row)
     return hidden
 

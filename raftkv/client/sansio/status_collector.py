@@ -1,18 +1,25 @@
 """Collects the status of all members: decides which addresses to ask, and builds one row per member. No I/O.
 
 The client's endpoints are asked first. Their handshakes list the members, and any member that no endpoint has led to
-is then asked at its advertised address. A member that answers at two addresses gets one row.
+is then asked at its advertised address. Members that are still missing are sought behind the endpoints that may be load
+balancers. A member that answers at two addresses gets one row.
 """
 
+from collections import Counter
 from typing import Final
 
 from raftkv.client.sansio.endpoints import ClusterView
 from raftkv.common.units import NO_NODE
-from raftkv.errors import RaftKVError
+from raftkv.errors import RaftKVError, Unreachable
 from raftkv.wire import causes
 from raftkv.wire.status import StatusRow
 
 UNREACHABLE: Final = "unreachable"
+
+CONNECTIONS_PER_MEMBER: Final = 6
+"""A balancer that chooses at random misses a given member in fewer than 1 of 400 searches of this length."""
+SAME_MEMBER_CONNECTIONS: Final = 5
+"""An endpoint is taken for a tunnel or an alias once this many further connections have met no other member."""
 
 _UNKNOWN: Final[StatusRow] = {
     "name": "",
@@ -31,13 +38,15 @@ _UNKNOWN: Final[StatusRow] = {
 
 
 class StatusCollector:
-    """Ask `next_addresses` and `add` the replies until there are no more addresses. Then call `rows`."""
+    """Ask `next_addresses` and `add` the replies until none is left; likewise `next_balancer`. Then call `rows`."""
 
     def __init__(self, cluster_view: ClusterView) -> None:
         self._cluster_view = cluster_view
         self._asked: set[str] = set()
         self._rows: dict[int, StatusRow] = {}
         self._failed: dict[str, RaftKVError] = {}
+        self._met: dict[str, set[int]] = {}  # the ids of the members that have answered at each address
+        self._reconnects: Counter[str] = Counter()
 
     def next_addresses(self) -> list[str]:
         """The addresses to ask now: first the endpoints, then the advertised addresses of members that have not
@@ -54,6 +63,19 @@ class StatusCollector:
         self._asked.update(wanted)
         return wanted
 
+    def next_balancer(self) -> str:
+        """An endpoint at which a new connection may lead to a missing member, or "" if there is none."""
+        view = self._cluster_view
+        if all(peer.id in self._rows or not peer.address for peer in view.members.values()):
+            return ""
+        for address in sorted(view.endpoints, key=self._reconnects.__getitem__):
+            met = self._met.get(address, ())
+            limit = CONNECTIONS_PER_MEMBER * len(view.members) if len(met) > 1 else SAME_MEMBER_CONNECTIONS
+            if met and view.may_be_balancer(address) and self._reconnects[address] < limit:
+                self._reconnects[address] += 1
+                return address
+        return ""
+
     def add(self, address: str, reply: StatusRow | RaftKVError) -> None:
         """Record the status from this address, or the error that prevented asking it."""
         if isinstance(reply, RaftKVError):
@@ -61,7 +83,10 @@ class StatusCollector:
             return
         row: StatusRow = {**_UNKNOWN, "errors": [], "endpoint": address, **reply}
         row["causes"] = causes.causes_of_row(row)
+        if row["endpoint"] != address:
+            row["answered_at"] = address
         self._rows.setdefault(int(row["id"]), row)
+        self._met.setdefault(address, set()).add(int(row["id"]))
 
     def rows(self) -> list[StatusRow]:
         """One mapping per member, ordered by name. Endpoints without a known member come last."""
@@ -74,13 +99,17 @@ class StatusCollector:
             for peer in cluster_view.members.values()
             if peer.id not in self._rows and (peer.name, peer.address) not in answered
         ]
-        silent = dict(self._failed)
+        # The advertised address of a member that has answered elsewhere is of no interest.
+        wanted = {*cluster_view.endpoints, *(peer.address for peer in missing)}
+        silent = {address: error for address, error in self._failed.items() if address in wanted}
         rows = list(self._rows.values())
         for peer in missing:
-            addresses = [a for a in cluster_view.addresses_of(peer.id) if a in silent]
-            error = silent[addresses[0]] if addresses else None
+            addresses = [a for a in cluster_view.addresses_of(peer.id) if a in self._failed]
+            error = self._failed[addresses[0]] if addresses else None
+            if error is None and peer.address in self._met:
+                error = Unreachable(f"another member answers at {peer.address}", details={"cause": causes.OTHER_MEMBER})
             for address in addresses:
-                del silent[address]
+                silent.pop(address, None)  # several members may advertise the same address
             rows.append(_unreachable(peer.id, peer.name, addresses[0] if addresses else peer.address, error))
         if len(missing) == 1 and len(silent) == 1:
             # Exactly one member and one endpoint are silent, so assume that the endpoint is that member's.
@@ -93,6 +122,11 @@ class StatusCollector:
             if cluster_view.member_at(address) not in self._rows
         ]
         return rows
+
+
+def way_to(row: StatusRow) -> str:
+    """The address at which this client has asked the member of the row."""
+    return row.get("answered_at", row["endpoint"])
 
 
 def _unreachable(member_id: int, name: str, address: str, error: RaftKVError | None) -> StatusRow:

@@ -5,7 +5,8 @@ them in order; a subclass supplies them. client/engine.py documents the methods.
 """
 
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Callable, Final, Generic, Protocol, Sequence, TypeVar
+from contextlib import contextmanager, nullcontext
+from typing import TYPE_CHECKING, Callable, ContextManager, Final, Generic, Iterator, Protocol, Sequence, TypeVar
 from weakref import ref
 
 from raftkv.client.options import Options
@@ -79,6 +80,9 @@ class BaseEngine(ABC, Generic[D]):
                 replies.append(error)
         return replies
 
+    def separate(self) -> ContextManager["BaseEngine[D]"]:
+        return nullcontext(self)
+
     def open_watch(self, state: "WatchState", timeout_s: float, reconnect_timeout_s: float | None) -> "Watch":
         watch = self._new_watch(state, timeout_s, reconnect_timeout_s)
         with self._dispatcher.lock:
@@ -125,7 +129,7 @@ class NativeEngine(BaseEngine[NativeDispatcher]):
         view = ClusterView(addresses)
         super().__init__(view, options, NativeDispatcher(view, options, options.connections_max))
         self._waits: NativeDispatcher | None = None
-        self._session_dispatchers: list[NativeDispatcher] = []
+        self._other_dispatchers: list[NativeDispatcher] = []
 
     def new_session(self, window: int) -> "Submit":
         if not self.options.session:
@@ -133,8 +137,25 @@ class NativeEngine(BaseEngine[NativeDispatcher]):
         with self._dispatcher.lock:
             self._dispatcher.check_open()
             dispatcher = NativeDispatcher(self.cluster_view, self.options, 1, window=window, lock=self._dispatcher.lock)
-            self._session_dispatchers.append(dispatcher)
+            self._other_dispatchers.append(dispatcher)
         return dispatcher.call
+
+    @contextmanager
+    def separate(self) -> Iterator["NativeEngine"]:
+        options = self.options._replace(session=False, lifetime_s=float("inf"), connections_max=1)
+        engine = NativeEngine(self.cluster_view.endpoints, options)
+        dispatcher = engine._dispatcher
+        with self._dispatcher.lock:
+            self._dispatcher.check_open()
+            engine.cluster_view.learn_from(self.cluster_view)
+            self._other_dispatchers.append(dispatcher)
+        try:
+            yield engine
+        finally:
+            dispatcher.close()
+            with self._dispatcher.lock:
+                self._other_dispatchers = [each for each in self._other_dispatchers if each is not dispatcher]
+                self.cluster_view.learn_from(engine.cluster_view)
 
     def wait(self, command: Command, timeout_s: float | None) -> Answer:
         # Waits have their own pool. A wait holds a connection, perhaps for hours, and must not starve the write that
@@ -149,7 +170,7 @@ class NativeEngine(BaseEngine[NativeDispatcher]):
         super().close(idle_leases)
         if self._waits is not None:
             self._waits.close()
-        for dispatcher in self._session_dispatchers:
+        for dispatcher in self._other_dispatchers:
             dispatcher.close()
 
     def _new_watch(self, state: "WatchState", timeout_s: float, reconnect_timeout_s: float | None) -> "Watch":

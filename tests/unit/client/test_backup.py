@@ -3,6 +3,8 @@
 The members are scripted, the time is virtual.
 """
 
+from contextlib import nullcontext
+from functools import partial
 from hashlib import sha256
 from zlib import crc32
 
@@ -56,6 +58,10 @@ class Member:
         return DATA[command[2] :][:4] if command[0] == BACKUP_READ else REVISION
 
 
+def connecting(ask):
+    return lambda address: nullcontext(partial(ask, address))
+
+
 class Run:
     """Each request takes a second."""
 
@@ -67,14 +73,14 @@ class Run:
     def sleep(self, seconds):
         self.now_s += seconds
 
-    def __call__(self, *members, stale=False, can_restart=False, finish=None):
+    def __call__(self, *members, stale=False, can_restart=False, finish=None, is_balancer=False):
         def ask(address, command, timeout_s):
             self.sleep(1)
             return [OK, members[int(address)].answer(command)]
 
         restart = self.written.clear if can_restart else None
         download = backup.Download(
-            ask,
+            connecting(ask),
             self.written.extend,
             restart,
             lambda *shown: self.shown.append(shown),
@@ -82,7 +88,7 @@ class Run:
             timeout_s=5,
             finish=finish,
         )
-        return download.run([str(number) for number in range(len(members))])
+        return download.run([str(number) for number in range(len(members))], lambda address: is_balancer)
 
 
 @pytest.fixture
@@ -117,6 +123,18 @@ def test_a_stale_backup_needs_no_quorum_but_a_store(fetch):
     with pytest.raises(Unreachable, match="has no store"):
         fetch(UNFIT["without a store"](), stale=True)
     assert fetch(UNFIT["cut off"](), stale=True)["stale"]
+
+
+def test_a_balancer_is_asked_again_after_a_lasting_refusal(fetch):
+    with pytest.raises(NoSpace):
+        fetch(UNFIT["without room"]())
+    fetch(UNFIT["without room"](), is_balancer=True)
+    assert fetch.written == FILE
+
+
+def test_a_connection_that_is_lost_after_the_timeout_leads_to_a_new_try(fetch):
+    fetch(Member(reports=range(20), errors={BACKUP_READ: [None, Unreachable()]}), can_restart=True)
+    assert fetch.written == FILE
 
 
 def test_an_election_is_waited_out(fetch):
@@ -184,11 +202,11 @@ async def test_an_async_function_is_awaited_or_refused():
     async def ask(address, command, timeout_s):
         return [OK, Member().answer(command)]
 
-    made = await AsyncDownload(ask, write, None, None, stale=False, timeout_s=5).run(["0"])
+    made = await AsyncDownload(connecting(ask), write, None, None, stale=False, timeout_s=5).run(["0"])
     assert (written, made["size_bytes"], made["checksum"]) == (FILE, len(FILE), crc32(FILE))
     for function, text in ((write, "awaitable"), (lambda data: 1, "took 1 of 4 bytes")):
         download = backup.Download(
-            lambda address, command, timeout_s: [OK, Member().answer(command)],
+            connecting(lambda address, command, timeout_s: [OK, Member().answer(command)]),
             function,
             None,
             None,
