@@ -15,7 +15,7 @@ from raftkv.server.replica.groups import Group
 from raftkv.server.store.answer_size import TOO_LARGE
 from raftkv.wire.commands import CLIENT_WRITES, FAILED, OK, Answer, error_of
 from raftkv.wire.identity import Caller
-from raftkv.wire.protocol import REPORT
+from raftkv.wire.protocol import MOVE_LEADER, REPORT
 
 _ENVELOPE_BYTES: Final = 128  # A message between members needs less than this beside its payload.
 
@@ -133,8 +133,9 @@ class Forwarding:
         Most requests that are pending when leadership is transferred were not proposed. The previous leader refuses
         them, and the client can ask the next one.
         """
-        for request_id in self._waiting:
-            self._old_leader_until_ms.setdefault(request_id, until_ms)
+        for request_id, sent in self._waiting.items():
+            if sent.group.commands[0][0] != MOVE_LEADER:  # That is answered only once the election is over.
+                self._old_leader_until_ms.setdefault(request_id, until_ms)
 
     def expire_old_leader(self, now_ms: Milliseconds) -> None:
         """Fail the forwarded requests that the previous leader has not answered in time."""
