@@ -36,7 +36,7 @@ class AsyncClient(AsyncBaseClient):
         timeout: The deadline in seconds of each call that has no `timeout` of its own. If you set neither, it is 5
             seconds, and up to 30 for a cluster that is just starting.
         attempt_timeout: Seconds to wait for a silent member before asking another. None means a third of `timeout`, at
-            most 1 second.
+            most 1 second. On a slow network the client waits longer by itself.
         session: Whether a write whose answer was lost is retried, and applied exactly once. If False, such a write
             raises OutcomeUnknown.
         connection_lifetime: Seconds after which a connection is replaced, give or take 10 %.
@@ -117,7 +117,7 @@ def _made_by(cls: Callable[P, AsyncClient]) -> Callable[P, AsyncClient]:
             timeout: The deadline in seconds of each call that has no `timeout` of its own. If you set neither, it is 5
                 seconds, and up to 30 for a cluster that is just starting.
             attempt_timeout: Seconds to wait for a silent member before asking another. None means a third of
-                `timeout`, at most 1 second.
+                `timeout`, at most 1 second. On a slow network the client waits longer by itself.
             session: Whether a write whose answer was lost is retried, and applied exactly once. If False, such a write
                 raises OutcomeUnknown.
             connection_lifetime: Seconds after which a connection is replaced, give or take 10 %.
