@@ -20,6 +20,9 @@ MINUTES ?= 60
 sim: $(DEV) ## simulated clusters from fresh seeds (MINUTES=60 FLAGS="--data --leases")
 	$(BIN)/python -m tests.sim --minutes $(MINUTES) $(FLAGS)
 
+sim-networks: $(DEV) ## both clients on simulated balancers, tunnels and slow links, from fresh seeds (MINUTES=60)
+	$(BIN)/python -m tests.sim.networks --minutes $(MINUTES) $(FLAGS)
+
 sim-fleet: $(DEV) ## simulated weeks of `job work` on mixed fleets, from fresh seeds (MINUTES=60)
 	$(BIN)/python -m tests.sim.fleet --minutes $(MINUTES) $(FLAGS)
 
