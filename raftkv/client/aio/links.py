@@ -81,7 +81,9 @@ class Link:
         """Send the call, or queue it until a connection is usable."""
         connection = self.connection
         if connection is not None and connection.usable:
-            if connection.waiters or now <= connection.received_at + self._options.idle_s:
+            assert call.retry is not None, "the slow path has one"
+            suspects_before = max(now - self._options.idle_s, call.retry.suspects_before)
+            if connection.waiters or connection.received_at >= suspects_before:
                 connection.send(call, now)
                 return
             # A half-open connection looks like an idle one: a firewall may have dropped it without notice.

@@ -404,6 +404,12 @@ class Retry:
         growth = 1 << max(0, self._silences - 1)
         return growth * max(self._attempt_timeout_s, self._cluster_view.network_s(address))
 
+    @property
+    def suspects_before(self) -> float:
+        """A connection that has been idle since before this time has to answer a ping before the call uses it."""
+        # A firewall that has dropped one connection has probably dropped all, and each would cost a whole attempt.
+        return self._started_at if self._silences else float("-inf")
+
     # Events.
 
     def start(self, now: float) -> Decision:

@@ -409,6 +409,7 @@ class Pool:
         *,
         connect_timeout_s: float,
         deadline: float,
+        suspects_before: float = float("-inf"),
     ) -> ConnectionPlace:
         """Borrow a place with a connection that works, as far as the client can tell.
 
@@ -420,7 +421,7 @@ class Pool:
         try:
             connection = place.connection
             check_s = min(connect_timeout_s, deadline - self._clock())
-            place.is_new = connection is None or not self._is_reusable(connection, session, check_s)
+            place.is_new = connection is None or not self._is_reusable(connection, session, check_s, suspects_before)
             if place.is_new:
                 if connection is not None:
                     connection.close()
@@ -550,9 +551,16 @@ class Pool:
         return connection
 
     def _is_reusable(
-        self, connection: BlockingConnection, session: ClientSession | None, connect_timeout_s: float
+        self,
+        connection: BlockingConnection,
+        session: ClientSession | None,
+        connect_timeout_s: float,
+        suspects_before: float,
     ) -> bool:
-        """Whether the connection can be reused for this session. After a long idle time it has to answer a ping."""
+        """Whether the connection can be reused for this session.
+
+        It has to answer a ping if it has been idle for long, or since before `suspects_before`.
+        """
         now = self._clock()
         if (
             not connection.is_idle
@@ -561,7 +569,7 @@ class Pool:
             or not connection.is_open()
         ):
             return False
-        if now - connection.received_at <= self._options.idle_s:
+        if connection.received_at >= max(now - self._options.idle_s, suspects_before):
             return True
         return connection.is_alive(monotonic() + connect_timeout_s)
 

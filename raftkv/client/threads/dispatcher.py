@@ -338,6 +338,7 @@ class NativeDispatcher:
                 session,
                 connect_timeout_s=send.connect_timeout_s,
                 deadline=retry.deadline,
+                suspects_before=retry.suspects_before,
             )
         except (DeadlineExceeded, ClientClosed) as error:
             error.may_have_happened = retry.uncertain

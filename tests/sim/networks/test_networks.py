@@ -4,7 +4,7 @@ import pytest
 
 from raftkv.client.sansio.endpoints import ClusterView
 from raftkv.client.sansio.retry import Retry
-from tests.sim.networks.scenario import COMBINATIONS, Broken, Scenario
+from tests.sim.networks.scenario import CLIENTS, COMBINATIONS, Broken, Scenario
 
 QUICK_SEEDS = (7, 22, 52)
 # Each network with each fault, with the clients in turns. Seed 55 has a silent leader on a LAN.
@@ -20,6 +20,13 @@ def test_the_promises_hold_behind_a_balancer(seed):
 @pytest.mark.parametrize("seed", [seed for seed in SEEDS if seed not in QUICK_SEEDS])
 def test_the_promises_hold(seed):
     Scenario(seed).run()
+
+
+@pytest.mark.parametrize("client", CLIENTS)
+def test_a_call_succeeds_after_the_idle_connections_to_all_members_were_dropped(client):
+    scenario = Scenario(144)
+    scenario.client = client
+    scenario.run()
 
 
 def test_a_seed_with_threads_replays_exactly():
