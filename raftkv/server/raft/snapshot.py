@@ -185,6 +185,9 @@ def on_install_snapshot_response(state: "State", message: InstallSnapshotRespons
         transfer.requested_offset = message.next_offset
         transfer.rewinds += 1
     elif message.next_offset <= transfer.acked_offset:
+        # Chunks still arrive. On a slow link they are the copies from the last timeout, and new chunks wait behind
+        # them. Another timeout would add more copies, and so on for the rest of the transfer.
+        transfer.active_tick = state.ticks
         return
     transfer.active_tick = state.ticks
     transfer.acked_offset = message.next_offset

@@ -29,6 +29,7 @@ from raftkv.server.transport.conflicts import Conflicts
 from raftkv.server.transport.frames import (
     FRAME_OVERHEAD_BYTES,
     HELLO_FRAME_BYTES_MAX,
+    Forward,
     FrameReader,
     Goodbye,
     Hello,
@@ -90,6 +91,9 @@ class Link:
         self.settings = owner.settings
         self._connection: LinkConnection | None = None
         self._queue: list[bytes] = []  # encoded messages
+        # Forwarded requests wait here, in order, while the link is busy. The other messages overtake them, because the
+        # leader can commit nothing and renew no lease without this member's answers.
+        self._forwards: list[bytes] = []
         self._message_bytes_max = owner.limits.peer_frame_bytes_max - FRAME_OVERHEAD_BYTES
         self._batch_bytes_max = min(owner.limits.peer_frame_bytes_max, _BATCH_BYTES_MAX)
         self.queued_bytes = 0
@@ -121,30 +125,33 @@ class Link:
         if self.queued_bytes + size_bytes > queue_bytes_max:
             statistics.messages_dropped += 1
             return False
-        self._queue.append(packed)
+        if type(message) is Forward and (self._forwards or self.queued_bytes + size_bytes > self._batch_bytes_max):
+            self._forwards.append(packed)
+        else:
+            self._queue.append(packed)
         self.queued_bytes += len(packed)
         return True
 
     def flush(self) -> None:
         """Write all queued messages, unless the peer does not keep up."""
         connection = self._connection
-        if not self._queue or connection is None or connection.writing_paused:
+        if not self.queued_bytes or connection is None or connection.writing_paused:
             return
         transport = connection.transport
         if transport is None or transport.is_closing():
             return  # `on_connection_lost` follows, and drops the queue
         # What does not fit into the write buffer stays queued. TLS passes its whole buffer on in one step, and reports
         # no progress until that is sent. With many megabytes, a slow link would count as stalled.
-        while self._queue and not connection.writing_paused and not transport.is_closing():
-            batch = take_batch(self._queue, self._batch_bytes_max)
-            self.queued_bytes = self.queued_bytes - sum(map(len, batch)) if self._queue else 0
+        while self.queued_bytes and not connection.writing_paused and not transport.is_closing():
+            batch = take_batch(self._queue or self._forwards, self._batch_bytes_max)
+            self.queued_bytes -= sum(map(len, batch))
             frame = frame_of(batch)
             self.statistics.messages_sent += len(batch)
             self.statistics.bytes_sent += len(frame)
             write_now(transport, connection.descriptor, frame)
 
     def _clear_queue(self) -> None:
-        self._queue = []
+        self._queue, self._forwards = [], []
         self.queued_bytes = 0
 
     def announce_stop(self) -> None:
@@ -344,7 +351,7 @@ class Link:
         if connection is self._connection:
             self._connection = None
             self.statistics.connected = False
-            self.statistics.messages_dropped += len(self._queue)
+            self.statistics.messages_dropped += len(self._queue) + len(self._forwards)
             self._clear_queue()
             self._owner.on_link_down(self.node_id)
 

@@ -1,7 +1,15 @@
 """Links on which one message takes longer than a heartbeat interval, or than an election timeout."""
 
 from raftkv.common.limits import MIB
-from raftkv.server.raft.messages import AppendEntries, HeartbeatResponse, Message, RequestVote
+from raftkv.server.raft.messages import (
+    AppendEntries,
+    AppendEntriesResponse,
+    HeartbeatResponse,
+    InstallSnapshotResponse,
+    Message,
+    RequestVote,
+    SnapshotMeta,
+)
 from tests.unit.server.raft.cluster import TIMEOUT
 from tests.unit.server.raft.solo import Solo, of_kind, to
 
@@ -24,6 +32,24 @@ def test_a_large_probe_is_repeated_without_its_entries() -> None:
     assert {len(probe.entries) for probe in repeated} == {0}
     # This answer shows that the first probe was lost.
     assert of_kind(AppendEntries, solo.step(solo.accept(2, 1)))[0].entries == first.entries
+
+
+def test_snapshot_chunks_are_sent_again_only_once_none_arrives() -> None:
+    solo = Solo(start=(5, 1), commit=5)
+    solo.elect()
+    raft = solo.raft
+    raft.offer_snapshot(
+        SnapshotMeta(snapshot_id=9, index=5, term=1, configuration=raft.configuration, size_bytes=9 * MIB)
+    )
+    solo.step(AppendEntriesResponse(raft.term, 2, 1, 5, rejected=True))
+    stored = InstallSnapshotResponse(raft.term, 2, 1, 9, MIB)
+    solo.step(stored)
+    for answer, is_resent in ((stored, False), (solo.heartbeat_response(2, 0), True)):
+        solo.effects.clear()
+        for _ in range(2 * TIMEOUT):
+            solo.step(answer)
+            solo.tick()
+        assert any(effects.snapshot_chunks for effects in solo.effects) == is_resent
 
 
 def test_a_follower_answers_while_a_message_of_its_leader_arrives() -> None:

@@ -176,6 +176,19 @@ def test_a_burst_is_written_as_the_peer_takes_it_and_arrives_message_by_message(
     run(scenario())
 
 
+def test_answers_overtake_a_backlog_of_forwarded_requests_which_keep_their_order(run: Run) -> None:
+    async def scenario() -> None:
+        one, two = Member(1, LinkSettings(stall_timeout_ms=60_000)), Member(2)
+        async with members(one, two):
+            forwards = [Forward(number, 1, 2, bytes(size)) for number, size in enumerate([1 << 20, 1] * 2)]
+            answer = raft.AppendEntriesResponse(1, 1, 2, 5)
+            one.transport.send([*forwards, answer])
+            await until(lambda: len(two.events.messages) == 5)
+            assert two.events.messages == [answer, *forwards]
+
+    run(scenario())
+
+
 def test_statistics_count_what_went_through(run: Run) -> None:
     async def scenario() -> None:
         one, two = Member(1), Member(2)
