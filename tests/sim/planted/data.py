@@ -172,7 +172,7 @@ def told_when_proposed() -> Iterator[None]:
     ONCE,
     knobs={**WORLD, "disasters": ("slow_link", "pause", "stalled_disk"), "nemesis_us": 300_000},
     limits={**SMALL_LOG, **LONG},
-    seed=19,
+    seed=32,
 )
 def snapshot_unnoticed() -> Iterator[None]:
     def attach(self: WatchHub, mvcc: Mvcc, access: Access) -> None:

@@ -34,8 +34,9 @@ def forgotten_deadline() -> Iterator[None]:
     knobs={"pools": True},
 )
 def shares_of_the_dead() -> Iterator[None]:
-    def look_away(self: Pools, events: Sequence[bytes]) -> None:
+    def look_away(self: Pools, events: Sequence[bytes]) -> Iterator[None]:
         self.seen = len(events)
+        yield from ()
 
     with swapped(Pools, "sync", look_away):
         yield
