@@ -170,10 +170,13 @@ class Scenario:
         self._changes += calls
 
     async def _count(self) -> None:
-        began, connects, shape = self._loop.time(), len(self._topology.balanced), self.shape
+        began, topology, shape = self._loop.time(), self._topology, self.shape
+        topology.used.clear()
         await self._increment(self._random.choice((1, 1, 3)))
         took_s = self._loop.time() - began
-        if began - ELECTION_S <= self._fault_at <= began + took_s or self._victim in self._topology.balanced[connects:]:
+        # Behind a balancer, any new or pooled connection may turn out to lead to the faulty member.
+        has_met_victim = self._victim in topology.balanced and self._victim in topology.used
+        if began - ELECTION_S <= self._fault_at <= began + took_s or has_met_victim:
             self._settled_steps = -1
         # A call may need a new connection (two round trips) and a hint (one).
         if self._settled_steps >= 2 and not shape.idle_drop_s:

@@ -77,6 +77,7 @@ class Topology:
         """A tunnel leads to the first one."""
         self.unreachable: set[Machine] = set()
         self.balanced: list[Machine] = []  # the balancer's choices so far
+        self.used: set[Machine] = set()  # the members on whose connections something was sent
         self.endpoints = {
             "direct": [machine.address for machine in self.machines],
             "nat": [f"gateway:{machine.node_id}" for machine in self.machines],
@@ -121,6 +122,7 @@ class Topology:
 
         def is_dropped() -> bool:
             nonlocal used_us
+            self.used.add(machine)
             idle_us, used_us = world.now_us - used_us, world.now_us
             return machine in self.unreachable or 0 < self._shape.idle_drop_s * 1e6 < idle_us
 
