@@ -25,6 +25,8 @@ Reader: TypeAlias = tuple[NodeId, int]
 
 SEND_TIMES_KEPT_MAX: Final = 256
 """The number of heartbeat rounds whose send time is kept. Answers to older rounds do not extend the leader lease."""
+SLOW_LINK_TIMEOUTS: Final = 8
+"""After a late answer, a follower waits this many election timeouts for the answer to a ReadIndex."""
 
 
 class ReadRounds:
@@ -33,7 +35,18 @@ class ReadRounds:
     The caller gives each read an id, called its context. The core numbers the heartbeat rounds that confirm the reads.
     """
 
-    __slots__ = ("_barred_term", "asked", "in_flight", "last_round", "lease_until_ms", "sent_at", "unasked", "waiting")
+    __slots__ = (
+        "_barred_term",
+        "asked",
+        "expired",
+        "in_flight",
+        "last_round",
+        "lease_until_ms",
+        "sent_at",
+        "timeouts",
+        "unasked",
+        "waiting",
+    )
 
     def __init__(self) -> None:
         self.last_round = 0
@@ -44,6 +57,8 @@ class ReadRounds:
         # On a follower: the unanswered ReadIndex messages. The key is the message's context (its id). The value is the
         # tick at which it was sent, and the contexts of all reads that wait for its answer.
         self.asked: dict[int, tuple[int, list[int]]] = {}
+        self.timeouts = 1  # On a follower: after how many election timeouts a ReadIndex counts as lost.
+        self.expired: deque[int] = deque(maxlen=SLOW_LINK_TIMEOUTS)  # The contexts of the latest that counted so.
         self.sent_at: deque[tuple[int, Milliseconds]] = deque(maxlen=SEND_TIMES_KEPT_MAX)
         self.lease_until_ms: Milliseconds = 0
         self._barred_term: Term = 0
@@ -56,6 +71,7 @@ class ReadRounds:
         self.waiting, self.unasked = [], []
         self.in_flight.clear()
         self.asked.clear()
+        self.timeouts = 1
         self.sent_at.clear()
         self.lease_until_ms = 0
         return readers
@@ -103,7 +119,13 @@ def _serve(state: "State", reader: Reader) -> None:
 
 def on_read_index_response(state: "State", message: ReadIndexResponse) -> None:
     """Handle the leader's answer to a ReadIndex. Duplicates and answers from previous leaders are ignored."""
-    _, contexts = state.reads.asked.pop(message.context, (0, ()))
+    reads = state.reads
+    asked_tick, contexts = reads.asked.pop(message.context, (0, ()))
+    if message.context in reads.expired:
+        # The answer was not lost, but waited behind entries on a slow link. Each repetition would be late as well.
+        reads.timeouts = SLOW_LINK_TIMEOUTS
+    elif contexts and state.ticks - asked_tick < state.config.election_timeout_ticks // 2:
+        reads.timeouts = 1
     state.has_effects = True
     if message.index > 0:
         state.effects.reads.extend(ReadReady(context, message.index) for context in contexts)
@@ -189,18 +211,19 @@ def _deliver(state: "State", index: Index, readers: Iterable[Reader]) -> None:
 
 
 def tick_follower(state: "State") -> None:
-    """Fail the reads that got no answer within an election timeout.
+    """Fail the reads that got no answer in time.
 
     ReadIndex messages may be lost. The caller retries with a new context.
     """
     reads = state.reads
-    timeout_ticks = state.config.election_timeout_ticks
+    timeout_ticks = reads.timeouts * state.config.election_timeout_ticks
     while reads.asked:
         oldest = next(iter(reads.asked))
         asked_tick, contexts = reads.asked[oldest]
         if state.ticks - asked_tick < timeout_ticks:
             break
         del reads.asked[oldest]
+        reads.expired.append(oldest)
         state.effects.reads_failed.extend(contexts)
         state.has_effects = True
 

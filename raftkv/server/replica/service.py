@@ -457,7 +457,8 @@ class Service:
         if raft.role != LEADER:
             # A follower's ReadIndex message may be lost, so it is sent again. A leader needs no retry here, because
             # each heartbeat asks the followers again to confirm its pending reads.
-            self._pending_reads.retry_round(now_ms, max(READ_ROUND_TIMEOUT_MS, raft.election_timeout_ms))
+            timeout_ms = max(READ_ROUND_TIMEOUT_MS, raft.reads.timeouts * raft.election_timeout_ms)
+            self._pending_reads.retry_round(now_ms, timeout_ms)
         if raft.leader == NO_NODE and not raft.has_quorum_contact():
             # No majority answers pre-votes, so no read can be confirmed.
             self._pending_reads.fail_unconfirmed(self._redirects.no_quorum())

@@ -4,9 +4,11 @@ from raftkv.common.limits import MIB
 from raftkv.server.raft.messages import (
     AppendEntries,
     AppendEntriesResponse,
+    Heartbeat,
     HeartbeatResponse,
     InstallSnapshotResponse,
     Message,
+    ReadIndexResponse,
     RequestVote,
     SnapshotMeta,
 )
@@ -80,3 +82,17 @@ def test_a_leader_stays_while_a_message_of_a_follower_arrives_and_confirms_nothi
     assert not any(effects.reads for effects in solo.effects)
     solo.tick(TIMEOUT)
     assert not solo.raft.is_leader
+
+
+def test_a_follower_waits_longer_for_a_read_index_only_after_a_late_answer():
+    solo = Solo(terms=[1], commit=1)
+    heartbeat = Heartbeat(1, 2, 1, 1, 1)
+    solo.step(heartbeat)
+    for context, ticks in enumerate((2 * TIMEOUT, 2 * TIMEOUT, 1, 2 * TIMEOUT), start=1):
+        solo.raft.read_index(context)
+        solo.drain()
+        for _ in range(ticks):
+            solo.raft.tick()
+            solo.step(heartbeat)
+        solo.step(ReadIndexResponse(1, 2, 1, context, 1))
+    assert [ready.context for effects in solo.effects for ready in effects.reads] == [2, 3]
