@@ -84,14 +84,15 @@ class Options(NamedTuple):
         """Arguments for loop.create_connection beside host and port."""
         return {} if self.tls is None else self.tls.arguments(host)
 
-    def new_wire(self, session: ClientSession | None) -> ClientProtocol:
-        """The protocol state of a new connection with this session."""
+    def new_wire(self, session: ClientSession | None, cluster_id: int = 0) -> ClientProtocol:
+        """The protocol state of a new connection with this session. `cluster_id` is 0 until the client knows it."""
         return ClientProtocol(
             cluster_name=self.cluster_name,
             session=session,
             client_name=self.client_name,
             login=self.login,
             greeted_by=self.greeted_by,
+            cluster_id=cluster_id,
         )
 
     def draw_lifetime_s(self, drawn: float) -> float:

@@ -178,7 +178,7 @@ class ClusterView:
         """Whether a member has ever answered. Until then, the endpoints may be wrong."""
         self.replacement = Replacement()
         self._versions: dict[NodeId, str] = {}
-        self._cluster_id = 0
+        self.cluster_id = 0
         self._cluster_name = ""
         self._routes: dict[str, Route] = {}
         self._in_use = _UNTRIED  # the route that has answered last
@@ -190,7 +190,7 @@ class ClusterView:
 
     def learn_from(self, other: "ClusterView") -> None:
         """Add what another view knows of the cluster and its members. Another thread may be changing `other`."""
-        self._cluster_id = self._cluster_id or other._cluster_id
+        self.cluster_id = self.cluster_id or other.cluster_id
         self._cluster_name = self._cluster_name or other._cluster_name
         self.members = other.members.copy() | self.members
         self._shares_network |= other._shares_network
@@ -212,14 +212,14 @@ class ClusterView:
 
     def on_handshake(self, address: str, handshake: Handshake, round_trip_s: float = 0.0) -> Route:
         """Record a handshake. Raises ClusterMismatch if the client has talked to a different cluster before."""
-        if self._cluster_id and handshake.cluster_id and handshake.cluster_id != self._cluster_id:
+        if self.cluster_id and handshake.cluster_id and handshake.cluster_id != self.cluster_id:
             self.replacement.is_suspected = True
             raise ClusterMismatch(
                 f"{address} belongs to cluster {handshake.cluster_name!r} ({handshake.cluster_id:x}), "
-                f"this client talks to cluster {self._cluster_name!r} ({self._cluster_id:x})",
+                f"this client talks to cluster {self._cluster_name!r} ({self.cluster_id:x})",
                 details={"cause": causes.OTHER_CLUSTER},
             )
-        self._cluster_id = self._cluster_id or handshake.cluster_id
+        self.cluster_id = self.cluster_id or handshake.cluster_id
         self._cluster_name = self._cluster_name or handshake.cluster_name
         self.was_reached = True
         # Replace the dict instead of changing it, because other threads may be iterating over it.
@@ -401,7 +401,7 @@ class ClusterView:
 
     def on_probed(self, address: str, handshake: Handshake, round_trip_s: float) -> None:
         """A probe was greeted. Another cluster at this address says nothing about the client's own."""
-        if handshake.cluster_id == self._cluster_id != 0:
+        if handshake.cluster_id == self.cluster_id != 0:
             self._on_met(address, handshake.member_id, round_trip_s)
             if handshake.leader is not None:
                 self.on_hint(handshake.leader, handshake.members)

@@ -48,6 +48,7 @@ class ClientProtocol:
     __slots__ = (
         "_acked_below",
         "_acked_register",
+        "_cluster_id",
         "_cluster_name",
         "_greeted",
         "_login",
@@ -71,6 +72,7 @@ class ClientProtocol:
         client_name: str,
         login: tuple[str, str] | None = None,
         greeted_by: set[str] | None = None,
+        cluster_id: int = 0,
     ) -> None:
         self.session = session
         self.greeted_by = set() if greeted_by is None else greeted_by
@@ -85,6 +87,7 @@ class ClientProtocol:
         self._reply = b""
         self.pack = new_packer().pack
         self._cluster_name = cluster_name
+        self._cluster_id = cluster_id
         self.request_bytes_max = 0
         self._acked_below = 0
         self._acked_register: bool | None = None
@@ -237,7 +240,8 @@ class ClientProtocol:
             self.broken = self._check(handshake, answer[1].get("protocol"))
             if self.broken is None:
                 self.request_bytes_max = handshake.request_bytes_max
-                if self._login is None:
+                # The cluster view refuses the handshake of another cluster with the same name.
+                if self._login is None or (self._cluster_id and handshake.cluster_id not in (0, self._cluster_id)):
                     self.handshake = handshake
                 # Log in only after the check, so that the password is never sent to a different cluster.
                 else:

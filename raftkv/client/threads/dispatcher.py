@@ -150,7 +150,10 @@ class NativeDispatcher:
         self._window_was_full = False
         """Whether a write has ever had to wait for the window. Only then do calls notify `_write_ended` as they end."""
         self._writes: list[ref[BlockingCall]] = []  # the writes in flight, and perhaps some that are over
-        self._pool = Pool(self._options, self._options.new_wire, connections_max=self._connections_max)
+        options, view = self._options, self.cluster_view  # the pool must not keep this dispatcher alive
+        self._pool = Pool(
+            options, lambda session: options.new_wire(session, view.cluster_id), connections_max=self._connections_max
+        )
         self._leader = ""
         """The leader's address while it works: a call is sent there at once, and needs no Retry."""
 

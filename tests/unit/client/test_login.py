@@ -146,6 +146,14 @@ async def test_the_password_is_not_sent_to_another_cluster(guarded, open_client)
     assert all(command[0] == HELLO for member in guarded.members for command in member.log)
 
 
+async def test_the_password_is_not_sent_to_another_cluster_at_an_advertised_address(guarded, open_client):
+    own, other, _ = guarded.members
+    other.cluster_id = 78
+    rows = await open_client(own.address, timeout=30, attempt_timeout=30, **ANN).status()
+    assert ["other_cluster"] in [row["causes"] for row in rows]
+    assert {command[0] for command in other.log} <= {HELLO}
+
+
 async def test_watches_log_in_again_and_continue(guarded, open_client):
     kv = open_client(guarded.endpoints, **ANN)
     async with kv.watch("k") as watch:
