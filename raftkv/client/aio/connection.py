@@ -238,7 +238,7 @@ class Connection(MemberConnection):
         or suspected to be broken.
         """
         self.draining = False
-        self.progress_at = 0.0
+        self.progress_at = float("-inf")
         """When the transfer of large requests or answers has last made progress."""
         self.timers: list[asyncio.TimerHandle] = []
         """The link's timers for this connection. They are cancelled when the connection closes."""

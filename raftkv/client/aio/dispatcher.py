@@ -483,7 +483,7 @@ class AsyncNativeDispatcher:
             )
             decision: Decision
             if now >= call.deadline:
-                retry.on_abandoned()
+                retry.on_abandoned(connection.progress_at)
                 decision, leaves = retry.on_expired(now), not is_alive
             else:
                 progress_at = max(call.sent_at, connection.progress_at)

@@ -551,8 +551,12 @@ class Retry:
         """The call's deadline passed. For an attempt that was sent, call `on_abandoned` first."""
         return self._expired(now)
 
-    def on_abandoned(self) -> None:
-        """The attempt in progress was sent, and the call ends without its answer."""
+    def on_abandoned(self, progress_at: float = float("-inf")) -> None:
+        """The attempt in progress was sent, and the call ends without its answer. See also `on_silence`."""
+        # A wait ends at its deadline by design, whatever else its connection carries.
+        if self._kind != LONG_READ and progress_at > self.deadline - self._attempt_timeout_s:
+            text = "data was still being transferred: use a longer timeout"
+            self._record_error(self._current_attempt().address, _unreachable(text, causes.NO_ANSWER))
         self.reached = True
         self.uncertain = self.uncertain or self._is_write
 

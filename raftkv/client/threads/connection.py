@@ -106,7 +106,7 @@ class BlockingConnection:
         self.wire = wire
         self.opened_at = monotonic()
         self.received_at = monotonic()
-        self.progress_at = 0.0
+        self.progress_at = float("-inf")
         """When the transfer of a large request or answer has last made progress."""
         self.route = Route()
         """It has the round-trip time. The dispatcher replaces it with the cluster view's."""

@@ -443,7 +443,7 @@ class NativeDispatcher:
             with self._lock:
                 retry = self._retry_of(call, connection.address, attempt_deadline)
                 if begun_at >= call.deadline:
-                    retry.on_abandoned()
+                    retry.on_abandoned(connection.progress_at)
                     return retry.on_expired(begun_at)
                 recently = max(sent_at, min(middle, begun_at - retry.attempt_s(connection.address) / 2))
                 decision = retry.on_silence(

@@ -331,6 +331,14 @@ def test_a_transfer_that_makes_progress_has_the_whole_time_of_its_call():
     assert sent_to(call.on_silence(103.75, is_alive=False, progress_at=102.75)) == B
 
 
+@pytest.mark.parametrize(("progress_at", "is_said"), [(104.9, True), (102.0, False)])
+def test_a_transfer_that_outlasts_its_call_is_named_in_the_error(progress_at, is_said):
+    call = retry(known_cluster(), READ)
+    call.start(100.0)
+    call.on_abandoned(progress_at)
+    assert ("use a longer timeout" in call.on_expired(DEADLINE).error.message) is is_said
+
+
 def test_rounds_of_refusals_back_off_longer_each_time():
     call = retry(known_cluster(), READ, drawn=0.999999, deadline=200.0)
     now, pauses = 100.0, []
