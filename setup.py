@@ -51,9 +51,10 @@ class BuildOnAllCores(build_ext):
 
     def build_extensions(self) -> None:
         compile_in_turn = self.compiler.compile
+        cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
 
         def compile_all(sources: list[str], **options: Any) -> list[str]:
-            with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
+            with ThreadPoolExecutor(cores) as pool:
                 return [*chain.from_iterable(pool.map(lambda one: compile_in_turn([one], **options), sources))]
 
         self.compiler.compile = compile_all

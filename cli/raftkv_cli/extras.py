@@ -12,9 +12,12 @@ SERVER_MODULES = ("uvloop", "aiohttp", "lmdb", "prometheus_client")
 
 
 def require_server(command: str) -> None:
-    """Checks that a member can run here. Raises Failed except on Linux, and MissingExtra if a package is missing."""
-    if sys.platform != "linux":
-        raise Failed("members need Linux: run them there or in a container; the client works on this system, too")
+    """Checks that members can run here. Raises Failed on another system, and MissingExtra for a missing package."""
+    if sys.platform not in ("linux", "darwin"):
+        raise Failed(
+            "members need Linux, or macOS for development: run them there or in a container; "
+            "the client works on this system, too"
+        )
     if missing := [name for name in SERVER_MODULES if find_spec(name) is None]:
         raise missing_extra(command, *missing)
 

@@ -25,8 +25,8 @@ from raftkv_cli.spec import Failed
 
 LAYOUT_FILE = "cluster.json"
 HOST = "127.0.0.1"
-FREE_PORTS = 61_000, 65_536
-"""A range above Linux's ephemeral ports, which the kernel assigns to outgoing connections and to binds to port 0."""
+FREE_PORTS = (44_000, 49_152) if sys.platform == "darwin" else (61_000, 65_536)
+"""A range outside the ephemeral ports, which the kernel assigns to outgoing connections and to binds to port 0."""
 LOG_TAIL_LINES = 12
 LOG_TAIL_BYTES = 16 * 1024
 GRACE_SECONDS = 10.0

@@ -1,4 +1,6 @@
-"""Makes a child process end with its parent, even if the parent is killed (Linux: PR_SET_PDEATHSIG).
+"""Makes a child process end with its parent, even if the parent is killed.
+
+Linux has PR_SET_PDEATHSIG for that. On macOS, a thread polls the pid of the parent.
 
 The child sets this itself when it starts, because running code between fork and exec is unsafe in a parent with
 threads. An environment variable has the parent's pid, so that the child notices if the parent has already ended.
@@ -7,6 +9,8 @@ threads. An environment variable has the parent's pid, so that the child notices
 import os
 import signal
 import sys
+import threading
+import time
 from pathlib import Path
 
 import raftkv
@@ -14,6 +18,7 @@ import raftkv_cli
 
 VARIABLE = "RAFTKV_LIFELINE_PID"
 PR_SET_PDEATHSIG = 1
+POLL_SECONDS = 0.2
 
 
 def environment() -> dict[str, str]:
@@ -26,13 +31,27 @@ def environment() -> dict[str, str]:
 def end_with_parent() -> None:
     """Called in the child: it gets SIGTERM when the parent ends.
 
-    Does nothing without the variable, or on other systems than Linux.
+    Does nothing without the variable, or on Windows.
     """
     parent = os.environ.pop(VARIABLE, "")
-    if not parent or not sys.platform.startswith("linux"):
+    if not parent or sys.platform == "win32":
         return
-    import ctypes
+    is_linux = sys.platform == "linux"
+    if is_linux:
+        import ctypes
 
-    ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
+        ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
     if str(os.getppid()) != parent:
         os.kill(os.getpid(), signal.SIGTERM)
+    elif not is_linux:
+        # A member that repairs itself restarts with exec, which ends the thread. It then needs the variable again.
+        os.environ[VARIABLE] = parent
+        threading.Thread(target=_poll_parent, args=(int(parent),), name="raftkv-parent", daemon=True).start()
+
+
+def _poll_parent(parent: int) -> None:
+    # A signal that is delivered to this thread would not wake the main thread.
+    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    while os.getppid() == parent:
+        time.sleep(POLL_SECONDS)
+    os.kill(os.getpid(), signal.SIGTERM)

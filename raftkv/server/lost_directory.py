@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import hashlib
 import logging
-import os
 import time
 from pathlib import Path
 from typing import Final
@@ -22,6 +21,7 @@ from raftkv.server.protocols.standby import Standby
 from raftkv.server.storage.data_directory import TEMPORARY_SUFFIX
 from raftkv.server.storage.foreign_content import RESCUED_PREFIX
 from raftkv.server.store.keyspace.lmdb_keyspace import sync_directory
+from raftkv.server.support import system_calls
 from raftkv.wire import causes
 from raftkv.wire.backup import trailer
 from raftkv.wire.protocol import DIRECTORY_LOST, DIRECTORY_MOVED, NOT_SAVED_YET
@@ -121,7 +121,7 @@ def _finish(partial: Path, target: Path) -> None:
         digest = hashlib.file_digest(file, "sha256").digest()
         file.write(trailer(file.tell(), digest))
         file.flush()
-        os.fsync(file.fileno())
+        system_calls.fsync(file.fileno())
     partial.rename(target)
     for folder in (target.parent, target.parent.parent):
         sync_directory(str(folder))

@@ -44,7 +44,7 @@ from raftkv.server.storage.data_directory import DataDirectory
 from raftkv.server.storage.foreign_content import check_no_foreign_content
 from raftkv.server.storage.member_file import Membership, load_membership
 from raftkv.server.storage.self_repair import repair, take_store_damage
-from raftkv.server.support import audit_log
+from raftkv.server.support import audit_log, system_calls
 from raftkv.server.support.logs import cycle_level, set_up_logging
 from raftkv.server.support.repairs import with_repair
 from raftkv.wire import causes
@@ -81,6 +81,8 @@ def run(config: DaemonConfig) -> int:
             "these variables of etcd are ignored, including any for TLS and users: %s. See `raftkv serve --help`",
             ", ".join(ignored),
         )
+    if not system_calls.IS_LINUX:
+        log.warning("members on macOS are for development only: use Linux in production")
     raise_open_files_limit()
     shorten_time_slice()
     try:

@@ -2,19 +2,26 @@
 
 python other_system.py win32|darwin raftkv WORDS...
 python other_system.py win32|darwin code TEXT
+
+With the folder as_macos/ in PYTHONPATH, every Python process runs as on macOS, child processes included.
 """
 
 import asyncio
 import builtins
 import concurrent.futures.thread
+import ctypes.util
+import errno
+import fcntl
 import getpass
 import http.client
 import importlib.abc
+import io
 import logging
 import multiprocessing
 import os
 import platform
 import random
+import resource
 import select
 import selectors
 import shutil
@@ -23,13 +30,15 @@ import socket
 import ssl
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import time
+import urllib.request
 import uuid
 from importlib import import_module
 
 USED = (asyncio, concurrent.futures.thread, getpass, http.client, logging, multiprocessing, platform, random, shutil)
-USED += (ssl, subprocess, tempfile, uuid)
+USED += (ctypes.util, ssl, subprocess, tempfile, urllib.request, uuid)
 """The standard library is made for its system, so its modules are loaded while everything is there.
 
 What it looks up later stays.
@@ -55,11 +64,13 @@ MISSING = {
     },
     "darwin": {
         os: "posix_fallocate posix_fadvise fdatasync sched_getscheduler sched_getaffinity sched_setaffinity "
-        "SCHED_OTHER pipe2 "
+        "SCHED_OTHER pipe2 pwritev waitid POSIX_FADV_RANDOM "
         "memfd_create eventfd pidfd_open getxattr splice copy_file_range RWF_DSYNC RWF_HIPRI O_DIRECT O_TMPFILE",
         signal: "sigwaitinfo sigtimedwait pidfd_send_signal",
         select: "epoll EPOLLIN",
-        socket: "TCP_USER_TIMEOUT SOCK_CLOEXEC SOCK_NONBLOCK TCP_INFO AF_NETLINK AF_PACKET",
+        socket: "TCP_USER_TIMEOUT SOCK_CLOEXEC SOCK_NONBLOCK TCP_INFO TCP_KEEPIDLE AF_NETLINK AF_PACKET",
+        resource: "RUSAGE_THREAD prlimit",
+        fcntl: "F_GETPIPE_SZ F_SETPIPE_SZ",
         time: "CLOCK_BOOTTIME CLOCK_TAI",
     },
 }
@@ -67,6 +78,8 @@ MISSING_MODULES = {
     "win32": ("fcntl", "pwd", "grp", "resource", "termios", "tty", "pty", "syslog", "uvloop", "readline"),
     "darwin": (),
 }
+MISSING_PATHS = ("/proc/", "/sys/", "/dev/shm/", "/dev/full/")
+F_RDAHEAD, F_FULLFSYNC, OPEN_MAX = 45, 51, 10_240
 
 
 class MissingModules(importlib.abc.MetaPathFinder):
@@ -78,7 +91,42 @@ class MissingModules(importlib.abc.MetaPathFinder):
             raise ModuleNotFoundError(f"No module named {name!r}", name=name)
 
 
+def without_missing_paths(function):
+    def call(*arguments, **options):
+        if arguments and f"{arguments[0]}/".startswith(MISSING_PATHS):
+            arguments = (f"/missing{arguments[0]}", *arguments[1:])
+        return function(*arguments, **options)
+
+    return call
+
+
+def imitate_macos():
+    """Adds its commands of fcntl, its limits of open files, and its single loopback address."""
+    control, sync, set_limit, bind = fcntl.fcntl, os.fsync, resource.setrlimit, socket.socket.bind
+
+    def control_there(file, command, argument=0):
+        if command == F_FULLFSYNC:
+            sync(file)
+        return 0 if command in (F_FULLFSYNC, F_RDAHEAD) else control(file, command, argument)
+
+    def set_limit_there(which, limits):
+        if which == resource.RLIMIT_NOFILE and not 0 <= limits[0] <= OPEN_MAX:
+            raise ValueError("current limit exceeds maximum limit")
+        set_limit(which, limits)
+
+    def bind_there(sock, address):
+        if sock.family == socket.AF_INET and address[0].startswith("127.") and address[0] != "127.0.0.1":
+            raise OSError(errno.EADDRNOTAVAIL, os.strerror(errno.EADDRNOTAVAIL))
+        bind(sock, address)
+
+    fcntl.fcntl, resource.setrlimit, socket.socket.bind = control_there, set_limit_there, bind_there
+    set_limit(resource.RLIMIT_NOFILE, (256, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+
+
 def become(system):
+    sysconfig.get_config_vars()  # the name of the module that holds them contains sys.platform
+    if system == "darwin":
+        imitate_macos()
     for module, names in MISSING[system].items():
         for name in names.split():
             if hasattr(module, name):
@@ -86,14 +134,9 @@ def become(system):
     for name in MISSING_MODULES[system]:
         sys.modules.pop(name, None)
     sys.meta_path.insert(0, MissingModules(MISSING_MODULES[system]))
-    open_file = builtins.open
-
-    def open_there(path, *options, **more):
-        if str(path).startswith(("/proc", "/sys")):
-            raise FileNotFoundError(2, "No such file or directory", path)
-        return open_file(path, *options, **more)
-
-    builtins.open = open_there
+    builtins.open = io.open = without_missing_paths(io.open)
+    for name in ("open", "stat", "access", "listdir", "scandir", "readlink"):
+        setattr(os, name, without_missing_paths(getattr(os, name)))
     selectors.DefaultSelector = selectors.SelectSelector  # epoll has gone
     tempfile._O_TMPFILE_WORKS = False  # it was loaded with O_TMPFILE
     sys.platform = system

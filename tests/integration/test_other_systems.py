@@ -1,14 +1,20 @@
-"""The client and the command line on Windows and macOS, as far as Linux can show it: without what those systems do not
-have.
+"""The client and the command line on Windows and macOS, and `raftkv dev` on macOS, as far as Linux can show it: without
+what those systems do not have.
 """
 
+import os
+import re
+import signal
 import subprocess
 import sys
+import urllib.request
 from pathlib import Path
 
 import pytest
 
 from raftkv_jepsen.machines.process import raftkv_environment
+from tests.contract.processes.test_dev import Dev, is_raftkv
+from tests.contract.support import RAFTKV, Process, wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -101,7 +107,8 @@ def test_a_command_that_does_a_job(run):
 
 
 @pytest.mark.parametrize("verb", ["serve --name n1 --data-dir data --initial-cluster n1=127.0.0.1:1", "dev --port 0"])
-def test_members_need_linux(run, verb, tmp_path, monkeypatch):
+@pytest.mark.parametrize("run", ["win32"], indirect=True)
+def test_members_do_not_run_on_windows(run, verb, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     code, _, error = run("raftkv", *verb.split())
     assert (code, "members need Linux" in error, error.count("\n")) == (1, True, 1), error
@@ -126,3 +133,29 @@ def test_the_other_verbs_work_or_name_the_system_that_they_need(run, tmp_path, m
         code, _, error = run("raftkv", *line.split())
         assert (code, text in error) == (bool(text), True), (line, error)
         assert error.count("\n") == 1 or not text
+
+
+def test_raftkv_dev_on_macos(tmp_path, request):
+    path = os.pathsep.join([str(PROGRAM.with_name("as_macos")), raftkv_environment({})["PYTHONPATH"]])
+    words = ["env", f"PYTHONPATH={path}", *RAFTKV, "dev", "--port", "0", "--data-dir", str(tmp_path / "data")]
+
+    def start(name):
+        process = Process(words, tmp_path / f"{name}.log", stdout_path=tmp_path / name)
+        request.addfinalizer(process.kill)
+        return Dev(process, tmp_path / name).wait_ready()
+
+    dev = start("first")
+    dev.put("k", "v")
+    assert dev.get("k") == b"v"
+    direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with direct.open(f"http://{dev.members[0][2]}/metrics", timeout=60) as answer:
+        figures = dict(re.findall(r"^os_fd_(\w+) (\S+)$", answer.read().decode(), re.MULTILINE))
+    assert 0 < float(figures["used"]) < 256 < float(figures["limit"])
+    assert dev.end() == 0
+    log = (tmp_path / "data" / "n1" / "log").read_text()
+    assert "for development only" in log and "Traceback" not in log
+
+    dev = start("second")
+    assert dev.get("k") == b"v"
+    dev.process.send(signal.SIGKILL)
+    wait_until(lambda: not any(is_raftkv(pid) for _, pid, _, _ in dev.members), "the members to end with their parent")

@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Final
 
 from raftkv.common.limits import Limits
+from raftkv.server.support import system_calls
 
 log = logging.getLogger("raftkv")
 
@@ -20,11 +21,12 @@ RESERVED: Final = 256
 def raise_open_files_limit() -> None:
     """Raise the soft limit of open files to the hard one, as far as the system allows."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft != hard:
+    highest = system_calls.open_files_max()
+    if soft != highest:
         try:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (highest, hard))
         except (OSError, ValueError) as error:
-            log.warning("cannot raise the limit of open files from %d to %d: %s", soft, hard, error)
+            log.warning("cannot raise the limit of open files from %d to %d: %s", soft, highest, error)
 
 
 def soft_limit(which: int) -> int | None:

@@ -15,7 +15,7 @@ def notify(state: str) -> None:
     if address.startswith("@"):
         address = f"\0{address[1:]}"  # an abstract socket
     try:
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
             sock.connect(address)
             sock.send(state.encode())
     except OSError as error:

@@ -14,6 +14,8 @@ import platform
 import struct
 from typing import Final
 
+from raftkv.server.support import system_calls
+
 TIME_SLICE_NS: Final = 200_000  # The kernel accepts 100 us and more.
 
 _SYSTEM_CALLS: Final = {"x86_64": (314, 315), "aarch64": (274, 275)}  # sched_setattr, sched_getattr
@@ -27,7 +29,7 @@ def shorten_time_slice() -> bool:
     Returns False if the kernel or the scheduling policy does not allow it.
     """
     numbers = _SYSTEM_CALLS.get(platform.machine())
-    if numbers is None or os.sched_getscheduler(0) != os.SCHED_OTHER:
+    if not system_calls.IS_LINUX or numbers is None or os.sched_getscheduler(0) != os.SCHED_OTHER:
         return False
     set_attributes, get_attributes = numbers
     buffer = ctypes.create_string_buffer(_ATTRIBUTES.size)

@@ -4,7 +4,6 @@ Names, types and labels are those of etcd 3.5. docs/reference/etcd-compat.md lis
 provide, and their replacements; a test compares the list with a real etcd.
 """
 
-import os
 import resource
 from typing import Final
 
@@ -12,6 +11,7 @@ from raftkv.server.api.status import MemberStatusView
 from raftkv.server.member.member import Member
 from raftkv.server.metrics.scrape import Scrape
 from raftkv.server.protocols.etcd.rpc_stats import CallCounts
+from raftkv.server.support import system_calls
 from raftkv.server.support.histograms import SLOW_APPLY_SECONDS
 from raftkv.wire.etcd.versions import CLUSTER_MINOR_VERSION, SERVER_VERSION
 
@@ -65,7 +65,7 @@ def add_etcd_metrics(scrape: Scrape, member: Member, view: MemberStatusView, cal
     gauge("etcd_server_snapshot_apply_in_progress_total", "1 while a snapshot is being installed", storage.is_replacing)
     gauge("etcd_disk_defrag_inflight", "1 during a defragmentation", member.defragmentation.is_running)
     gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the log", member.journal.written_bytes)
-    gauge("os_fd_used", "Open file descriptors", len(os.listdir("/proc/self/fd")))
+    gauge("os_fd_used", "Open file descriptors", system_calls.count_open_files())
     gauge("os_fd_limit", "File descriptors that may be open", resource.getrlimit(resource.RLIMIT_NOFILE)[0])
 
     served, applied = member.service.stats, storage.watches.stats

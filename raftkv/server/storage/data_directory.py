@@ -12,7 +12,6 @@ import fcntl
 import logging
 import os
 import shutil
-import struct
 from pathlib import Path
 from types import TracebackType
 from typing import Final
@@ -24,6 +23,7 @@ from raftkv.server.storage import json_files
 from raftkv.server.storage.damage_notes import note
 from raftkv.server.storage.member_file import Membership
 from raftkv.server.storage.replacement import check_no_replacement, finish_replacement
+from raftkv.server.support import system_calls
 from raftkv.server.support.repairs import REPLACE_MEMBER, data_error, with_repair
 from raftkv.server.wal import vote
 from raftkv.server.wal.disk import Disk, RealDisk
@@ -39,11 +39,6 @@ log = logging.getLogger("raftkv")
 LOCK_NAME: Final = "LOCK"
 STORE_NAME: Final = "store.lmdb"
 TEMPORARY_SUFFIX: Final = ".tmp"
-
-# These three constants are FS_IOC_GETFLAGS, FS_IOC_SETFLAGS and FS_NOCOW_FL from linux/fs.h.
-_GET_FLAGS: Final = 0x80086601
-_SET_FLAGS: Final = 0x40086602
-_NO_COPY_ON_WRITE: Final = 0x00800000
 
 
 class DataDirectory:
@@ -228,9 +223,7 @@ def _overwrite_in_place(directory: Path) -> None:
     """
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        flags = struct.unpack("l", fcntl.ioctl(descriptor, _GET_FLAGS, bytes(struct.calcsize("l"))))[0]
-        if not flags & _NO_COPY_ON_WRITE:
-            fcntl.ioctl(descriptor, _SET_FLAGS, struct.pack("l", flags | _NO_COPY_ON_WRITE))
+        system_calls.disable_copy_on_write(descriptor)
     except OSError:
         pass  # the file system has no such flag
     finally:

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 from zlib import crc32
 
+from raftkv.server.support import system_calls
 from raftkv.server.support.flipped_bits import find, flip
 from raftkv.server.support.private_files import private
 
@@ -36,12 +37,12 @@ def write(path: Path, content: object) -> None:
             with open(temporary, "wb", opener=private) as file:
                 file.write(text + _checksum(text))
                 file.flush()
-                os.fsync(file.fileno())
+                system_calls.fsync(file.fileno())
             os.rename(temporary, path)
         except OSError:
             temporary.unlink(missing_ok=True)
             raise
-        os.fsync(directory)
+        system_calls.fsync(directory)
     finally:
         os.close(directory)
 

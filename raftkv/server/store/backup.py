@@ -24,6 +24,7 @@ from raftkv.server.store.keyspace.keyspace import HEAD
 from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace, check_whole, sync_directory
 from raftkv.server.store.keyspace.lmdb_pages import META_BYTES, read_meta
 from raftkv.server.store.meta import Predecessor, load_cluster, load_predecessors, load_state
+from raftkv.server.support import system_calls
 from raftkv.server.support.private_files import private
 from raftkv.wire.backup import MAGIC, TRAILER, TRAILER_BYTES
 from raftkv.wire.settings import Settings
@@ -95,7 +96,7 @@ class BackupWriter:
         Raises OSError, or ConfigError if that path exists by now.
         """
         self._file.flush()
-        os.fsync(self._file.fileno())
+        system_calls.fsync(self._file.fileno())
         self._check_free()
         os.rename(self._partial, self._path)
         self._file.close()  # Closing releases the lock, so it must follow the rename.
@@ -251,5 +252,5 @@ def extract(path: str, target: str) -> None:
         shutil.copyfileobj(source, file, _PIECE_BYTES)
         file.truncate(size_bytes)
         file.flush()
-        os.fsync(file.fileno())
+        system_calls.fsync(file.fileno())
     sync_directory(os.path.dirname(os.path.abspath(target)))

@@ -19,6 +19,7 @@ from raftkv.server.store.keyspace.lock_file import LOCK_SUFFIX, remove_lock_file
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.keyspace.page_sums import remove_sums
 from raftkv.server.store.meta import StoredState, load_cluster, load_state
+from raftkv.server.support import system_calls
 from raftkv.server.support.checksums import crc32
 from raftkv.wire.settings import Settings
 
@@ -151,7 +152,7 @@ class SnapshotReceiver:
         try:
             checksum = self._checksum if self._checksum is not None else _size_and_checksum(self.path)[1]
             verify_bytes(self.meta, self._next_offset, checksum)
-            os.fsync(self._file)
+            system_calls.fsync(self._file)
             os.close(self._file)
             self._file = -1
             copied = LmdbKeyspace(self.path, _COPY_MAP_BYTES, read_only=True)
@@ -204,7 +205,7 @@ class _OsDisk:
     def sync_file(self, path: str) -> None:
         file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            os.fsync(file)
+            system_calls.fsync(file)
         finally:
             os.close(file)
 
@@ -212,7 +213,7 @@ class _OsDisk:
         os.rename(source, target)
 
     def sync_directory(self, path: str) -> None:
-        os.fsync(self._directory)
+        system_calls.fsync(self._directory)
 
 
 def install(received_path: str, store_path: str, disk: InstallDisk | None = None) -> None:

@@ -40,7 +40,7 @@ def tune_socket(sock: socket.socket, stall_timeout_ms: Milliseconds) -> None:
     # Keep-alive covers idle connections, and TCP_USER_TIMEOUT covers unacknowledged data. Without the timeout,
     # retransmission takes 15 minutes to fail.
     for option, value in (
-        ("TCP_KEEPIDLE", max(1, stall_timeout_ms // 2000)),
+        ("TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE", max(1, stall_timeout_ms // 2000)),
         ("TCP_KEEPINTVL", 1),
         ("TCP_KEEPCNT", 3),
         ("TCP_USER_TIMEOUT", stall_timeout_ms),

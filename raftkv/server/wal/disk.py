@@ -9,6 +9,8 @@ import builtins
 import os
 from typing import Protocol, Sequence
 
+from raftkv.server.support import system_calls
+
 
 class File(Protocol):
     """One open file, readable and writable at any offset. All methods raise OSError."""
@@ -84,7 +86,7 @@ class RealFile:
         return os.fstat(self._descriptor).st_size
 
     def preallocate(self, size_bytes: int) -> None:
-        os.posix_fallocate(self._descriptor, 0, size_bytes)
+        system_calls.preallocate(self._descriptor, size_bytes)
 
     def pread(self, size_bytes: int, offset: int) -> bytes:
         data = os.pread(self._descriptor, size_bytes, offset)
@@ -103,7 +105,7 @@ class RealFile:
 
     def pwritev(self, buffers: Sequence[bytes], offset: int) -> int:
         total = sum(map(len, buffers))
-        written = os.pwritev(self._descriptor, buffers, offset)
+        written = os.pwritev(self._descriptor, buffers, offset) if system_calls.HAS_PWRITEV else 0
         if written < total:
             rest = memoryview(b"".join(buffers))
             while written < total:
@@ -111,7 +113,7 @@ class RealFile:
         return total
 
     def fdatasync(self) -> None:
-        os.fdatasync(self._descriptor)
+        system_calls.fdatasync(self._descriptor)
 
     def close(self) -> None:
         if self._descriptor >= 0:
@@ -156,7 +158,7 @@ class RealDisk:
         if descriptor is None:
             descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             self._directories[directory] = descriptor
-        os.fsync(descriptor)
+        system_calls.fsync(descriptor)
 
     def free_bytes(self, directory: str) -> int:
         figures = os.statvfs(directory)

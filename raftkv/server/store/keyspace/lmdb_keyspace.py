@@ -36,6 +36,7 @@ from raftkv.server.store.keyspace.lmdb_pages import PAGE_SIZES, Trees, find_size
 from raftkv.server.store.keyspace.lock_file import prepare_lock_file, release_lock_file, remove_lock_file
 from raftkv.server.store.keyspace.long_keys import change_bucket, find_in_bucket, split_long, unpack_bucket
 from raftkv.server.store.keyspace.page_sums import SUMS_SUFFIX, CanRedo, PageSums, damage, remove_sums
+from raftkv.server.support import system_calls
 from raftkv.server.support.repairs import DISK_FULL, with_repair
 
 log = logging.getLogger("raftkv.storage")
@@ -274,11 +275,10 @@ class LmdbKeyspace:
         See `read_between` for the arguments.
         """
         self._notice_foreign_writes()
-        # A read-only file such as a backup has no page checksums. The early return also lets such a file be read on
-        # systems that lack RUSAGE_THREAD, which is used below.
+        # A read-only file such as a backup has no page checksums.
         if self._sums is None:
             return
-        disk_reads = resource.getrusage(resource.RUSAGE_THREAD).ru_majflt
+        disk_reads = resource.getrusage(system_calls.RUSAGE_THREAD).ru_majflt
         is_trusted = disk_reads == self._disk_reads and self._foreign_writes == self._compared_writes
         if is_trusted and not (self._is_scrubbing or self._is_stalled):
             return
@@ -384,9 +384,11 @@ class LmdbKeyspace:
                             self._begin_writing()
                         _write(transaction, self._tables[change.table], change)
                     self._begin_writing()
+                # LMDB syncs the data pages itself, on macOS with F_FULLFSYNC. It writes the meta page with O_DSYNC.
+                system_calls.finish_dsync_writes(self._file)
             except _DAMAGED as error:
                 raise damage(self.path, str(error)) from error
-            except (lmdb.Error, MemoryError) as error:
+            except (lmdb.Error, MemoryError, OSError) as error:
                 raise disk_error(error, self.path) from error
             finally:
                 if self._idle is None:
@@ -485,7 +487,7 @@ class LmdbKeyspace:
             self._copy_file = file
             try:
                 self._env.copyfd(file, compact=True, txn=transaction)
-                os.fsync(file)
+                system_calls.fsync(file)
             finally:
                 with self._copy_lock:
                     stopped = self._copy_file is None
@@ -499,14 +501,14 @@ class LmdbKeyspace:
     def stop_copying(self) -> None:
         """Cancel a running `copy` in another thread, which then raises OSError (ECANCELED). Thread-safe.
 
-        LMDB cannot cancel a copy, but it stops when the disk is full. So the target's descriptor is redirected to
-        /dev/full.
+        LMDB cannot cancel a copy, but it stops when a write fails. So the target's descriptor is replaced by one that
+        cannot be written.
         """
         with self._copy_lock:
             if self._copy_file is not None:
-                full_device = os.open("/dev/full", os.O_WRONLY | os.O_CLOEXEC)
-                os.dup2(full_device, self._copy_file, inheritable=False)
-                os.close(full_device)
+                unwritable = system_calls.open_unwritable()
+                os.dup2(unwritable, self._copy_file, inheritable=False)
+                os.close(unwritable)
                 self._copy_file = None
 
     def take_path(self, path: str) -> None:
@@ -757,7 +759,7 @@ def sync_directory(path: str) -> None:
     try:
         directory = os.open(path or ".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            os.fsync(directory)
+            system_calls.fsync(directory)
         finally:
             os.close(directory)
     except OSError as error:
@@ -817,7 +819,7 @@ def _has_room(directory: str) -> bool:
     try:
         file = os.open(probe, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
-            os.posix_fallocate(file, 0, _PROBE_BYTES)
+            system_calls.preallocate(file, _PROBE_BYTES)
         finally:
             os.close(file)
             os.unlink(probe)

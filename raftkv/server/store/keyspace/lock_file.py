@@ -11,6 +11,8 @@ import os
 import secrets
 from typing import Final
 
+from raftkv.server.support import system_calls
+
 LOCK_SUFFIX: Final = "-lock"  # LMDB names the file after the store's file, with this suffix
 _BYTES: Final = 8192  # The file has room for 126 reader slots of 64 bytes.
 _MEMORY_DIRECTORY: Final = "/dev/shm"
@@ -84,7 +86,7 @@ def _reserve(file: int) -> None:
     try:
         if size_bytes < _BYTES:
             os.pwrite(file, bytes(_BYTES - size_bytes), size_bytes)
-        os.posix_fallocate(file, 0, _BYTES)
+        system_calls.preallocate(file, _BYTES)
     except OSError:
         if not size_bytes:
             raise

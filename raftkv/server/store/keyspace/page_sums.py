@@ -44,6 +44,7 @@ from raftkv.server.store.keyspace.lmdb_pages import (
     read_meta,
 )
 from raftkv.server.store.keyspace.lock_file import remove_lock_file
+from raftkv.server.support import system_calls
 from raftkv.server.support.checksums import crc32
 from raftkv.server.support.flipped_bits import find, flip
 from raftkv.server.support.repairs import REPLACE_MEMBER, data_error
@@ -119,7 +120,7 @@ class PageSums:
             self._check_sizes()
             # Reads trust pages that are already in the page cache. Read-ahead is turned off, because it would load
             # pages into that cache without verifying them.
-            os.posix_fadvise(self.file, 0, 0, os.POSIX_FADV_RANDOM)
+            system_calls.disable_read_ahead(self.file)
         except BaseException:
             self.close()
             raise
@@ -342,7 +343,7 @@ class PageSums:
         file = os.open(self._path, os.O_WRONLY | os.O_CLOEXEC)
         try:
             os.pwrite(file, data, page * self._page_bytes)
-            os.fsync(file)
+            system_calls.fsync(file)
         finally:
             os.close(file)
 
@@ -449,7 +450,7 @@ class PageSums:
                 written = os.pwrite(file, frame, 0 if is_whole else self._log_bytes)
                 if written < len(frame):
                     raise OSError("the frame was not written completely")
-                os.fdatasync(file)
+                system_calls.fdatasync(file)
             finally:
                 os.close(file)
             if is_whole:
