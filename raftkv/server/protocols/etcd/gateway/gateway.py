@@ -16,13 +16,13 @@ from raftkv.common.units import Milliseconds
 from raftkv.errors import RaftKVError
 from raftkv.server.protocols.etcd.command_batcher import CommandBatcher
 from raftkv.server.protocols.etcd.gateway import http, streams
-from raftkv.server.protocols.etcd.gateway.large_body import LargeBody
 from raftkv.server.protocols.etcd.handlers import Reply, RpcError, status_of_exception
 from raftkv.server.protocols.etcd.server import EtcdServer, Procedure
 from raftkv.server.protocols.etcd.translate.json_out import JsonEncoding, range_part, write_message, write_range
 from raftkv.server.protocols.etcd.translate.long_ranges import LongRange
 from raftkv.server.protocols.etcd.translate.methods import Method
 from raftkv.server.protocols.http.cors import DEFAULT_POLICY, BrowserPolicy
+from raftkv.server.protocols.http.large_body import LargeBody
 from raftkv.server.replica.reads import LARGE_ANSWER_BYTES
 from raftkv.server.transport.addresses import remote_address, split_address
 from raftkv.wire.etcd.statuses import CALL_CANCELED, DEADLINE_PASSED, INTERNAL, Status
