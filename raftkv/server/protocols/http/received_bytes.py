@@ -1,5 +1,6 @@
 """Counts the received HTTP/1.1 bytes that are not processed yet: partial headers, bodies and WebSocket messages."""
 
+import asyncio
 from typing import Callable
 
 from aiohttp import web
@@ -50,6 +51,13 @@ class ReceivedBytes:
 def received_by(request: web.BaseRequest) -> ReceivedBytes | None:
     """The counter of unprocessed received bytes for the request's connection, if it has one."""
     return getattr(request.protocol, "received", None)
+
+
+async def expect_body(request: web.BaseRequest) -> None:
+    """Answer `Expect: 100-continue`, for which the client waits before it sends the body."""
+    if request.headers.get("Expect", "").lower() == "100-continue" and request.transport is not None:
+        request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        await asyncio.sleep(0)
 
 
 def check_received(request: web.BaseRequest) -> None:

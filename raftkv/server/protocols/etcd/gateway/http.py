@@ -17,7 +17,7 @@ from raftkv.server.protocols.etcd.message_items import check_json_items, message
 from raftkv.server.protocols.etcd.server import EtcdServer
 from raftkv.server.protocols.etcd.translate.json_in import BadJson, read_message
 from raftkv.server.protocols.etcd.translate.json_out import write_string
-from raftkv.server.protocols.http.received_bytes import check_received
+from raftkv.server.protocols.http.received_bytes import check_received, expect_body
 from raftkv.wire.etcd.statuses import INVALID_ARGUMENT, RESOURCE_EXHAUSTED, Status, status_of
 from raftkv.wire.http2.grpc import read_timeout_ms
 from raftkv.wire.identity import Caller, at_address
@@ -172,10 +172,3 @@ async def _read_parts(request: web.BaseRequest, limits: Limits, limit: int) -> b
         if size > limit:
             raise too_large(size, limits)
     return b"".join(parts)
-
-
-async def expect_body(request: web.BaseRequest) -> None:
-    """Answer `Expect: 100-continue`, for which the client waits before it sends the body."""
-    if request.headers.get("Expect", "").lower() == "100-continue" and request.transport is not None:
-        request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-        await asyncio.sleep(0)

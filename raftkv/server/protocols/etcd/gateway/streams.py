@@ -24,7 +24,7 @@ from raftkv.server.protocols.etcd.translate.json_in import BadJson, MessageStrea
 from raftkv.server.protocols.etcd.translate.json_out import write_message
 from raftkv.server.protocols.etcd.translate.methods import Method
 from raftkv.server.protocols.http.cors import SERVER
-from raftkv.server.protocols.http.received_bytes import check_received, received_by, release_received
+from raftkv.server.protocols.http.received_bytes import check_received, expect_body, received_by, release_received
 from raftkv.server.replica.reads import LARGE_ANSWER_BYTES
 from raftkv.server.transport.addresses import remote_address
 from raftkv.wire.etcd.statuses import CALL_CANCELED, DEADLINE_PASSED, UNKNOWN, Status, status_of
@@ -210,7 +210,7 @@ async def _read(request: web.BaseRequest, call: StreamCall, procedure: Procedure
     """Read the client's messages from the request body, and pass each to `call` as it arrives."""
     stream, count = MessageStream(bytes_max), 0
     try:
-        await http.expect_body(request)
+        await expect_body(request)
         while part := await request.content.readany():
             for body in stream.feed(part):
                 call.receive(http.decode(body, procedure.request, call.api.limits))
