@@ -1,6 +1,6 @@
 """Builds a member and what runs on it, and starts and stops all parts in their order.
 
-    metrics, console, job timeouts, large range reads
+    metrics, console, /kv/KEY, job timeouts, large range reads
     client port                          the native protocol, HTTP, and etcd's API (gRPC, JSON gateway)
     LocalApi, status, reports            the interfaces through which the layers above use the member
     Member                               log, store, consensus core, service, peers
@@ -23,6 +23,7 @@ from raftkv.server.config.config import DaemonConfig
 from raftkv.server.console.loader import ConsoleLoader
 from raftkv.server.host.memory import MemoryTrimmer, find_trim
 from raftkv.server.host.memory_limits import answer_bytes_max
+from raftkv.server.http_keys import HttpKeys
 from raftkv.server.long_ranges import LongRanges
 from raftkv.server.member.member import Member
 from raftkv.server.metrics.metrics import Metrics
@@ -179,6 +180,7 @@ class Server:
             make_authorizer(api.authenticator, api.service),
             gateway=gateway,
             console=ConsoleLoader(api, self._reports),
+            keys=HttpKeys(api, answer_budget),
             budget=buffers.budget,
             # A JSON request may be larger than a native one, because base64 turns three bytes into four.
             request_bytes_max=lambda: 2 * (api.limits.frame_bytes_max + MIB),

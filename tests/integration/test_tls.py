@@ -457,6 +457,8 @@ def test_the_name_in_a_certificate_is_the_user_in_every_protocol(town):
         assert page(node, nobody, "/members") in (401, 403)
         assert [page(node, tls, "/api/v1/keys/YS8x") for tls in (ann, nobody)] == [200, 403]
         assert page(node, ann, "/api/v1/keys/Yi8x") == 403
+        assert [page(node, ann, f"/kv/{key}") for key in ("a/1", "b/1")] == [200, 403]
+        assert page(node, nobody, "/kv/a/1") == 403
 
 
 def etcdctl(node: Node, tls: raftkv.Tls, *words: str) -> "subprocess.CompletedProcess[str]":

@@ -1,6 +1,7 @@
 """Console routes that list keys by prefix, optionally as folders, and show a key's history, lease and watches."""
 
 from base64 import b64encode
+from contextlib import suppress
 from typing import Final
 
 from raftkv.client.recipes.base.paging import ranges_of
@@ -53,7 +54,20 @@ async def list_(call: RouteCall) -> Json:
                     batch = FOLDER_KEYS
                     break
                 items.append(_item(kv))
-    return page(items, None, await call.count(*parts))
+    hint = {} if items or call.after else await _hint_for_plain_prefix(call, prefix)
+    return page(items, None, await call.count(*parts)) | hint
+
+
+async def _hint_for_plain_prefix(call: RouteCall, prefix: bytes) -> Json:
+    """Explain an empty list if keys start with the id itself. A word such as "big" is a valid id by chance."""
+    text = to_id(prefix).encode()
+    with suppress(RaftKVError):  # The user may have no right to read these keys.
+        if text and (await _read(call, text, prefix_range_end(text), 1)).kvs:
+            return {
+                "hint": f"prefix takes URL-safe base64: for the keys that start with {text.decode()!r}, "
+                f"write prefix={to_id(text)}; /kv/KEY reads one key without base64"
+            }
+    return {}
 
 
 async def _read(call: RouteCall, start: bytes, end: bytes, limit: int) -> RangeResult:

@@ -5,7 +5,7 @@ A page needs the same permission as the equivalent request of the native protoco
 
 from base64 import b64decode
 from functools import partial
-from typing import Awaitable, Callable, TypeAlias
+from typing import Awaitable, Callable, Final, TypeAlias
 
 from raftkv.errors import AuthNotEnabled, InvalidAuthToken, RaftKVError
 from raftkv.server.api import audit
@@ -13,6 +13,8 @@ from raftkv.server.member.auth.authenticator import Authenticator, caller_from
 from raftkv.server.replica.service import Service
 from raftkv.wire.commands import Command
 from raftkv.wire.identity import ANONYMOUS, Caller, at_address
+
+BASIC_CHALLENGE: Final = 'Basic realm="raftkv", charset="UTF-8"'  # The header WWW-Authenticate of a 401.
 
 # The arguments are the command, the Authorization header, the name in the client certificate (or ""), and the client's
 # address. The result is the caller if the request is allowed, and otherwise the error.

@@ -19,11 +19,17 @@ ALL: Final = "*"
 SERVER: Final = {"Server": "raftkv"}  # replaces aiohttp's header, which tells the versions of Python and of aiohttp
 CHANGE_HEADER: Final = "X-Raftkv-Change"  # The console's pages send it with each POST (console/session.py).
 SAME_ORIGIN_PATHS: Final = frozenset({"/", "/members"})
+KEYS_PATH: Final = "/kv/"
 SHOWN_CHARACTERS_MAX: Final = 100
 
 _CORS_HEADERS: Final = {
     "Access-Control-Allow-Headers": "accept, content-type, authorization",
     "Access-Control-Allow-Methods": "POST, GET, OPTIONS, PUT, DELETE",
+}
+_CORS_HEADERS_OF_KEYS: Final = {
+    "Access-Control-Allow-Headers": "accept, content-type, authorization, if-match, if-none-match",
+    "Access-Control-Allow-Methods": "GET, HEAD, PUT, DELETE",
+    "Access-Control-Expose-Headers": "ETag",
 }
 
 
@@ -57,6 +63,8 @@ class BrowserPolicy:
                 )
             if is_same_origin_only(request.path):
                 return f"the setting cors allows the origin {_shown(origin)}, but not for the console and /members"
+        if request.path.startswith(KEYS_PATH) and _is_foreign_without_origin(request.headers):
+            return "a page of another origin may not embed a key or link to it: use fetch(), and the setting cors"
         if _is_from_browser(request.headers) and not (request.secure or self.has_users()):
             host = _host_of(request.headers.get("Host", ""))
             if not (ALL in self.hosts or host in self.hosts or _cannot_be_rebound(host)):
@@ -70,10 +78,11 @@ class BrowserPolicy:
         """The headers of each response of the client port. They never allow a page to use cookies."""
         if not self.origins or is_same_origin_only(request.path):
             return SERVER
+        cors = _CORS_HEADERS_OF_KEYS if request.path.startswith(KEYS_PATH) else _CORS_HEADERS
         if ALL in self.origins:
-            return {**_CORS_HEADERS, "Access-Control-Allow-Origin": ALL, **SERVER}
+            return {**cors, "Access-Control-Allow-Origin": ALL, **SERVER}
         origin = request.headers.get("Origin", "")
-        allowed = {**_CORS_HEADERS, "Access-Control-Allow-Origin": origin} if origin in self.origins else {}
+        allowed = {**cors, "Access-Control-Allow-Origin": origin} if origin in self.origins else {}
         return {**allowed, "Vary": "Origin", **SERVER}
 
 
@@ -109,6 +118,11 @@ def _foreign_origin(request: web.BaseRequest) -> str | None:
     if origin.lower().partition("://")[2] == headers.get("Host", "").lower() != "":
         return None
     return None if _may_be_console_behind_proxy(request) else origin
+
+
+def _is_foreign_without_origin(headers: Mapping[str, str]) -> bool:
+    """Whether this is a script, image, frame or link of a foreign page. The browser adds its cached login to those."""
+    return "Origin" not in headers and headers.get("Sec-Fetch-Site", "none") not in ("same-origin", "none")
 
 
 def _may_be_console_behind_proxy(request: web.BaseRequest) -> bool:

@@ -8,6 +8,7 @@
 | /members | a JSON list; POST of a JSON object to the leader changes the membership (docs/reference/operations.md) |
 | / | the console for browsers, the status as an HTML page for others |
 | /console/..., /api/v1/... | the files of the console and its JSON routes (server/console) |
+| /kv/KEY | the raw value of one key, also with PUT and DELETE (server/http_keys.py) |
 | /v3/... | the JSON gateway of the etcd API |
 
 Errors are JSON, never a traceback. Before any route of any port, `_new_server` refuses foreign web pages (cors.py).
@@ -28,7 +29,7 @@ from raftkv.common.limits import DEFAULT_LIMITS, KIB
 from raftkv.errors import InvalidRequest, Overloaded, PermissionDenied, RaftKVError
 from raftkv.server.api.status import MemberStatusView
 from raftkv.server.protocols.budgets.buffers import BufferBudget, BufferingConnection
-from raftkv.server.protocols.http.auth import Authorizer
+from raftkv.server.protocols.http.auth import BASIC_CHALLENGE, Authorizer
 from raftkv.server.protocols.http.cors import DEFAULT_POLICY, SERVER, BrowserPolicy, is_preflight
 from raftkv.server.protocols.http.health_checks import health, livez, readyz, single_check, version
 from raftkv.server.protocols.http.json_body import BODY_BYTES_MAX, read_json
@@ -64,7 +65,7 @@ Page: TypeAlias = Callable[[MemberStatusView, web.BaseRequest], Awaitable[web.Re
 
 
 class HttpHandler(Protocol):
-    """A handler that serves a set of paths. The JSON gateway and the web console each implement it."""
+    """A handler that serves a set of paths. The JSON gateway, the web console and /kv/ each implement it."""
 
     def serves(self, request: web.BaseRequest) -> bool:
         """Whether the request is for this handler."""
@@ -83,6 +84,7 @@ def build_http_server(
     *,
     gateway: HttpHandler | None = None,
     console: HttpHandler | None = None,
+    keys: HttpHandler | None = None,
     budget: BufferBudget | None = None,
     request_bytes_max: Callable[[], int] = lambda: BODY_BYTES_MAX,
     browsers: BrowserPolicy = DEFAULT_POLICY,
@@ -90,6 +92,7 @@ def build_http_server(
     """The factory of HTTP connections for server/protocols/client_port.py. Needs a running event loop.
 
     `gateway` serves /v3/...; None if a package that it needs is not installed. `console` serves the pages for browsers.
+    `keys` serves /kv/KEY.
     `budget` counts the received bytes that are not processed yet; `request_bytes_max()` is the largest body.
     """
     pages = _pages(metrics_text)
@@ -110,6 +113,8 @@ def build_http_server(
                 answer = await gateway.handle(request)
             elif no_store is not None and request.path not in WITHOUT_STORE and single_check(request.path) is None:
                 answer = _refusal(no_store, 503)
+            elif keys is not None and keys.serves(request):
+                answer = await keys.handle(request)
             elif no_store is None and console is not None and console.serves(request):
                 answer = await console.handle(request)
             else:
@@ -123,7 +128,9 @@ def build_http_server(
         except Exception:
             # A bug in an HTTP handler fails only this request. The member keeps running.
             logger.exception("cannot answer %s", request.path)
-            answer = error_response(500, "internal", "this is a bug in raftkv; the log has the details")
+            answer = error_response(
+                500, "internal", "this is a bug in raftkv; the log has the details", may_have_happened=True
+            )
             return with_cors(request, answer)
 
     async def handle_page(request: web.BaseRequest) -> web.Response:
@@ -225,9 +232,9 @@ def _new_server(
     )
 
 
-def error_response(status: int, code: str, message: str) -> web.Response:
+def error_response(status: int, code: str, message: str, *, may_have_happened: bool = False) -> web.Response:
     """An error as JSON. `code` is like the codes in raftkv/errors."""
-    return _json({"code": code, "message": message}, status)
+    return _json({"code": code, "message": message, "may_have_happened": may_have_happened}, status)
 
 
 def _forbidden(request: web.BaseRequest, reason: str) -> web.Response:
@@ -250,7 +257,7 @@ def _login_response(error: RaftKVError) -> web.Response:
     """The response to a failed authorization: 403 for a known user, else 401, which makes browsers ask for a login."""
     response = _refusal(error, 403 if isinstance(error, PermissionDenied) else 401)
     if response.status == 401:
-        response.headers["WWW-Authenticate"] = 'Basic realm="raftkv", charset="UTF-8"'
+        response.headers["WWW-Authenticate"] = BASIC_CHALLENGE
     return response
 
 
@@ -414,7 +421,7 @@ class _Connection(web.RequestHandler, BufferingConnection):
         # The first line of aiohttp's text says what is wrong; the others quote the malformed bytes.
         first_line = (message or "").strip().partition("\n")[0].rstrip(":")
         code, text = ("bad_request", first_line) if status < 500 else ("internal", "the log has the details")
-        response = error_response(status, code, text or "malformed HTTP request")
+        response = error_response(status, code, text or "malformed HTTP request", may_have_happened=status >= 500)
         response.headers.update(SERVER)
         response.force_close()
         return response
@@ -422,7 +429,7 @@ class _Connection(web.RequestHandler, BufferingConnection):
 
 def refusal_bytes(error: RaftKVError) -> bytes:
     """The raw HTTP 503 response, with headers and body, that is sent on a refused connection."""
-    body = json.dumps({"error": error.code, "message": error.message}).encode() + b"\n"
+    body = json.dumps({"error": error.code, "message": error.message, "may_have_happened": False}).encode() + b"\n"
     head = "HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/json\r\nConnection: close\r\nRetry-After: 1"
     return f"{head}\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body
 

@@ -1,0 +1,163 @@
+"""Reads a request for /kv/KEY: the key, the TTL, the conditions and the value. server/http_keys.py carries it out.
+
+A part of a request that would change its meaning is used or refused, never ignored. No error quotes a header, the query
+or the body, because each of them can hold a value by mistake.
+"""
+
+import asyncio
+import re
+from dataclasses import dataclass
+from typing import Final
+from urllib.parse import unquote_to_bytes
+
+from aiohttp import web
+from aiohttp.http import HttpProcessingError
+
+from raftkv.common.units import Revision
+from raftkv.errors import InvalidRequest, KeyEmpty, ValueTooLarge
+from raftkv.errors.base import how_to_raise
+from raftkv.server.protocols.http.cors import KEYS_PATH
+from raftkv.server.protocols.http.received_bytes import check_received, expect_body
+
+BODY_TIMEOUT_S: Final = 30.0
+TAGS_MAX: Final = 32
+
+_TAG: Final = re.compile(r'(?P<weak>W/)?(?P<quote>"?)(?P<revision>[1-9][0-9]{0,17})(?P=quote)')
+_TTL: Final = re.compile(r"([0-9]{1,15}(?:\.[0-9]+)?)([smhd]?)")
+_UNIT_SECONDS: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86_400}
+
+# What to write instead of the parameters of Consul and of etcd's API v2, and of the options of the command line.
+_INSTEAD_OF_PARAMETER: Final = {
+    **dict.fromkeys(
+        ("cas", "prevIndex", "prevExist", "if-revision", "if-absent"),
+        "send the header 'If-Match: \"REVISION\"', or 'If-None-Match: *' for a key that must not exist",
+    ),
+    **dict.fromkeys(("raw", "value"), "leave it out, because the body is always the raw value"),
+    **dict.fromkeys(
+        ("recurse", "recursive", "keys", "prefix"),
+        "this route is for one key, so use `raftkv get --prefix` or `raftkv del --prefix`",
+    ),
+    **dict.fromkeys(("index", "wait"), "use `raftkv watch`"),
+    **dict.fromkeys(("acquire", "release"), "use `raftkv lock`"),
+    **dict.fromkeys(("consistent", "stale"), "leave it out, because each read is linearizable"),
+    "token": "log in with the header Authorization (curl -u)",
+}
+_INSTEAD_OF_HEADER: Final = {
+    "Content-Range": "send the whole value",
+    "If-Unmodified-Since": "send If-Match with the key's ETag",
+    "ETag": "send the ETag in If-Match",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Tags:
+    """The ETags of If-Match or If-None-Match. No revisions stand for `*`."""
+
+    revisions: tuple[Revision, ...]
+
+    def match(self, revision: Revision) -> bool:
+        """Whether a key with this mod_revision matches. A missing key has revision 0, and never does."""
+        return revision in self.revisions if self.revisions else revision > 0
+
+
+@dataclass(frozen=True, slots=True)
+class KeyRequest:
+    """What the head of a request asks for."""
+
+    key: bytes
+    ttl_s: float | None
+    if_match: Tags | None
+    if_none_match: Tags | None
+
+
+def read_head(request: web.BaseRequest) -> KeyRequest:
+    """Read all but the body. Raises InvalidRequest."""
+    ttl_s = _read_query(request)  # This comes first, because /kv/?recurse has better advice than "the key is empty".
+    if request.method in ("PUT", "DELETE"):
+        for name, advice in _INSTEAD_OF_HEADER.items():
+            if name in request.headers:
+                raise InvalidRequest(f"a write does not take the header {name}: {advice}")
+    return KeyRequest(_read_key(request), ttl_s, _read_tags(request, "If-Match"), _read_tags(request, "If-None-Match"))
+
+
+def _read_key(request: web.BaseRequest) -> bytes:
+    # `request.path` would not do: it gives the same text for %FF and %25FF.
+    text = request.rel_url.raw_path[len(KEYS_PATH) :]
+    if not text:
+        raise KeyEmpty("the key is empty: write /kv/KEY, or list keys with `raftkv get --prefix`")
+    if "#" in request.raw_path or re.search("%(?![0-9A-Fa-f]{2})", text):
+        raise InvalidRequest("the key is not percent-encoded: write % as %25, and # as %23")
+    return unquote_to_bytes(text.encode(errors="surrogateescape"))
+
+
+def _read_query(request: web.BaseRequest) -> float | None:
+    """The TTL in seconds, which is the only parameter."""
+    query = request.query
+    for name in query:
+        if name in _INSTEAD_OF_PARAMETER:
+            raise InvalidRequest(f"there is no parameter {name}: {_INSTEAD_OF_PARAMETER[name]}")
+    if "?" not in request.raw_path:
+        return None
+    if set(query) != {"ttl"}:
+        raise InvalidRequest("the only parameter is ttl, as in ?ttl=30s; write a ? in a key as %3F")
+    if request.method != "PUT" or len(query) > 1:
+        raise InvalidRequest("only PUT takes the parameter ttl, and only once")
+    found = _TTL.fullmatch(query["ttl"])
+    if found is None or not float(found[1]):
+        raise InvalidRequest("ttl is not a duration above 0, such as 30, 30s, 10m, 2h or 7d")
+    return float(found[1]) * _UNIT_SECONDS[found[2]]
+
+
+def _read_tags(request: web.BaseRequest, name: str) -> Tags | None:
+    if name not in request.headers:
+        return None
+    texts = [text.strip(" \t") for text in ",".join(request.headers.getall(name)).split(",")]
+    if texts == ["*"]:
+        return Tags(())
+    if len(texts) > TAGS_MAX:
+        raise InvalidRequest(f"{name} has more than {TAGS_MAX} ETags: send fewer")
+    revisions = []
+    for text in texts:
+        tag = _TAG.fullmatch(text)
+        if tag is None:
+            raise InvalidRequest(
+                f'{name} must be * or the ETag of the key, which is a revision such as "7"; '
+                "for a key that must not exist, send 'If-None-Match: *'"
+            )
+        # A weak tag never satisfies If-Match (RFC 9110, 13.1.1). With 412, a loop would retry for ever.
+        if tag["weak"] and name == "If-Match":
+            raise InvalidRequest("If-Match takes no weak ETag: leave out the W/, which a proxy may have added")
+        revisions.append(int(tag["revision"]))
+    return Tags(tuple(revisions))
+
+
+async def read_value(request: web.BaseRequest, bytes_max: int) -> bytes:
+    """Read the body, which only PUT may have. Raises InvalidRequest, or Overloaded if the buffers are full."""
+    # aiohttp would unpack some encodings and pass others on, and no later GET could tell which.
+    for name, plain in (("Content-Encoding", "identity"), ("Transfer-Encoding", "chunked")):
+        if any(encoding.lower() != plain for encoding in request.headers.getall(name, ())):
+            raise InvalidRequest(f"a value is stored as it is sent: leave out the header {name}")
+
+    def check_size(size_bytes: int) -> None:
+        if size_bytes and request.method != "PUT":
+            raise InvalidRequest(f"{request.method} takes no body: write a value with PUT")
+        if size_bytes > bytes_max:
+            raise ValueTooLarge(
+                f"the value has more than {bytes_max} bytes (value_bytes_max); {how_to_raise('value_bytes_max')}"
+            )
+
+    check_size(request.content_length or 0)
+    if not request.content.is_eof():
+        await expect_body(request)
+    value = bytearray()
+    try:
+        async with asyncio.timeout(BODY_TIMEOUT_S):
+            while part := await request.content.readany():
+                value += part
+                check_size(len(value))
+    except TimeoutError:
+        raise InvalidRequest(f"the body was not complete within {BODY_TIMEOUT_S:g} s") from None
+    except (HttpProcessingError, web.RequestPayloadError):
+        raise InvalidRequest("the body is cut short, or its chunks are malformed") from None
+    check_received(request)
+    return bytes(value)
