@@ -127,7 +127,7 @@ def test_conditions_on_a_missing_key(ask):
     assert ask("PUT", "/kv/missing", If_None_Match="*").status == 204
 
 
-def test_what_is_not_understood_is_refused_with_advice(ask):
+def test_what_is_not_understood_is_refused_with_advice(healthy, ask):
     etag = ask("PUT", "/kv/r", "old").etag
     for tag in ("", '""', ",", "0", "-1", '"7', "7 8", "*, 7", '"*"', "9" * 30, "\xb2", "1," * 40 + "1", SECRET):
         for name in ("If-Match", "If-None-Match"):
@@ -136,6 +136,7 @@ def test_what_is_not_understood_is_refused_with_advice(ask):
     advice = {"?cas=0": "If-Match", "?raw": "raw value", "?recurse": "--prefix", "?s3cret": "%3F", "?": "%3F"}
     advice |= {"?ttl=1&ttl=2": "once", "%": "%25", "#x": "%23", "?TTL=1": "ttl=30s", "?ttl=999999999d": ""}
     advice |= {f"?ttl={text}": "30s" for text in ("", "0", "-1", "nan", "inf", "5ms")}
+    advice["?value=s3cret" + "x" * 9000] = "8190 bytes"
     for rest, words in advice.items():
         assert words in ask("PUT", f"/kv/r{rest}", SECRET).refusal(400)
     for name, text in {"If-Match": f"W/{etag}", "Content-Encoding": "gzip", "Content-Range": "bytes 1-2/3"}.items():
@@ -147,6 +148,7 @@ def test_what_is_not_understood_is_refused_with_advice(ask):
     for path in ("/v1/kv/r", "/kv/", "/kv"):
         assert "/kv/KEY" in ask("PUT", path, SECRET).refusal(400)
     assert ask("GET", "/kv/r").etag == etag
+    assert "Traceback" not in healthy.report()
 
 
 def test_an_oversized_or_incomplete_body_is_not_stored(healthy, ask):
@@ -209,6 +211,7 @@ def test_logins_and_rights(make_cluster):
     found(cluster)
     node = cluster.nodes[0]
     ask, browser = client_of(node), Browser(node)
+    browser.get("session")
     assert browser.ask("/api/v1/login", {"user": ROOT[0], "password": ROOT[1]})[0] == 200
     for method, query in (("PUT", ""), ("PUT", "?ttl=60"), ("GET", ""), ("DELETE", "")):
         for headers in ({}, basic("ann", "s3cret"), {"Cookie": browser.cookie}, {"Authorization": "Bearer x"}):

@@ -160,4 +160,11 @@ async def read_value(request: web.BaseRequest, bytes_max: int) -> bytes:
     except (HttpProcessingError, web.RequestPayloadError):
         raise InvalidRequest("the body is cut short, or its chunks are malformed") from None
     check_received(request)
+    # An HTTP parser may take the body after an Upgrade header for the next protocol's data, and report an empty body.
+    if (
+        not value
+        and "Upgrade" in request.headers
+        and (request.content_length or "Transfer-Encoding" in request.headers)
+    ):
+        raise InvalidRequest("the body was not received: send it without the header Upgrade (curl --http1.1)")
     return bytes(value)

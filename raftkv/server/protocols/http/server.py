@@ -407,6 +407,11 @@ class _Connection(web.RequestHandler, BufferingConnection):
         if is_idle:
             self.force_close()
 
+    def log_exception(self, *args: Any, **options: Any) -> None:
+        # aiohttp reads the rest of a refused body, and would log a traceback if that is malformed.
+        if not isinstance(options.get("exc_info"), web.RequestPayloadError):
+            super().log_exception(*args, **options)
+
     def handle_error(
         self,
         request: web.BaseRequest,
@@ -418,8 +423,8 @@ class _Connection(web.RequestHandler, BufferingConnection):
             raise ConnectionError("the response has started and cannot become an error")
         if status >= 500:
             logger.error("HTTP request failed", exc_info=exc)
-        # The first line of aiohttp's text says what is wrong; the others quote the malformed bytes.
-        first_line = (message or "").strip().partition("\n")[0].rstrip(":")
+        # The start of aiohttp's text says what is wrong; the rest quotes the malformed bytes.
+        first_line = (message or "").strip().partition("\n")[0].partition(" when reading: ")[0].rstrip(":")
         code, text = ("bad_request", first_line) if status < 500 else ("internal", "the log has the details")
         response = error_response(status, code, text or "malformed HTTP request", may_have_happened=status >= 500)
         response.headers.update(SERVER)
