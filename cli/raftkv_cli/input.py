@@ -22,7 +22,7 @@ def read_bytes(name: str = "-", *, bytes_max: int = BYTES_MAX) -> bytes:
     if name == "-":
         data = standard_input().read(bytes_max + 1)
     else:
-        with open(name, "rb") as file:
+        with open_file(name) as file:
             data = file.read(bytes_max + 1)
     if len(data) > bytes_max:
         raise Failed(f"{source(name)} exceeds {bytes_max} bytes, the maximum")
@@ -44,11 +44,22 @@ def read_line() -> str:
 
 def read_lines(name: str = "-") -> Iterator[tuple[int, str]]:
     """The numbered lines of a file of any size, or of standard input for `-`. Raises Failed and OSError."""
-    with nullcontext(standard_input()) if name == "-" else open(name, "rb") as file:
+    with nullcontext(standard_input()) if name == "-" else open_file(name) as file:
         try:
             yield from decode_lines(iter(lambda: file.read(CHUNK_BYTES), b""), LONG_LINE_CHARACTERS_MAX)
         except ValueError as error:
             raise Failed(f"{source(name)}: {error}") from None
+
+
+def open_file(name: str) -> IO[bytes]:
+    """Opens a file for reading. Raises OSError, or Failed if its message would print content given as the name."""
+    try:
+        return open(name, "rb")
+    except OSError as error:
+        if "\n" in name or '"' in name or name.startswith(("put ", "value(")):
+            advice = "give the name of a file, or pipe the content into this command"
+            raise Failed(f"FILE looks like the content of a file ({error.strerror}): {advice}") from None
+        raise
 
 
 def as_text(data: bytes, name: str) -> str:

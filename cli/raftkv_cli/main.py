@@ -24,6 +24,7 @@ from raftkv_cli.parsing.parse import (
     bind_arguments,
     parse_action,
     parse_args,
+    quoted,
     suggestion,
     verb_options,
 )
@@ -80,7 +81,8 @@ def main(argv: Sequence[str]) -> int:
     """
     name, writes, call, before = "", False, None, ParsedArgs({}, [], [])
     try:
-        before = with_verb(parse_args(argv, (*GLOBAL_OPTIONS, HELP, VERSION), stop_at_argument=True))
+        typed = parse_args(argv, (*GLOBAL_OPTIONS, HELP, VERSION), stop_at_argument=True)
+        before = with_verb(typed)
         name = before.arguments[0] if before.arguments and before.arguments[0] in VERBS else ""
         plan = make_plan(before)
         if plan.verb is None or plan.call is None:
@@ -88,6 +90,8 @@ def main(argv: Sequence[str]) -> int:
             code = plan.code
         else:
             writes, call = plan.verb.writes, plan.call
+            if name == "put" and call.arguments["VALUE"].startswith("@"):
+                check_file_reference(typed.arguments[0], call.arguments["VALUE"])
             assert plan.verb.run is not None, "the function of the verb, or of its action"
             with nullcontext() if plan.verb.parses_itself else signals_as_exceptions(), call.opened:
                 code = plan.verb.run(call) or exit_codes.OK
@@ -139,18 +143,37 @@ def with_verb(before: ParsedArgs) -> ParsedArgs:
     return before._replace(arguments=[verb], rest=words[count:]) if verb else before
 
 
-def unknown_verb(name: str) -> UsageError:
-    """Returns the error for an unknown verb, with advice on what to use instead.
+def check_file_reference(typed_verb: str, value: str) -> None:
+    """Raises UsageError for `kv put KEY @FILE`, for which consul reads the file. `put` itself only gets a note."""
+    from raftkv_cli.parsing.other_tools import PUT_FILE, is_file_reference
 
-    Spelling suggestions name only read-only verbs, because a user may run a suggestion without checking it.
-    """
-    from raftkv_cli.parsing.other_tools import READ_ONLY_VERBS, UNKNOWN_VERB_ADVICE
+    if typed_verb.lower() == "kv" and is_file_reference(value):
+        raise UsageError(f"@FILE is not read: use {PUT_FILE}, or raftkv put KEY @TEXT for a value that starts with @")
+    if os.path.isfile(value[1:]):
+        write_message("put", f"@FILE is taken as text; for the content of the file, use {PUT_FILE}")
 
+
+def unknown_verb(typed: str, following: Sequence[str]) -> UsageError:
+    """Returns the error for an unknown verb, with advice on what to use instead."""
+    from raftkv_cli.parsing.other_tools import UNKNOWN_VERB_ADVICE, VERB_ALIASES
+
+    name = typed.lower()
+    if name == "kv" and following and following[0] in UNKNOWN_VERB_ADVICE:
+        name = following[0]
     if name in UNKNOWN_VERB_ADVICE:
         return UsageError(f"there is no verb {name}: use {UNKNOWN_VERB_ADVICE[name]}")
     if name.removesuffix("s") in VERBS:
-        return UsageError(f"there is no verb {name}: use raftkv {name.removesuffix('s')}")
-    return UsageError(f"unknown verb {name!r}{suggestion(name, READ_ONLY_VERBS)}")
+        return UsageError(f"there is no verb {typed}: use raftkv {name.removesuffix('s')}")
+    known = [*VERBS, "help", *(words[0] for words in VERB_ALIASES if len(words) == 1)]
+    # A user may run a suggestion without checking it, so a verb that writes must be very similar. Swapped letters
+    # come first, because they make a short word look less similar than it is.
+    advice = (
+        suggestion(name, [verb for verb in known if sorted(verb) == sorted(name)])
+        or suggestion(name, known, similarity_min=0.75)
+        or suggestion(name, [verb for verb in known if len(verb) == len(name) == 3])
+        or suggestion(name, ("get", "watch", "status", "health", "version"))
+    )
+    return UsageError(f"unknown verb {quoted(typed)}{advice}")
 
 
 def make_plan(before: ParsedArgs) -> Plan:
@@ -159,12 +182,12 @@ def make_plan(before: ParsedArgs) -> Plan:
     if VERSION.name in before.options:
         before = before._replace(options={}, arguments=["version"], rest=[])
     elif from_help:
-        before = before._replace(arguments=before.rest[:1], rest=[*before.rest[1:], "--help"])
+        before = with_verb(before._replace(arguments=before.rest[:1], rest=[*before.rest[1:], "--help"]))
     if not before.arguments:
         return overview_plan(asked=from_help or HELP.name in before.options)
     name = before.arguments[0]
     if name not in VERBS:
-        raise unknown_verb(name)
+        raise unknown_verb(name, before.rest)
     verb = load_verb(name)
     command = command_of(verb, before.rest)
     if HELP.name in before.options:
@@ -176,7 +199,7 @@ def make_plan(before: ParsedArgs) -> Plan:
     if verb.parses_itself:
         return Plan(verb, Call({}, {}, "value", Settings(), tuple(before.rest)))
     if command is verb:
-        after = parse_args(before.rest, all_options(verb), takes_command=verb.takes_command)
+        after = parse_args(before.rest, all_options(verb), takes_command=verb.takes_command, verb=verb)
     else:
         after = parse_action(verb, command, before.rest)
     if HELP.name in after.options:
@@ -185,7 +208,9 @@ def make_plan(before: ParsedArgs) -> Plan:
         arguments, rest = bind_action(command, after)
     elif verb.actions and (after.arguments or verb.run is None):
         word = next(iter(after.arguments), None)
-        problem = "ACTION is missing" if word is None else f"unknown action {word!r}{suggestion(word, verb.actions)}"
+        problem = (
+            "ACTION is missing" if word is None else f"unknown action {quoted(word)}{suggestion(word, verb.actions)}"
+        )
         raise UsageError(f"{problem}: {', '.join(verb.actions)}")
     else:
         arguments = bind_arguments(after.arguments, verb.arguments, takes_command=verb.takes_command, name=name)

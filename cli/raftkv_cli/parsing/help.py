@@ -8,12 +8,19 @@ from typing import Sequence
 from raftkv_cli.output import BOLD, coloured
 from raftkv_cli.parsing.parse import GLOBAL_OPTIONS, HELP
 from raftkv_cli.spec import Argument, Option, Verb
-from raftkv_cli.verbs import VERBS
+from raftkv_cli.verbs import GROUPS
 
 WIDTH_MIN, WIDTH_MAX = 60, 100
 LEFT_WIDTH_MAX = 30
 """If an option's name is longer than this, its description begins on the next line."""
 GLOBAL_POINTER = "Global options, such as --endpoints and --output: raftkv --help"
+START_HERE = (
+    ("raftkv dev", "run three members on this machine"),
+    ("raftkv put greeting hello", "set a key, in another terminal"),
+    ("raftkv get greeting", "read it"),
+    ("raftkv get '' --prefix", "list all keys with their values"),
+    ("raftkv VERB --help", "show a verb's actions, options and examples"),
+)
 EXIT_CODES = (
     ("0", "ok"),
     ("1", "refused or failed"),
@@ -34,17 +41,10 @@ def overview() -> str:
     sections = [
         "usage: raftkv [OPTIONS] VERB [ARGUMENTS] [OPTIONS]\n\nA Raft consensus key-value store: daemon, "
         "client and tools.",
-        section("verbs", [(name, summary) for name, (_, summary) in VERBS.items()]),
+        section("start here", START_HERE),
+        *(section(title, [(name, summary) for name, (_, summary) in verbs.items()]) for title, verbs in GROUPS.items()),
         section("global options, before or after the verb", [option_row(option) for option in (*GLOBAL_OPTIONS, HELP)]),
         section("exit codes", EXIT_CODES),
-        section(
-            "start here",
-            [
-                ("raftkv dev", "three members on this machine"),
-                ("raftkv put greeting hello", "in another terminal"),
-                ("raftkv VERB --help", "the actions of a verb, or its options and examples"),
-            ],
-        ),
     ]
     return page(sections)
 

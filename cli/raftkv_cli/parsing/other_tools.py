@@ -3,7 +3,17 @@
 Commands that mean the same are accepted. For the others, the error names the command to use.
 """
 
+import os
 from typing import Container, Sequence
+
+LIST = "raftkv get PREFIX --prefix --keys-only (PREFIX has no *, and '' lists all keys)"
+DETAILS = "raftkv get KEY -o json"
+EXPIRING_PUT = "raftkv put KEY VALUE --ttl 30s"
+PUT_IF_ABSENT = "raftkv put KEY VALUE --if-absent"
+IF_REVISION = f"--if-revision N, with the mod_revision from {DETAILS}"
+COMPARE_AND_SET = f"raftkv put KEY VALUE {IF_REVISION}"
+TIME_LEFT = f"raftkv lease ttl ID, with the lease_id from {DETAILS}"
+PUT_FILE = "raftkv put KEY - < FILE"
 
 VERB_ALIASES: dict[tuple[str, ...], str] = {
     ("delete",): "del",
@@ -23,16 +33,18 @@ OPTIONS: dict[str, str] = {"--write-out": "--output", "-w": "-o", "-recurse": "-
 """Maps options of other tools to raftkv's names for them."""
 
 UNKNOWN_VERB_ADVICE: dict[str, str] = {
-    "ls": "raftkv get PREFIX --prefix --keys-only",
-    "keys": "raftkv get PREFIX --prefix --keys-only",
+    **dict.fromkeys(("ls", "list", "keys", "scan"), LIST),
+    "dbsize": "raftkv get '' --prefix --count-only",
     "exists": "raftkv get KEY, whose exit code is 3 if the key does not exist",
     "incr": "raftkv counter NAME 1",
     "decr": "raftkv counter NAME -1",
-    "list": "raftkv get PREFIX --prefix --keys-only",
-    "scan": "raftkv get PREFIX --prefix --keys-only",
     "mget": "raftkv get for each key, or raftkv txn for all at one revision",
-    "setnx": "raftkv txn, which writes a key on conditions",
-    "cas": "raftkv txn, which writes a key on conditions",
+    "setnx": PUT_IF_ABSENT,
+    "cas": COMPARE_AND_SET,
+    **dict.fromkeys(
+        ("mset", "msetnx", "multi", "getset", "getdel"), "raftkv txn, which runs several operations at one revision"
+    ),
+    **dict.fromkeys(("unlink", "remove", "unset"), "raftkv del KEY"),
     "incrby": "raftkv counter NAME NUMBER",
     "lpush": "raftkv queue put NAME VALUE",
     "rpush": "raftkv queue put NAME VALUE",
@@ -56,11 +68,13 @@ UNKNOWN_VERB_ADVICE: dict[str, str] = {
     "load": "raftkv import FILE",
     "make-mirror": "raftkv export | raftkv import --endpoints TARGET, which copies the keys once",
     "restore": "raftkv snapshot restore FILE",
-    "expire": "raftkv lease grant SECONDS, then raftkv put KEY VALUE --lease ID",
-    "ttl": "raftkv lease ttl ID",
+    **dict.fromkeys(("setex", "psetex"), EXPIRING_PUT),
+    **dict.fromkeys(("expire", "pexpire", "expireat", "getex"), f"{EXPIRING_PUT}, which writes the key again"),
+    "persist": "raftkv put KEY VALUE, which writes the key again without an expiry",
+    **dict.fromkeys(("ttl", "pttl"), TIME_LEFT),
     "alarm": "raftkv status, which lists the alarms as errors",
     "endpoint": "raftkv status or raftkv health",
-    "kv": "raftkv get, raftkv put or raftkv del",
+    "kv": "raftkv get, raftkv put or raftkv del; raftkv export and raftkv import copy keys",
     "members": "raftkv member list",
     "check": "raftkv health or raftkv bench",
     "start": "raftkv serve or raftkv dev",
@@ -69,15 +83,62 @@ UNKNOWN_VERB_ADVICE: dict[str, str] = {
 }
 """Commands of other tools that are not verbs of raftkv, each with the advice that the error message gives."""
 
-
-SEVERAL_KEYS_ADVICE: dict[str, str] = {
-    "get": "one key at a time; a range has --range-end END or --prefix",
-    "del": "one key at a time; a range has --range-end END or --prefix",
+OPTION_ADVICE: dict[str, dict[str, str]] = {
+    "put": {
+        **dict.fromkeys(("ex", "px", "exat", "pxat", "expire", "expires", "expiry"), EXPIRING_PUT),
+        **dict.fromkeys(("nx", "if-not-exists", "create"), PUT_IF_ABSENT),
+        **dict.fromkeys(("cas", "modify-index"), f"{COMPARE_AND_SET}, or --if-absent for a new key"),
+        **dict.fromkeys(("xx", "ifeq", "if-value", "if-match", "rev", "revision"), COMPARE_AND_SET),
+        **dict.fromkeys(("keepttl", "ignore-lease"), f"{EXPIRING_PUT}: each write sets the expiry anew"),
+        **dict.fromkeys(("acquire", "release", "session"), "raftkv lock NAME -- COMMAND"),
+        **dict.fromkeys(("get", "prev-kv"), "raftkv txn, with a get before the put"),
+        "base64": "base64 -d | raftkv put KEY -",
+        "file": PUT_FILE,
+    },
+    "get": {
+        "detailed": DETAILS,
+        "ttl": TIME_LEFT,
+        "base64": "raftkv get KEY --raw | base64",
+        **dict.fromkeys(("keys", "separator", "list", "all"), LIST),
+        **dict.fromkeys(("r", "recurse", "recursive"), "raftkv get PREFIX --prefix"),
+    },
+    "del": {
+        **dict.fromkeys(("cas", "modify-index", "if-match", "rev", "revision"), f"raftkv del KEY {IF_REVISION}"),
+        **dict.fromkeys(("r", "rf", "recurse", "recursive"), "raftkv del PREFIX --prefix"),
+    },
+    "": dict.fromkeys(("scan", "pattern"), LIST),
 }
-"""Verbs that take several keys in other tools, each with the advice that the error message gives."""
+"""For each verb, options of other tools without their dashes, and the command to use. "" stands for no verb."""
 
-READ_ONLY_VERBS = ("get", "watch", "status", "health", "version")
-"""Read-only verbs. Only these are suggested as the correction of a misspelled verb."""
+SURPLUS_ADVICE: dict[str, str] = {
+    **dict.fromkeys(("get", "del"), "one key at a time; a range has --range-end END or --prefix"),
+    "watch": "watch takes one key, or a range with --prefix, and runs no command: "
+    "raftkv watch KEY -o json | while read -r change; do COMMAND; done",
+    "txn": "the transaction is read from one file, or from standard input",
+    "put": "quote a value that has spaces, and write options before any --",
+}
+"""The advice for a verb that gets too many arguments."""
+
+
+def option_advice(verb: str, name: str) -> str:
+    """Returns what to use in place of another tool's option, such as `-cas` or redis-cli's `EX`, or ""."""
+    name = name.lstrip("-").lower()
+    return "--endpoints HOST:PORT" if name in ("http-addr", "host") else OPTION_ADVICE.get(verb, {}).get(name, "")
+
+
+def surplus_advice(verb: str, surplus: Sequence[str]) -> str:
+    """Returns the advice for the words after a verb's last argument."""
+    if verb == "put" and surplus[0].lower() in ("ex", "px", "exat", "pxat", "nx", "xx", "ifeq", "keepttl", "get"):
+        commands = {option_advice(verb, word) for word in surplus}
+        if commands >= {EXPIRING_PUT, PUT_IF_ABSENT}:
+            return f"use {EXPIRING_PUT} --if-absent"
+        return f"use {option_advice(verb, surplus[0])}"
+    return SURPLUS_ADVICE.get(verb, "quote a value that has spaces")
+
+
+def is_file_reference(value: str) -> bool:
+    """Whether a value is consul's `@FILE`, also of a missing file. A plain word such as `@daily` is not."""
+    return value.startswith("@") and ("/" in value or "." in value or os.path.isfile(value[1:]))
 
 
 def same_verb(words: Sequence[str]) -> tuple[str, int]:

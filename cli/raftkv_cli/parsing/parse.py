@@ -1,8 +1,9 @@
 """Parses the command line. It does not use argparse, which alone takes a fifth of the time of a `raftkv get`.
 
 Global options can come before or after the verb. `--name value` and `--name=value` are the same, and `--` ends the
-options. A word such as -5 is an argument, because no option looks like a number. If an option whose value is a list or
-a map is repeated, the values are merged. For other options the last value wins, unless the `Option` says otherwise.
+options. A word such as -5 is an argument, because no option looks like a number, and so is text such as a PEM file.
+If an option whose value is a list or a map is repeated, the values are merged. For other options the last value wins,
+unless the `Option` says otherwise. Errors do not quote what may be a value to store, because that can be a secret.
 """
 
 from typing import Any, Iterable, Mapping, NamedTuple, Sequence
@@ -41,6 +42,10 @@ GLOBAL_OPTIONS = (
 HELP = Option("--help", "show this help", short="-h")
 NEVER_EMPTY = frozenset({"NAME", "ROLE", "ID", "FILE"})
 """Arguments of actions that must not be empty. An empty value usually comes from an unset shell variable."""
+DATA_ARGUMENTS = frozenset({"VALUE", "PAYLOAD"})
+"""Arguments that are stored in the cluster."""
+QUOTED_CHARACTERS_MAX = 40
+DASH_ADVICE = "write -- before an argument that starts with a dash"
 
 
 class ParsedArgs(NamedTuple):
@@ -52,9 +57,17 @@ class ParsedArgs(NamedTuple):
 
 
 def parse_args(
-    words: Sequence[str], options: Sequence[Option], *, stop_at_argument: bool = False, takes_command: bool = False
+    words: Sequence[str],
+    options: Sequence[Option],
+    *,
+    stop_at_argument: bool = False,
+    takes_command: bool = False,
+    verb: Verb | None = None,
 ) -> ParsedArgs:
-    """Separates options and arguments. With `takes_command`, the words after `--` are the rest. Raises UsageError."""
+    """Separates options and arguments. With `takes_command`, the words after `--` are the rest.
+
+    Raises UsageError, with advice that suits `verb`.
+    """
     table = option_table(options)
     values: dict[str, Any] = {}
     texts: dict[str, list[str]] = {}
@@ -63,7 +76,7 @@ def parse_args(
     while position < len(words):
         word = words[position]
         position += 1
-        if not is_option(word):
+        if not is_option(word) or is_text(word, table):
             arguments.append(word)
             if stop_at_argument:
                 break
@@ -75,14 +88,17 @@ def parse_args(
             arguments.extend(words[position:])
             position = len(words)
         else:
-            try:
-                option, inline = find_option(word, table)
-            except UsageError as error:
+            may_be_data = verb is not None and is_data_next(verb, len(arguments), is_last=position == len(words))
+            option, inline = find_option(word, table)
+            if option is None:
+                problem = unknown_option(word, table, verb.name if verb else "", may_be_data)
                 if takes_command and len(arguments) > 1:
-                    raise UsageError(f"{error}; the options of a command stand after --") from None
-                raise
+                    problem += "; the options of a command stand after --"
+                elif may_be_data and not takes_command:
+                    problem += f" ({DASH_ADVICE})"
+                raise UsageError(problem)
             if not option.metavar:
-                values[option.name] = no_value(option, inline)
+                values[option.name] = no_value(option, inline, may_be_data)
                 continue
             if inline is None:
                 if option.may_be_bare and not is_value(option, words[position:]):
@@ -92,7 +108,7 @@ def parse_args(
                     raise UsageError(f"{option.name} needs a value ({option.metavar})")
                 inline = words[position]
                 position += 1
-            value = converted(option.name, inline, option.convert)
+            value = option_value(option, inline, may_be_data and not takes_command)
             values[option.name] = [*values.get(option.name, ()), value] if option.repeats else value
             texts.setdefault(option.name, []).append(inline)
     for name, given in texts.items():
@@ -143,6 +159,34 @@ def is_option(word: str) -> bool:
     return len(word) > 1 and word[0] == "-" and not word[1].isdigit()
 
 
+def is_text(word: str, table: Mapping[str, Option]) -> bool:
+    """Whether a word that starts with a dash is text, such as PEM or YAML: no option has whitespace in its name.
+
+    A known option that was quoted together with its value, as in "--ttl 30", is not text.
+    """
+    start = word.split(maxsplit=1)[0]
+    return start != word and "=" not in start and find_option(start, table)[0] is None
+
+
+def is_data_next(verb: Verb, given: int, *, is_last: bool) -> bool:
+    """Whether the word after `given` arguments, counting an action's name, may be meant as a value to store."""
+    place = given - verb.name.count(" ")
+    if not 0 <= place < len(verb.arguments):
+        return False
+    argument = verb.arguments[place]
+    return argument.name in DATA_ARGUMENTS and (argument.required or is_last)
+
+
+def is_quotable(word: str) -> bool:
+    """Whether an error may quote the word: it looks like a name, and not like misplaced data."""
+    return len(word) <= QUOTED_CHARACTERS_MAX and all(letter.isalnum() or letter in "-_./:*" for letter in word)
+
+
+def quoted(word: str) -> str:
+    """Returns the word in quotes for an error, or only its length if it looks like data."""
+    return repr(word) if is_quotable(word) else f"of {len(word)} characters"
+
+
 def is_value(option: Option, following: Sequence[str]) -> bool:
     """Whether the next word is a value of the option."""
     try:
@@ -159,23 +203,18 @@ def option_table(options: Sequence[Option]) -> dict[str, Option]:
     return table
 
 
-def find_option(word: str, table: Mapping[str, Option]) -> tuple[Option, str | None]:
-    """Returns the option that a word names, and its value if the word contains one."""
+def find_option(word: str, table: Mapping[str, Option]) -> tuple[Option | None, str | None]:
+    """Returns the option that a word names, or None, and its value if the word contains one."""
     if word.startswith("--"):
         name, equals, value = word.partition("=")
         inline = value if equals else None
     else:
         name, inline = word[:2], word[2:].removeprefix("=") or None
-        if name not in table and not translated_option(name, "") and len(word) > 2:  # -prefix, as in consul
+        is_short = name in table or translated_option(name, "")
+        if (not is_short and len(word) > 2) or word.startswith("-http-addr"):  # -prefix, as in consul
             return find_long_option(word, table)
     option = table.get(name) or table.get(translated_option(name, ""))
-    if option is None:
-        from raftkv_cli.parsing.other_tools import SUBMIT_ADVICE
-
-        is_advised = name in SUBMIT_ADVICE and "--here" in table
-        advice = f"; did you mean {SUBMIT_ADVICE[name]}?" if is_advised else suggestion(name, table)
-        raise UsageError(f"unknown option {name}{advice}")
-    if name == "-w" and "--wait" in table:  # etcdctl's -w is the output, and flock's the time to wait
+    if option and name == "-w" and "--wait" in table:  # etcdctl's -w is the output, and flock's the time to wait
         option = option._replace(convert=lambda text: output_format_or_advice(text, table["--output"]))
     return option, inline
 
@@ -195,21 +234,45 @@ def translated_option(name: str, default: str) -> str:
     return OPTIONS.get(name, default)
 
 
-def find_long_option(word: str, table: Mapping[str, Option]) -> tuple[Option, str | None]:
+def find_long_option(word: str, table: Mapping[str, Option]) -> tuple[Option | None, str | None]:
     """As find_option, for a long option with one dash."""
     name, equals, value = word.partition("=")
-    option = table.get(translated_option(name, f"-{name}"))
-    if option is None:
-        advice = suggestion(f"-{name}", table)
-        # Do not echo a word such as -pSECRET.
-        raise UsageError(f"unknown option {name if advice else name[:2]}{advice}")
-    return option, value if equals else None
+    return table.get(translated_option(name, f"-{name}")), value if equals else None
 
 
-def no_value(option: Option, inline: str | None) -> bool:
-    if inline not in (None, "true"):
-        raise UsageError(f"{option.name} takes no value, but got {inline!r}")
+def unknown_option(word: str, table: Mapping[str, Option], verb: str, may_be_data: bool) -> str:
+    """Returns the message for a word that names no option."""
+    from raftkv_cli.parsing.other_tools import SUBMIT_ADVICE, option_advice
+
+    name = word.partition("=")[0].split()[0]
+    if name in table:
+        return f"{name} and the text after it are one word: quote them separately"
+    if advice := option_advice(verb, name):
+        return f"unknown option {name}: use {advice}"
+    if name in SUBMIT_ADVICE and "--here" in table:
+        return f"unknown option {name}; did you mean {SUBMIT_ADVICE[name]}?"
+    advice = suggestion(name, table)
+    if may_be_data or not is_quotable(name):
+        return f"unknown option, not shown because it may be a value{advice}"
+    # Do not echo a word such as -pSECRET.
+    return f"unknown option {name if advice or name.startswith('--') else name[:2]}{advice}"
+
+
+def no_value(option: Option, inline: str | None, may_be_data: bool) -> bool:
+    if inline is not None and inline != "true":
+        detail = f" ({DASH_ADVICE})" if may_be_data or not is_quotable(inline) else f", but got {inline!r}"
+        raise UsageError(f"{option.name} takes no value{detail}")
     return True
+
+
+def option_value(option: Option, text: str, may_be_data: bool) -> Any:
+    """Converts the value of an option. Raises UsageError."""
+    if not may_be_data:
+        return converted(option.name, text, option.convert)
+    try:
+        return option.convert(text)
+    except ValueError as error:  # as in `put KEY -oSECRET`, or in `put KEY --lease $UNSET SECRET`
+        raise UsageError(f"the value of {option.name} {error} ({DASH_ADVICE})") from None
 
 
 def bind_arguments(
@@ -222,16 +285,16 @@ def bind_arguments(
     bound = {argument.name: word for argument, word in zip(arguments, words, strict=False)}
     for argument in arguments:
         if argument.required and argument.name not in bound:
-            raise UsageError(f"{argument.name} is missing: {argument.help}")
+            advice = "; raftkv get '' --prefix lists all keys" if name == "get" else ""
+            raise UsageError(f"{argument.name} is missing: {argument.help}{advice}")
     if len(words) > len(arguments):
-        from raftkv_cli.parsing.other_tools import SEVERAL_KEYS_ADVICE
+        from raftkv_cli.parsing.other_tools import surplus_advice
 
-        advice = (
-            "write -- before a command"
-            if takes_command
-            else SEVERAL_KEYS_ADVICE.get(name, "quote a value that has spaces")
-        )
-        raise UsageError(f"unexpected argument {words[len(arguments)]!r} ({advice})")
+        surplus = words[len(arguments) :]
+        advice = "write -- before a command" if takes_command else surplus_advice(name, surplus)
+        # The words after a value are usually the rest of that value.
+        which = quoted(surplus[0]) if DATA_ARGUMENTS.isdisjoint(bound) else f"after {arguments[-1].name}"
+        raise UsageError(f"unexpected argument {which} ({advice})")
     return bound
 
 
@@ -250,7 +313,7 @@ def parse_action(verb: Verb, action: Action, words: Sequence[str]) -> ParsedArgs
     # The options of other actions are parsed too, so that the message can say more than "unknown option".
     own = {option.name: option for option in (*verb.options, *verb_options(action))}
     others = {option.name: option._replace(convert=str) for option in all_options(verb) if option.name not in own}
-    parsed = parse_args(words, [*own.values(), *others.values()], takes_command=action.takes_command)
+    parsed = parse_args(words, [*own.values(), *others.values()], takes_command=action.takes_command, verb=action)
     if HELP.name not in parsed.options and (wrong := [name for name in parsed.options if name in others]):
         users = ", ".join(name for name, one in verb.actions.items() if wrong[0] in option_table(one.options))
         raise UsageError(f"{wrong[0]} is not an option of {parsed.arguments[0]}, but of {users}")
@@ -290,11 +353,11 @@ def all_options(verb: Verb) -> tuple[Option, ...]:
     return (*{option.name: option for option in (*of_actions, *verb_options(verb))}.values(),)
 
 
-def suggestion(word: str, known: Iterable[str]) -> str:
+def suggestion(word: str, known: Iterable[str], similarity_min: float = 0.6) -> str:
     """Returns `; did you mean X?`, or an empty text. Imports difflib late because only typing errors need it."""
     from difflib import get_close_matches
 
     # Compare the names without their dashes, which would make any two short options look similar.
     names = {name.lstrip("-"): name for name in known}
-    matches = get_close_matches(word.lstrip("-"), names, n=1, cutoff=0.6)
+    matches = get_close_matches(word.lstrip("-"), names, n=1, cutoff=similarity_min)
     return f"; did you mean {names[matches[0]]}?" if matches else ""

@@ -13,6 +13,7 @@ separates them:
 
 Words are quoted as in a shell. What could be meant in two ways is refused, because a wrong guess changes data. The
 result is plain data, which the verb `txn` converts to a transaction of the client. Errors have the line and column.
+They do not quote the script, because any word of it can be a part of a secret value.
 """
 
 import re
@@ -100,8 +101,7 @@ def parse_script(text: str) -> Script:
     """Parses a whole script. Parts can be empty, and lines that start with # are comments. Raises ScriptError."""
     parts: list[list[Line]] = [[]]
     empty_lines = 0  # in a row
-    for number, content in enumerate(text.split("\n"), 1):
-        line = Line(number, content)
+    for line in without_heading([Line(number, content) for number, content in enumerate(text.split("\n"), 1)]):
         if line.at_end():
             parts.append([])
             empty_lines += 1
@@ -120,6 +120,16 @@ def parse_script(text: str) -> Script:
         fourth = next(part[0] for part in parts[3:] if part)
         raise fourth.error("a fourth part; a transaction has three: comparisons, success and failure")
     return parse_parts(*(*parts, [], [])[:3])
+
+
+def without_heading(lines: list[Line]) -> list[Line]:
+    """Drops the comments before the first comparison, with their empty lines.
+
+    Comments before an operation stay, because they stand for an empty part.
+    """
+    first = next((place for place, line in enumerate(lines) if not (line.at_end() or line.is_comment)), 0)
+    is_comparison = lines[first].text.partition("(")[0].strip() in TARGETS
+    return lines[first:] if is_comparison and any(line.is_comment for line in lines[:first]) else lines
 
 
 def parse_parts(comparisons: Sequence[Line], success: Sequence[Line], failure: Sequence[Line]) -> Script:
@@ -159,9 +169,9 @@ def parse_comparison(line: Line) -> Comparison:
     start = line.position
     if line.at_end():
         raise line.error('the value to compare with is missing; an empty one is ""')
-    operand = read_word(line)
+    operand = read_word(line, is_value=True)
     if not line.at_end():
-        raise line.error(f"{line.text[line.position :]!r} is unexpected; quote a value that has spaces")
+        raise line.error("text after the value is unexpected; quote a value that has spaces")
     if target == "lease" and re.fullmatch(rb"[0-7][0-9a-fA-F]{15}", operand):
         # Other verbs print 16 hexadecimal digits. Scripts may have decimal ids, which have no leading zeros.
         decimal = int(operand) if operand.isdigit() and not operand.startswith(b"0") else 0
@@ -174,7 +184,8 @@ def parse_operation(line: Line) -> Operation:
     start = line.position
     words: list[tuple[int, bytes]] = []
     while not line.at_end():
-        words.append((line.position, read_word(line)))
+        is_value = len(words) == 2 and words[0][1] == b"put"
+        words.append((line.position, read_word(line, is_value=is_value)))
     verb = words.pop(0)[1].decode("utf-8", "backslashreplace")
     if verb == "put":
         if len(words) != 2:
@@ -199,13 +210,13 @@ def parse_operation(line: Line) -> Operation:
     elif "(" in verb:
         raise line.error("comparisons belong to the first part, before the first empty line", start)
     else:
-        raise line.error(f"unknown operation {verb!r}; the operations are put, get and del", start)
+        raise line.error("unknown operation; the operations are put, get and del", start)
     if not operation.key:
         raise line.error("the key is empty", words[0][0])
     return operation
 
 
-def read_word(line: Line, stop: str = "") -> bytes:
+def read_word(line: Line, stop: str = "", *, is_value: bool = False) -> bytes:
     r"""Reads one word and the blanks after it.
 
     As in a shell, a word can have quoted pieces: "..." with escapes, and '...' without.
@@ -219,6 +230,12 @@ def read_word(line: Line, stop: str = "") -> bytes:
                     "it looks like JSON, whose quotes would be lost: put it in single quotes, '{...}'", start
                 )
             word += read_quoted(line, letter)
+            if is_value and is_inner_quote(line, letter, word):
+                raise line.error(
+                    "a quote inside of the value would be lost: put the value in the other kind of quotes, "
+                    r"""as in '{"a": 1}', or write \" in double quotes""",
+                    line.position - 1,
+                )
         elif letter in TYPOGRAPHIC:
             raise line.error(f"{letter} is a typographic quote: type \" or ', or quote the whole word to keep it")
         elif letter == "\\" and line.text[line.position + 1 : line.position + 2] in ("", " ", "\t", '"', "'"):
@@ -230,6 +247,21 @@ def read_word(line: Line, stop: str = "") -> bytes:
             line.position += 1
     line.skip_blanks()
     return bytes(word)
+
+
+def is_inner_quote(line: Line, quote: str, before: bytearray) -> bool:
+    """Whether the quote that has just closed a piece seems to open a quotation in the value, as in "say "hi"".
+
+    A script makes such a word from "$value". Pieces that it joins on purpose, as in "$host":"$port", are accepted.
+    """
+    following, other_quote = line.next(), "'" if quote == '"' else '"'
+    if following in ("", other_quote) or line.text.find(quote, line.position) < 0:
+        return False
+    if quote == "'" and before.endswith((b'"', b'":', b'": ')):  # a variable in JSON: '{"a": '$a'}'
+        return False
+    if not before or before[-1] in b" \t\n=:,([{>":
+        return True
+    return following.isalnum() and not before[-1:].isdigit()  # b"text", but not "$width"x"$height"
 
 
 def read_quoted(line: Line, quote: str) -> bytes:
@@ -259,9 +291,8 @@ def read_integer(line: Line, start: int, target: str, operand: bytes) -> int:
     try:
         value = int(operand)
     except ValueError:
-        shown = operand.decode("utf-8", "backslashreplace")
         wanted = "a whole number" + " or an id of 16 hexadecimal digits" * (target == "lease")
-        raise line.error(f"{target} needs {wanted}, not {shown!r}", start) from None
+        raise line.error(f"{target} needs {wanted}", start) from None
     if not 0 <= value < 2**63:
         raise line.error(f"{value} is out of range for {target}", start)
     return value

@@ -21,6 +21,7 @@ INCOMPLETE = "INCOMPLETE EXPORT"
 _REVISION_FIELDS = frozenset({"create_revision", "mod_revision", "version"})
 _FIELDS = _REVISION_FIELDS | {"key", "key_b64", "value", "value_b64", "lease", "lease_id"}
 _EXAMPLE = '{"key": "a", "value": "1"}'
+_FROM_CONSUL = "convert the output of `consul kv export` with `jq -c '.[] | {key, value_b64: .value}'`"
 # Control characters and invisible ones, beyond those that JSON escapes. The list is fixed because `str.isprintable`
 # changes with the version of Python, and lines must not.
 _ESCAPED = re.compile(
@@ -57,6 +58,8 @@ def parse_line(number: int, text: str) -> tuple[Record, bool]:
             "this looks like the JSON of etcdctl, whose keys and values are base64: "
             "make the file with `raftkv export --endpoints etcd://HOST:PORT`"
         )
+    if "flags" in fields or "Flags" in fields:
+        raise ValueError(f"unknown field 'flags', as in the JSON of Consul, whose values are base64: {_FROM_CONSUL}")
     if unknown := fields.keys() - _FIELDS:
         raise ValueError(f"unknown field {min(unknown)!r:.60}: a line has key or key_b64, value or value_b64, lease_id")
     key, value = _bytes(fields, "key"), _bytes(fields, "value")
@@ -87,7 +90,10 @@ _decode = json.JSONDecoder(object_pairs_hook=_unique_fields).decode
 
 def _object(text: str) -> dict[str, Any]:
     if text.lstrip().startswith("["):
-        raise ValueError(f"this is a JSON list, but each line must be an object such as {_EXAMPLE}: use `jq -c '.[]'`")
+        raise ValueError(
+            f"this is a JSON list, but each line must be an object such as {_EXAMPLE}: "
+            f"use `jq -c '.[]'`, or {_FROM_CONSUL}"
+        )
     try:
         fields = _decode(text)
     except json.JSONDecodeError as error:

@@ -80,7 +80,7 @@ def test_arguments_are_bound_by_name():
     assert bind_arguments(["k"], arguments) == {"KEY": "k"}
     with pytest.raises(UsageError, match="KEY is missing"):
         bind_arguments([], arguments)
-    with pytest.raises(UsageError, match="unexpected argument 'w'"):
+    with pytest.raises(UsageError, match="unexpected argument after VALUE"):
         bind_arguments(["k", "v", "w"], arguments)
 
 
