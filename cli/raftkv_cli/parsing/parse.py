@@ -88,7 +88,7 @@ def parse_args(
             arguments.extend(words[position:])
             position = len(words)
         else:
-            may_be_data = verb is not None and is_data_next(verb, len(arguments), is_last=position == len(words))
+            may_be_data = verb is not None and stands_for_data(word, verb, len(arguments))
             option, inline = find_option(word, table)
             if option is None:
                 problem = unknown_option(word, table, verb.name if verb else "", may_be_data)
@@ -168,13 +168,15 @@ def is_text(word: str, table: Mapping[str, Option]) -> bool:
     return start != word and "=" not in start and find_option(start, table)[0] is None
 
 
-def is_data_next(verb: Verb, given: int, *, is_last: bool) -> bool:
+def stands_for_data(word: str, verb: Verb, given: int) -> bool:
     """Whether the word after `given` arguments, counting an action's name, may be meant as a value to store."""
     place = given - verb.name.count(" ")
     if not 0 <= place < len(verb.arguments):
         return False
-    argument = verb.arguments[place]
-    return argument.name in DATA_ARGUMENTS and (argument.required or is_last)
+    argument, name = verb.arguments[place], word.partition("=")[0]
+    # If the value can be left out, a word with the form of an option is most likely meant as one.
+    has_option_form = len(name) == 2 or (name.islower() and name.replace("-", "").isalpha())
+    return argument.name in DATA_ARGUMENTS and (argument.required or not has_option_form)
 
 
 def is_quotable(word: str) -> bool:
