@@ -175,7 +175,11 @@ class IncomingConnection(asyncio.Protocol):
             self._listener.log_refusal(None, "too many connections that have not completed the handshake")
             stream.abort()
             return
-        tune_socket(stream.get_extra_info("socket"), settings.stall_timeout_ms)
+        try:
+            tune_socket(stream.get_extra_info("socket"), settings.stall_timeout_ms)
+        except OSError:  # macOS refuses options for a connection that the peer has already reset.
+            stream.abort()
+            return
         self._listener.unauthenticated.add(self)
         deadline_s = settings.handshake_deadline_ms / 1000
         self._deadline = asyncio.get_running_loop().call_later(deadline_s, self._on_deadline)
