@@ -1,4 +1,4 @@
-# Two commands matter: `make run` and `make test`. Both need only Python 3.11 to 3.14 and PyPI.
+# Two commands matter: `make run` and `make test`. Both need Python 3.11 to 3.15 and PyPI; with 3.15, also a C compiler.
 # `make help` lists the targets that have a `##` comment, under the headings that begin with `##@`.
 PYTHON ?= $(shell tools/choose_python.sh)
 VENV := .venv
@@ -16,7 +16,8 @@ unexport PYTHONDONTWRITEBYTECODE  # otherwise each of many processes would compi
 ##@ Daily
 
 help: ## this list
-	@sed -nE 's/^##@ (.*)/\n\1/p; s/^([a-z-]+):.*## /  \1\t/p' $(MAKEFILE_LIST) | tail -n +2 | expand -t 27
+	@awk -F ':.*## ' '/^##@ / { print "\n" substr($$0, 5) } /^[a-z-]+:.*## / { printf "  %-24s %s\n", $$1, $$2 }' \
+		$(MAKEFILE_LIST) | tail -n +2
 
 run: $(SERVER) ## the main job on real data: load, kill the leader, verify (KEEP=1 keeps the cluster up)
 	@KEEP="$(KEEP)" $(BIN)/python examples/main_job.py
@@ -48,8 +49,11 @@ clean: ## remove what was built, the virtual environment included
 $(VENV)/.made-in:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "raftkv needs Python 3.11 or newer;" \
 		"name one: make PYTHON=python3.12 ..."; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.platform not in ("linux", "darwin"))' || { echo "members need Linux," \
+		"or macOS for development: run make there, in WSL or in a container"; exit 1; }
 	@$(PYTHON) -m venv --clear $(VENV)
 	@$(BIN)/pip install $(PIP_OPTIONS) 'pip>=25.1'
+	@$(BIN)/python tools/check_compiler.py
 	@pwd -P > $@
 
 venv: $(VENV)/.made-in
