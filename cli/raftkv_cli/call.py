@@ -1,6 +1,7 @@
 """`Call`, the argument of every verb's function: arguments, options, the client, and methods that print results."""
 
 import os
+import sys
 from contextlib import ExitStack
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Callable, Iterable, Iterator, Mapping, Sequence, TypeVar
@@ -44,7 +45,11 @@ class Call:
     @cached_property
     def client(self) -> "Client":
         """The client. It is opened on first use, which may prompt for a password."""
-        return self.opened.enter_context(open_client(self.settings))
+        # On Python 3.15, `enter_context` imports inspect, which would slow down every `raftkv get`.
+        context = open_client(self.settings)
+        client = context.__enter__()
+        self.opened.callback(lambda: context.__exit__(*sys.exc_info()))
+        return client
 
     @property
     def user_name(self) -> str:
