@@ -22,6 +22,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
 from tests.replay import PROJECT, replay
+from tests.systems import IS_LINUX
 
 pytest_plugins = ["tests.suites"]
 
@@ -200,7 +201,10 @@ def new_closed_address() -> Iterator[Callable[[], str]]:
         def make() -> str:
             held = stack.enter_context(socket.socket())
             held.bind(("127.0.0.1", 0))
-            return f"127.0.0.1:{held.getsockname()[1]}"
+            address = f"127.0.0.1:{held.getsockname()[1]}"
+            if not IS_LINUX:
+                held.close()  # macOS does not refuse a connection to a bound port, but lets it time out
+            return address
 
         yield make
 

@@ -15,6 +15,7 @@ import pytest
 
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions, Place
 from raftkv_jepsen.machines.waiting import wait_until
+from tests.systems import IS_LINUX
 
 from . import common
 
@@ -56,6 +57,8 @@ def addresses() -> Iterator[None]:
     Members find each other at their stored addresses, and not all of them can move at once. So the ports are fixed. A
     second test run on the same machine waits here until the first has ended.
     """
+    if not IS_LINUX:
+        pytest.skip("needs Linux: an abstract socket reserves the stored addresses")
     turn = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
 
     def taken() -> bool:

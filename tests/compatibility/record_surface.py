@@ -940,7 +940,8 @@ def requests(like):
 
 START_S_MAX = 90  # only for one that hangs: it needs a second of CPU time, and one that cannot start ends by itself
 ROOT = ("root", "root's secret")  # as write_data.py adds it
-HOST = "127.0.0.9"  # not 127.0.0.1: there, the connection of any program may take a port before the member listens
+# On 127.0.0.1, the connection of any program may take a port before the member listens. macOS has only that address.
+HOST = "127.0.0.9" if sys.platform == "linux" else "127.0.0.1"
 
 
 @contextlib.contextmanager

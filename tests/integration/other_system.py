@@ -117,6 +117,8 @@ def imitate_macos():
     def bind_there(sock, address):
         if sock.family == socket.AF_INET and address[0].startswith("127.") and address[0] != "127.0.0.1":
             raise OSError(errno.EADDRNOTAVAIL, os.strerror(errno.EADDRNOTAVAIL))
+        if sock.family == socket.AF_UNIX and os.fsencode(address).startswith(b"\0"):  # an abstract name
+            raise OSError(errno.ENOENT, os.strerror(errno.ENOENT))
         bind(sock, address)
 
     fcntl.fcntl, resource.setrlimit, socket.socket.bind = control_there, set_limit_there, bind_there

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from raftkv_jepsen.machines.process import raftkv_environment
 from raftkv_jepsen.machines.waiting import wait_until
+from tests.systems import IS_LINUX
 
 PROMPT = "READY> "
 
@@ -69,6 +70,8 @@ class Shell:
 
 def state_of(pid):
     """The letter that ps shows; empty if there is no such process."""
+    if not IS_LINUX:
+        return subprocess.run(["ps", "-o", "state=", "-p", str(pid)], capture_output=True, text=True).stdout.strip()[:1]
     with suppress(FileNotFoundError, ProcessLookupError):
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     return ""

@@ -1,5 +1,6 @@
 """Damaged data: the member gets it from the others and votes again, without a person."""
 
+import mmap
 import os
 import random
 import shutil
@@ -22,7 +23,7 @@ from .harness.store_files import MAGIC_AT, fill, store_of
 
 pytestmark = pytest.mark.integration
 
-PAGE_BYTES = 4096
+PAGE_BYTES = mmap.PAGESIZE
 FLAGS_AT = 10  # in the header of a page
 
 

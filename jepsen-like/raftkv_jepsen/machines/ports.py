@@ -2,11 +2,12 @@
 
 A port that the kernel chose (port 0) may be given to the next outgoing connection after the socket is closed. These
 ports are below the ephemeral range, and each is reserved by an abstract Unix socket, which the kernel removes when the
-process ends.
+process ends. macOS has no such sockets, so the UDP port of the same number is the reservation there.
 """
 
 import random
 import socket
+import sys
 
 FIRST_PORT = 10_000
 LAST_PORT = 32_000
@@ -38,9 +39,10 @@ class PortReservations:
         raise AssertionError(f"no {count} free ports in a row")
 
     def _reserve(self, port: int) -> bool:
-        reservation = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        is_linux = sys.platform == "linux"
+        reservation = socket.socket(socket.AF_UNIX if is_linux else socket.AF_INET, socket.SOCK_DGRAM)
         try:
-            reservation.bind(f"\0raftkv-test-port-{port}")
+            reservation.bind(f"\0raftkv-test-port-{port}" if is_linux else ("127.0.0.1", port))
         except OSError:
             reservation.close()
             return False

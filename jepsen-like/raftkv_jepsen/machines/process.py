@@ -8,6 +8,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 import threading
 from functools import cache
 from pathlib import Path
@@ -137,7 +138,7 @@ def log_tail(path: Path) -> str:
 def _start(
     arguments: Sequence[str], environment: Mapping[str, str], directory: Path, stdout: IO[bytes], stderr: IO[bytes]
 ) -> subprocess.Popen[bytes] | ForkedProcess:
-    if tuple(arguments[: len(PROGRAM)]) == PROGRAM:
+    if sys.platform == "linux" and tuple(arguments[: len(PROGRAM)]) == PROGRAM:
         server = _fork_server(os.readlink("/proc/thread-self/ns/net"))
         if server.can_start(arguments, environment):
             return server.start(arguments, environment, str(directory), stdout.fileno(), stderr.fileno())

@@ -20,7 +20,7 @@ LINES: Final = (
     r"damaged|corrupt|flipped a bit|waiting for a snapshot|unfinished write|ends before the "
     r"store|does not fit|holds a store, but"
 )
-PAGE_BYTES: Final = 4096
+PAGE_BYTES: Final = mmap.PAGESIZE
 VERDICT_S: Final = 60.0
 BROKEN_WALK: Final = (IndexError, ValueError, struct.error)
 """What `pages_in_use` raises for pages that are damaged, or that belong to different commits."""

@@ -217,6 +217,7 @@ def test_closed_outputs_change_nothing(project, words, code, closed):
     assert subprocess.run(command, env=environment(project), timeout=30, check=False).returncode == code
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux: /dev/full")
 def test_a_full_disk_is_one_line(project):
     command = [sys.executable, "-m", "raftkv_cli", "--help"]
     with open("/dev/full", "wb") as full:

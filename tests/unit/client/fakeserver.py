@@ -53,6 +53,7 @@ from raftkv.wire.protocol import (
     WATCH_CREATE,
 )
 from raftkv.wire.validate import check_request
+from tests.systems import IS_LINUX
 
 Behaviour: TypeAlias = "str | type[RaftKVError] | RaftKVError"
 T = TypeVar("T")
@@ -400,6 +401,8 @@ class FakeMember:
             self._port_holder = socket.socket()
             self._port_holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             self._port_holder.bind(("127.0.0.1", self.port))
+            if not IS_LINUX:
+                self.let_go_of_port()  # macOS would let the connections time out
         for connection in list(self.connections):
             connection.transport.abort()
         while self.connections:

@@ -13,6 +13,7 @@ import pytest
 
 from raftkv.client.process import name_lookup
 from raftkv.errors import Unreachable
+from tests.systems import needs_linux
 from tests.unit.client.conftest import HOUR_S
 
 SILENT = "silent.invalid:2379"
@@ -66,6 +67,7 @@ async def test_a_watch_starts_at_another_member(cluster, open_client, resolver):
         pass
 
 
+@needs_linux("loopback addresses besides 127.0.0.1")
 async def test_all_addresses_of_a_name_are_tried(cluster, open_client, resolver):
     port = cluster.members[0].port
     resolver.names["n1"] = ["127.0.0.2", "127.0.0.1"]  # the member listens on the second one
@@ -74,6 +76,7 @@ async def test_all_addresses_of_a_name_are_tried(cluster, open_client, resolver)
         await open_client(f"n1:{port}").put("k", "v")
 
 
+@needs_linux("loopback addresses besides 127.0.0.1")
 async def test_an_address_that_swallows_packets_leaves_time_for_the_next(cluster, open_client, resolver):
     port = cluster.members[0].port
     resolver.names["n2"] = ["127.0.0.2", "127.0.0.1"]

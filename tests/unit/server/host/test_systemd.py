@@ -6,8 +6,10 @@ from pathlib import Path
 import pytest
 
 from raftkv.server.host.systemd import notify
+from tests.systems import needs_linux
 
 
+@needs_linux("abstract sockets")
 def test_the_state_is_sent_to_the_socket_of_the_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     abstract = f"@{tmp_path}/notify"
     for address, bound in ((str(tmp_path / "notify"), str(tmp_path / "notify")), (abstract, f"\0{abstract[1:]}")):

@@ -4,8 +4,10 @@ import os
 import threading
 
 from raftkv.server.host.time_slice import shorten_time_slice
+from tests.systems import needs_linux
 
 
+@needs_linux("sched_getscheduler")
 def test_policy_and_niceness_stay() -> None:
     seen = []
 

@@ -1,13 +1,13 @@
 """The saved identity of a member, and the check of other members' incarnations."""
 
 import errno
-import os
 from pathlib import Path
 
 import pytest
 
 from raftkv.errors import Corruption, Overloaded
 from raftkv.server.storage.member_file import Incarnations, Membership, load_membership, node_id_of, save_membership
+from raftkv.server.support import system_calls
 
 CLUSTER = {"n1": "a:2380", "n2": "b:2380"}
 
@@ -51,7 +51,7 @@ def test_a_damaged_list_of_incarnations_is_an_error(tmp_path: Path) -> None:
 def test_an_incarnation_is_believed_only_once_it_is_saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise another one would be accepted after a restart, and with it a member that has lost its votes."""
     incarnations = Incarnations(tmp_path)
-    monkeypatch.setattr(os, "fsync", failing_sync)
+    monkeypatch.setattr(system_calls, "fsync", failing_sync)
     for _ in range(2):
         with pytest.raises(Overloaded, match="cannot be saved"):
             incarnations.first_seen(5, "n5", 111)

@@ -10,6 +10,7 @@ import uvloop
 from raftkv.errors import ConfigError
 from raftkv.server.transport.listening import listen
 from raftkv_jepsen.machines.ports import PortReservations
+from tests.systems import needs_linux
 
 
 @pytest.fixture(params=[asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
@@ -47,6 +48,7 @@ class Closes(asyncio.Protocol):
         ("127.0.0.1 0.0.0.0 * *", "123"),
     ],
 )
+@needs_linux("loopback addresses besides 127.0.0.1")
 def test_exactly_the_named_addresses_accept_even_if_they_overlap(run, port: int, hosts: str, reached: str) -> None:
     async def scenario() -> str:
         servers = await listen(Closes, [f"{host}:{port}" for host in hosts.split()], 10)
@@ -78,6 +80,7 @@ def test_a_wildcard_covers_only_its_own_port(run, port: int) -> None:
         ("a..b", "the name cannot be resolved"),
     ],
 )
+@needs_linux("loopback addresses besides 127.0.0.1")
 def test_an_address_that_cannot_be_bound_is_named_and_none_stays_open(run, port: int, host: str, said: str) -> None:
     with socket.create_server(("127.0.0.2", port)), pytest.raises(ConfigError) as caught:
         run(listen(Closes, [f"127.0.0.1:{port}", f"{host}:{port}"], 10))

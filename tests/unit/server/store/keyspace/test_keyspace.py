@@ -5,6 +5,7 @@ import os
 import resource
 import threading
 import time
+from mmap import PAGESIZE
 from pathlib import Path
 from typing import Any
 from unittest.mock import ANY
@@ -20,6 +21,7 @@ from raftkv.server.store.keyspace.keyspace import HEAD, LOG, META, PAST, Keyspac
 from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace, check_whole, disk_error, open_keyspace
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.snapshot import replace
+from tests.systems import needs_linux
 from tests.unit.server.store.stores import LIMITS, TWINS, keyspace_of
 
 LONG = b"p" * 478
@@ -223,7 +225,7 @@ def test_free_pages_at_the_end_may_be_unwritten(tmp_path: Path) -> None:
         keyspace.renew()
     pages, size_bytes = keyspace._env.info()["last_pgno"] + 1, path.stat().st_size
     keyspace.close()
-    assert size_bytes < pages * 4096 / 2
+    assert size_bytes < pages * PAGESIZE / 2
     for _ in range(2):
         keyspace = LmdbKeyspace.open(str(path), LIMITS)
         assert everything(keyspace) == [(b"kept", b"1")]
@@ -269,6 +271,7 @@ def test_an_exhausted_resource_does_not_count_as_a_broken_disk(number: int) -> N
 @pytest.mark.parametrize(
     ("number", "kind"), [(0, DiskFailure), (errno.ENOSPC, NoSpace), (errno.EDQUOT, NoSpace), (errno.EIO, DiskFailure)]
 )
+@needs_linux("posix_fallocate")
 def test_a_partial_write_means_no_space_only_on_a_full_disk(
     number: int, kind: type[Exception], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -8,6 +8,7 @@ import itertools
 import os
 import sys
 import zlib
+from mmap import PAGESIZE
 from types import SimpleNamespace
 
 import pytest
@@ -43,7 +44,7 @@ def fine_clock(monkeypatch):
     """
 
     def fstat(file):
-        return SimpleNamespace(st_mtime_ns=os.fstat(file).st_mtime_ns + zlib.crc32(os.pread(file, 2 * 4096, 0)))
+        return SimpleNamespace(st_mtime_ns=os.fstat(file).st_mtime_ns + zlib.crc32(os.pread(file, 2 * PAGESIZE, 0)))
 
     monkeypatch.setattr(lmdb_keyspace, "os", SimpleNamespace(**{**vars(os), "fstat": fstat}))
 

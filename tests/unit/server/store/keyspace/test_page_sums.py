@@ -4,6 +4,7 @@ import os
 import random
 import re
 import shutil
+from mmap import PAGESIZE
 
 import lmdb
 import pytest
@@ -48,7 +49,7 @@ def pages_in_use(path):
         data = file.read()
 
     def read(number):
-        return data[number * 4096 : (number + 1) * 4096]
+        return data[number * PAGESIZE : (number + 1) * PAGESIZE]
 
     meta = max((read_meta(read(number)) for number in (0, 1)), key=lambda meta: meta.transaction)
     _, found = changed_pages({}, all_trees(meta, read), read)
@@ -72,8 +73,8 @@ def test_one_flipped_bit_anywhere_in_use_keeps_the_store_from_being_opened(tmp_p
     path = made_store(tmp_path)
     draw = random.Random(2)
     pages = pages_in_use(path)
-    metas = [page * 4096 + 16 + offset for page in (0, 1) for offset in range(0, 136, 3)]
-    for offset in metas + [draw.choice(pages) * 4096 + draw.randrange(4096) for _ in range(300)]:
+    metas = [page * PAGESIZE + 16 + offset for page in (0, 1) for offset in range(0, 136, 3)]
+    for offset in metas + [draw.choice(pages) * PAGESIZE + draw.randrange(PAGESIZE) for _ in range(300)]:
         bit = draw.randrange(8)
         flip(path, offset, bit)
         with pytest.raises(Corruption, match="is damaged"):
@@ -90,13 +91,13 @@ def test_the_only_member_can_flip_a_bit_back(tmp_path):
     draw = random.Random(4)
     pages = pages_in_use(path)
     for page in (0, 1, *draw.sample(pages, 100)):
-        offset = page * 4096 + (16 + draw.randrange(136) if page < 2 else draw.randrange(4096))
+        offset = page * PAGESIZE + (16 + draw.randrange(136) if page < 2 else draw.randrange(PAGESIZE))
         flip(path, offset, draw.randrange(8))
         page_sums.PageSums(path, flips_back=True).close()
         with open(path, "rb") as file:
             assert file.read() == whole
     for offset in (100, 2000):
-        flip(path, pages[5] * 4096 + offset)
+        flip(path, pages[5] * PAGESIZE + offset)
     with pytest.raises(Corruption):
         page_sums.PageSums(path, flips_back=True)
 
@@ -110,7 +111,7 @@ def test_the_pages_that_a_commit_changed_are_found_in_the_trees(tmp_path, seed):
     file = os.open(path, os.O_RDONLY)
 
     def read(number):
-        return os.pread(file, 4096, number * 4096)
+        return os.pread(file, PAGESIZE, number * PAGESIZE)
 
     def trees():
         newest = max((read_meta(read(number)) for number in (0, 1)), key=lambda meta: meta.transaction)
@@ -154,7 +155,7 @@ def test_damage_is_found_while_the_store_is_open(tmp_path):
     fill(keyspace, seed=3)
     check_all()
     page = random.Random(1).choice(pages_in_use(path))
-    flip(path, page * 4096 + 100)
+    flip(path, page * PAGESIZE + 100)
     with pytest.raises(Corruption, match=f"page {page} "):
         check_all()
     with pytest.raises(Corruption, match="is damaged"):
@@ -203,7 +204,7 @@ def test_pages_changed_on_disk_are_verified_before_a_read_returns(tmp_path, flip
     for trial in range(120):
         # In the text of a key, of a leaf or of a branch: LMDB may end the process at other damage.
         key, (name, read) = draw.choice(KEYS), draw.choice([*reads.items()])
-        places = [found.start() for found in re.finditer(key, whole) if found.start() // 4096 in used]
+        places = [found.start() for found in re.finditer(key, whole) if found.start() // PAGESIZE in used]
         if not places:
             continue
         offset, bit = draw.choice(places) + draw.randrange(5), draw.randrange(8)
@@ -218,8 +219,8 @@ def test_pages_changed_on_disk_are_verified_before_a_read_returns(tmp_path, flip
     assert outcomes.count("damaged") > 30
     keyspace.commit([TableChange(HEAD, [(key, b"newer") for key in KEYS[::3]])])  # reads still see what was before
     for page in draw.sample(sorted(used), 200):
-        flip_bit(path, page * 4096, 0)
-        flip_bit(path, page * 4096, 0)
+        flip_bit(path, page * PAGESIZE, 0)
+        flip_bit(path, page * PAGESIZE, 0)
     assert all(read(key) for read in reads.values() for key in KEYS[::40])
     keyspace.renew()
     page = 0
@@ -228,7 +229,7 @@ def test_pages_changed_on_disk_are_verified_before_a_read_returns(tmp_path, flip
     place = next(
         found.start()
         for found in re.finditer(b"newer", path.read_bytes())
-        if found.start() // 4096 in pages_in_use(path)
+        if found.start() // PAGESIZE in pages_in_use(path)
     )
     flip_bit(path, place, 0)  # another one, after all pages were compared
     with pytest.raises(Corruption):
@@ -286,7 +287,7 @@ def test_a_crash_between_a_commit_and_its_checksums(tmp_path):
                 reopen(path)
                 reopen(path)  # now with the checksums of the last commit, too
             else:
-                flip(path, page * 4096 + 50)
+                flip(path, page * PAGESIZE + 50)
                 with pytest.raises(Corruption):
                     reopen(path)
 
@@ -296,7 +297,7 @@ def test_small_values_are_found_as_lmdb_finds_them(tmp_path):
     data = (tmp_path / "store.lmdb").read_bytes()
 
     def read(number):
-        return data[number * 4096 : (number + 1) * 4096]
+        return data[number * PAGESIZE : (number + 1) * PAGESIZE]
 
     meta = max((read_meta(read(number)) for number in (0, 1)), key=lambda meta: meta.transaction)
     tree = all_trees(meta, read)[TABLE_NAMES[HEAD]]
@@ -317,7 +318,7 @@ def test_a_version_without_checksums_can_use_the_store_meanwhile(tmp_path, commi
     keyspace = LmdbKeyspace.open(path, LIMITS)
     assert keyspace.get(HEAD, b"other") == b"%d" % (commits - 1)
     keyspace.close()
-    flip(path, pages_in_use(path)[-1] * 4096 + 50)
+    flip(path, pages_in_use(path)[-1] * PAGESIZE + 50)
     with pytest.raises(Corruption):
         reopen(path)
 
@@ -328,12 +329,12 @@ def test_lost_or_damaged_checksums_are_made_again(tmp_path):
     reopen(path)
     flip(path + SUMS_SUFFIX, 100)
     reopen(path)
-    flip(path, pages_in_use(path)[0] * 4096 + 50)
+    flip(path, pages_in_use(path)[0] * PAGESIZE + 50)
     with pytest.raises(Corruption):
         reopen(path)
 
 
-@pytest.mark.parametrize("offsets", [{SUMS_SUFFIX: [0]}, {"": [146, 4096 + 146]}], ids=["checksums", "meta pages"])
+@pytest.mark.parametrize("offsets", [{SUMS_SUFFIX: [0]}, {"": [146, PAGESIZE + 146]}], ids=["checksums", "meta pages"])
 def test_a_store_that_cannot_be_checked_is_opened_with_one_warning(tmp_path, caplog, offsets):
     path = made_store(tmp_path)
     for suffix, places in offsets.items():
@@ -350,7 +351,7 @@ def test_an_impossible_number_in_a_meta_page_is_reported_also_without_checksums(
     """Before LMDB sees it: py-lmdb 1.4 ends the process at a wrong page size."""
     path = made_store(tmp_path)
     page_sums.remove_sums(path)
-    for start in (0, 4096):
+    for start in (0, PAGESIZE):
         flip(path, start + offset)
     for _ in range(2):
         with pytest.raises(Corruption):
@@ -360,7 +361,7 @@ def test_an_impossible_number_in_a_meta_page_is_reported_also_without_checksums(
 def test_a_store_that_is_refused_or_made_again_is_not_called_unchecked(tmp_path, caplog):
     path = made_store(tmp_path)
     with open(path, "r+b") as file:
-        file.write(bytes(2 * 4096))
+        file.write(bytes(2 * PAGESIZE))
     with pytest.raises(Corruption):
         reopen(path)
     os.truncate(path, 0)
@@ -452,6 +453,6 @@ def test_a_large_value_is_verified_with_few_system_calls(with_large_value, monke
 def test_damage_is_found_in_each_part_of_a_large_value(with_large_value, use, page):
     with open(with_large_value.path, "rb") as file:
         start = file.read().index(LARGE_VALUE)
-    flip(with_large_value.path, start + min(page * 4096, len(LARGE_VALUE) - 1))
+    flip(with_large_value.path, start + min(page * PAGESIZE, len(LARGE_VALUE) - 1))
     with pytest.raises(Corruption):
         use(with_large_value)
