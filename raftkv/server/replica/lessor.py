@@ -117,7 +117,10 @@ class Lessor:
         for lease_id, granted in granted_or_ended:
             self._forget(lease_id)
             lease = self._state_machine.store.leases.get(lease_id) if granted else None
-            if lease is not None:
+            if lease is not None and lease.has_lost_key:
+                self._expired[lease_id] = None
+                self._run_queue.schedule(LEASES)
+            elif lease is not None:
                 self._deadlines[lease_id] = now_ms + lease.ttl_ms
                 self._schedule_check(lease_id)
 
@@ -223,14 +226,14 @@ class Lessor:
         return max(0, self._deadline_ms(lease_id) - now_ms)
 
     def renew(self, lease_id: int, now_ms: Milliseconds) -> Milliseconds | None:
-        """Renew a lease for its full TTL and return the TTL, or 0 if the lease does not exist.
+        """Renew a lease for its full TTL and return the TTL, or 0 if it does not exist or `has_lost_key`.
 
         Call this only after leadership was confirmed. Returns None if a proposal about this lease has to finish first,
         either to restore the full TTL in the log or to expire the lease. Call again after that proposal.
         """
         assert self.is_leading, "only a leader renews"
         lease = self._state_machine.store.leases.get(lease_id)
-        if lease is None:
+        if lease is None or lease.has_lost_key:
             return 0
         if lease_id in self._proposed_ids and self._proposal_kind != RESET:
             return None
@@ -384,7 +387,7 @@ class Lessor:
             return deadline_ms
         lease = self._state_machine.store.leases.get(lease_id)
         assert lease is not None, "the lease exists"
-        return self._leader_since_ms + lease.remaining_ms
+        return self._leader_since_ms + (0 if lease.has_lost_key else lease.remaining_ms)
 
     def _checkpoint_at_ms(self, lease_id: int, deadline_ms: Milliseconds) -> Milliseconds:
         """The time of the lease's next checkpoint, which writes its remaining time to the log.

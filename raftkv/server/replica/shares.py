@@ -23,6 +23,7 @@ from raftkv.server.store.tally import LAST_PERCENT, SHARE_PERCENT, Tally, is_ove
 from raftkv.wire.admin_layouts import PoolRequestCommand
 from raftkv.wire.commands import LEASE_GRANT, RESERVED, Answer, Command, command_bytes, failure
 from raftkv.wire.identity import MEMBER_USER
+from raftkv.wire.key_leases import has_key_lease_tag
 from raftkv.wire.layouts import LeaseGrantCommand, ReservedCommand
 from raftkv.wire.pools import POOL_ASK, POOL_ASK_EXTENDED, POOL_REQUEST
 from raftkv.wire.users import QUOTA_BYTES, QUOTA_LEASES, QUOTA_POOL_REQUESTS, USER_CHANGE_PASSWORD
@@ -131,6 +132,28 @@ class Shares:
             self._claimed.add(name, amount)
         claims += wanted
 
+    def _own_and_free_leases(self, store: Store, user: str | None) -> tuple[int, int]:
+        own = store.leases.by_user.of(user) + self._claimed.of((QUOTA_LEASES, user)) if user else 0
+        return own, store.cluster.settings.leases_max - len(store.leases) - self._claimed.of((QUOTA_LEASES,))
+
+    def _check_key_lease(self, store: Store, user: str | None, roles: Sequence[str]) -> None:
+        """Refuse the lease for a put with a TTL if half of a limit on leases is in use. The rest is left for locks."""
+        leases_max, advice = store.cluster.settings.leases_max, how_to_raise("leases_max")
+        own, free = self._own_and_free_leases(store, user)
+        limits = [(leases_max - free, leases_max, "leases_max", advice)]
+        if own:
+            limits.append((own, (own + free) * SHARE_PERCENT // 100, f"the share of user {user!r}", advice))
+        for role in roles:
+            if (quota := store.auth.quotas[role].get(QUOTA_LEASES)) is not None:
+                used = store.quota_use.used(role, QUOTA_LEASES) + self._claimed.of((QUOTA_LEASES, "role", role))
+                limits.append((used, quota, f"the quota of role {role!r}", "`raftkv role set-quota` raises the quota"))
+        for used, limit, name, advice in limits:
+            if used >= limit // 2:
+                raise TooManyLeases(
+                    f"a put with a TTL needs a lease, but {used} of {limit} leases ({name}) are in use, and half are "
+                    f"kept for locks: delete expiring keys, use shorter TTLs, or put many keys on one lease; {advice}"
+                )
+
     # Each of these methods returns the amounts that a command would use of each limit, or raises if one is exceeded.
 
     def _wanted_by(self, store: Store, user: str | None, roles: Sequence[str], command: Command) -> Claims:
@@ -141,6 +164,8 @@ class Shares:
         if command[0] == LEASE_GRANT:
             grant = LeaseGrantCommand(*command)
             if grant.lease not in store.leases:
+                if has_key_lease_tag(grant.lease):
+                    self._check_key_lease(store, user, roles)
                 for role in roles:
                     wanted += self._of_quota(store, role, QUOTA_LEASES, 1, is_reserved)
                 wanted += self._lease(store, user, grant.ttl_ms, is_reserved)
@@ -179,8 +204,7 @@ class Shares:
 
     def _lease(self, store: Store, user: str | None, ttl_ms: int, is_reserved: bool) -> Claims:
         limit = store.cluster.settings.leases_max
-        free = limit - len(store.leases) - self._claimed.of((QUOTA_LEASES,))
-        own = store.leases.by_user.of(user) + self._claimed.of((QUOTA_LEASES, user)) if user else 0
+        own, free = self._own_and_free_leases(store, user)
         reserve = limit * RESERVE_PERCENT // 100 // (2 if ttl_ms <= SHORT_LEASE_MS else 1)
         if is_over_share(own, free, RESERVED_SHARE_PERCENT if is_reserved else SHARE_PERCENT):
             text = share_text(f"user {user!r}", own, "leases", "leases_max", limit)

@@ -21,6 +21,7 @@ from raftkv.errors.base import how_to_raise
 from raftkv.server.store.keyspace.keyspace import LEASES, Item, Keyspace
 from raftkv.server.store.sorted_keys import SortedKeys
 from raftkv.server.store.tally import Tally
+from raftkv.wire.key_leases import is_key_lease
 
 _ID: Final = struct.Struct(">q")
 _SCAN_ITEMS: Final = 4096
@@ -38,9 +39,11 @@ class Lease:
     `keys`: the attached keys. `remaining_ms`: how long the lease lives after a new leader takes over, unless renewed.
     `user`: the user it was granted to, or "". This field survives a restart only if `stores_user` is set.
     `is_restored`: the lease is older than a restore or recovery of the cluster, which may have lost some of its keys.
+    `has_lost_key`: it is a key lease (wire/key_leases.py) whose key was deleted or overwritten, so the leader expires
+    it. This field is not stored, and apply must not depend on it.
     """
 
-    __slots__ = ("is_restored", "keys", "remaining_ms", "stores_user", "ttl_ms", "user")
+    __slots__ = ("has_lost_key", "is_restored", "keys", "remaining_ms", "stores_user", "ttl_ms", "user")
 
     def __init__(
         self, ttl_ms: Milliseconds, remaining_ms: Milliseconds, user: str = "", stores_user: bool = True
@@ -51,6 +54,7 @@ class Lease:
         self.remaining_ms = remaining_ms
         self.keys = SortedKeys()
         self.is_restored = False
+        self.has_lost_key = False
 
     def record(self) -> tuple[Any, ...]:
         """The fields that are stored in the table LEASES."""
@@ -90,6 +94,8 @@ class LeaseChanges(NamedTuple):
 
 class Leases:
     """All leases. `granted_or_ended` tells the Lessor which leases were granted (True) or ended (False), in order.
+
+    A lease is listed as granted again when its `has_lost_key` changes, because it then needs a new deadline.
 
     `lost_keys`: the keys that were deleted with their leases, each with the user of its lease. The maintenance of the
     job queue reads them.
@@ -200,12 +206,20 @@ class Leases:
 
     def attach(self, lease_id: int, key: bytes) -> None:
         """Attach a key to a lease, because the key's newest version names that lease."""
-        self._leases[lease_id].keys.add(key)
+        lease = self._leases[lease_id]
+        lease.keys.add(key)
+        if lease.has_lost_key:
+            lease.has_lost_key = False
+            self._note_granted_or_ended(lease_id, True)
         self._note_attachment(_ID.pack(lease_id) + key, True)
 
     def detach(self, lease_id: int, key: bytes) -> None:
         """Detach a key from a lease."""
-        self._leases[lease_id].keys.discard(key)
+        lease = self._leases[lease_id]
+        lease.keys.discard(key)
+        if is_key_lease(lease_id, key) and not lease.keys:
+            lease.has_lost_key = True
+            self._note_granted_or_ended(lease_id, True)
         self._note_attachment(_ID.pack(lease_id) + key, False)
 
     def _note_attachment(self, name: bytes, attached: bool) -> None:
