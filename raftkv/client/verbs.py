@@ -14,6 +14,7 @@ from typing import (
     AsyncIterator,
     Awaitable,
     Callable,
+    Coroutine,
     Literal,
     Mapping,
     Sequence,
@@ -74,18 +75,20 @@ from raftkv.wire.commands import (
     PUT,
     RANGE,
     READ_TXN,
+    TXN,
     Answer,
     Command,
     as_read,
 )
 from raftkv.wire.layouts import GetAnswer, Header, LeasesAnswer, NumberAnswer, TakeCommand, TxnAnswer, TxnCommand, view
-from raftkv.wire.protocol import DEFRAGMENT, MEMBERS, PING, STATUS, WITH_USAGE
+from raftkv.wire.protocol import DEFRAGMENT, KEEP_ALIVE, MEMBERS, PING, STATUS, WITH_USAGE
 
 if TYPE_CHECKING:
     from raftkv.client.aio.watch import AsyncWatch
     from raftkv.client.engine import AsyncEngine, AsyncSubmit
     from raftkv.client.kept_lease import AsyncKeptLease
     from raftkv.client.lanes import AsyncLane, AsyncLanes
+    from raftkv.client.sansio.key_writes import AsyncSubmitCommand, Conditions, KeyWrite
     from raftkv.client.sansio.lease_schedule import Renewal
     from raftkv.client.sansio.txn import Txn
 
@@ -104,7 +107,14 @@ class AsyncWrites:
     """For each guard that the client itself can end, a list that then gets the reason (recipes/base/claims.py)."""
 
     async def put(
-        self, key: Bytes, value: Bytes, *, lease: LeaseId = 0, prev_kv: bool = False, timeout: float | None = None
+        self,
+        key: Bytes,
+        value: Bytes,
+        *,
+        lease: LeaseId = 0,
+        ttl: float | None = None,
+        prev_kv: bool = False,
+        timeout: float | None = None,
     ) -> PutResult:
         """Set a key to a value, and create the key if it does not exist.
 
@@ -117,6 +127,8 @@ class AsyncWrites:
             value: The value, by default at most 1 MiB. Text is sent as UTF-8.
             lease: A lease or its id. The key is deleted when that lease ends. 0 detaches the key from any lease that
                 it had.
+            ttl: Seconds after which the key is deleted, also if this program has exited. It excludes `lease`. Each put
+                replaces the key's expiry, and None removes it. The key uses one of the cluster's leases.
             prev_kv: Also return the key as it was before the write.
             timeout: The deadline of the call in seconds. None uses the client's timeout.
 
@@ -124,7 +136,9 @@ class AsyncWrites:
             The revision of the write, and the previous key if `prev_kv` is set.
 
         Raises:
-            InvalidRequest: The key is empty, or the key or the value is too large.
+            InvalidRequest: The key is empty, or the key or the value is too large. Or `ttl` is not above 0, or is
+                given with `lease`.
+            TooManyLeases: `ttl` is given, and half of `leases_max`, or of the user's share or quota, is in use.
             LeaseNotFound: The lease does not exist, or has expired.
             NoSpace: A disk is full, or a quota is reached.
             RaftKVError: The cluster is unavailable, or has refused the call.
@@ -136,6 +150,9 @@ class AsyncWrites:
             >>> result.prev_kv.value
             b'queued'
         """
+        if ttl is not None:
+            written = await self._put_key(key, value, ttl=ttl, lease=lease, prev_kv=prev_kv, timeout=timeout)
+            return PutResult(written.revision, written.prev_kv)
         command = [
             PUT,
             0,
@@ -318,7 +335,7 @@ class AsyncWrites:
 
     # Conditional writes.
 
-    def txn(self) -> "Txn[Awaitable[TxnResult]]":
+    def txn(self) -> "Txn[Coroutine[Any, Any, TxnResult]]":
         """Begin a transaction: comparisons, operations for when all of them hold, and operations for when they do not.
 
         The cluster evaluates the comparisons and runs one of the two branches atomically, at one revision.
@@ -341,7 +358,13 @@ class AsyncWrites:
         return Txn(self._commit, self._guards)
 
     async def compare_and_set(
-        self, key: Bytes, expected: Bytes | None, value: Bytes, *, timeout: float | None = None
+        self,
+        key: Bytes,
+        expected: Bytes | None,
+        value: Bytes,
+        *,
+        ttl: float | None = None,
+        timeout: float | None = None,
     ) -> bool:
         """Write a key only if it has the expected value, in one atomic step.
 
@@ -351,6 +374,7 @@ class AsyncWrites:
             key: The key.
             expected: The value that the key must have. None means that the key must not exist.
             value: The new value.
+            ttl: Seconds after which the written key is deleted, as for `put`. A refused write changes no expiry.
             timeout: The deadline of the call in seconds. None uses the client's timeout.
 
         Returns:
@@ -367,14 +391,20 @@ class AsyncWrites:
             >>> await kv.compare_and_set("job/1", "queued", "running")
             False
         """
+        if ttl is not None:
+            conditions = [requests.has_value(key, expected)]
+            return (await self._put_key(key, value, conditions, ttl=ttl, timeout=timeout)).succeeded
         return view(TxnAnswer, await self._write(requests.compare_and_set(key, expected, value), timeout)).succeeded
 
-    async def put_if_absent(self, key: Bytes, value: Bytes, *, timeout: float | None = None) -> bool:
+    async def put_if_absent(
+        self, key: Bytes, value: Bytes, *, ttl: float | None = None, timeout: float | None = None
+    ) -> bool:
         """Create a key only if it does not exist, in one atomic step.
 
         Args:
             key: The key.
             value: The value.
+            ttl: Seconds after which the written key is deleted, as for `put`. A refused write changes no expiry.
             timeout: The deadline of the call in seconds. None uses the client's timeout.
 
         Returns:
@@ -383,7 +413,43 @@ class AsyncWrites:
         Raises:
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        return await self.compare_and_set(key, None, value, timeout=timeout)
+        if ttl is None:
+            return await self.compare_and_set(key, None, value, timeout=timeout)
+        # A subclass may override `compare_and_set` without the argument `ttl`.
+        return await AsyncWrites.compare_and_set(self, key, None, value, ttl=ttl, timeout=timeout)
+
+    async def _put_key(
+        self,
+        key: Bytes,
+        value: Bytes,
+        conditions: "Conditions" = (),
+        *,
+        ttl: float | None,
+        lease: LeaseId = 0,
+        prev_kv: bool = False,
+        timeout: float | None = None,
+    ) -> "KeyWrite":
+        from raftkv.client.sansio.key_writes import put_key
+
+        submit = self._submit_within(timeout)
+        return await put_key(submit, as_bytes(key), as_bytes(value), conditions, ttl=ttl, lease=lease, prev_kv=prev_kv)
+
+    def _submit_within(self, timeout: float | None) -> "AsyncSubmitCommand":
+        """A function that submits the commands of key_writes.py, which all share this timeout."""
+        requests.check_number(timeout)
+        timeout_s = self._timeout_s if timeout is None else timeout
+        ends_at = monotonic() + timeout_s
+        # Only the write is guarded: its lease must also be revoked when a guard has refused it.
+        client = self._client if isinstance(self, AsyncGuarded) else self
+
+        def submit(command: Command) -> Awaitable[Answer]:
+            left_s = ends_at - monotonic()
+            if left_s <= 0:
+                raise DeadlineExceeded(f"not sent within {timeout_s:.3g} s, nothing was changed: give a longer timeout")
+            kind = LEADER_READ if command[0] == KEEP_ALIVE else self._write_kind
+            return (self if command[0] == TXN else client)._submit(command, kind, left_s)
+
+        return submit
 
     async def increment(self, key: Bytes, delta: int = 1, *, lease: LeaseId = 0, timeout: float | None = None) -> int:
         """Add to the integer that a key holds as decimal text, atomically. A missing key counts as 0.

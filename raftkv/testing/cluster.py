@@ -19,6 +19,7 @@ from raftkv.client.client import AsyncClient
 from raftkv.client.options import Options, Target
 from raftkv.client.process import clock, pickling
 from raftkv.client.process.signal_safe_lock import SignalSafeLock
+from raftkv.client.sansio.denial import with_subject
 from raftkv.client.sansio.endpoints import ClusterView, parse_endpoints
 from raftkv.client.sansio.lease_schedule import Renewal
 from raftkv.client.sansio.watch_state import WatchState
@@ -371,6 +372,10 @@ class Cluster:
         self._pace.on_change()
         self._deliver()
         self.on_write()
+        for lease_id, _ in self.store.leases.take_granted_or_ended():
+            lease = self.store.leases.get(lease_id)
+            if lease is not None and lease.has_lost_key:
+                self.end_lease(lease_id)
         return answer
 
     def _deliver(self) -> None:
@@ -509,7 +514,7 @@ class _Line:
             if end is not None:
                 end()
         if found[0][0] != OK:
-            raise error_of(found[0])
+            raise with_subject(error_of(found[0]), command, None)
         yield found[0]
 
     def check_open(self) -> None:

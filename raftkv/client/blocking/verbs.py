@@ -55,15 +55,17 @@ from raftkv.wire.commands import (
     PUT,
     RANGE,
     READ_TXN,
+    TXN,
     Answer,
     Command,
     as_read,
 )
 from raftkv.wire.layouts import GetAnswer, Header, LeasesAnswer, NumberAnswer, TakeCommand, TxnAnswer, TxnCommand, view
-from raftkv.wire.protocol import DEFRAGMENT, MEMBERS, PING, STATUS, WITH_USAGE
+from raftkv.wire.protocol import DEFRAGMENT, KEEP_ALIVE, MEMBERS, PING, STATUS, WITH_USAGE
 
 if TYPE_CHECKING:
     from raftkv.client.blocking.kept_lease import KeptLease
+    from raftkv.client.blocking.key_writes import Conditions, KeyWrite, SubmitCommand
     from raftkv.client.blocking.lanes import Lane, Lanes
     from raftkv.client.engine import Engine, Submit
     from raftkv.client.sansio.lease_schedule import Renewal
@@ -85,7 +87,14 @@ class Writes:
     """For each guard that the client itself can end, a list that then gets the reason (recipes/base/claims.py)."""
 
     def put(
-        self, key: Bytes, value: Bytes, *, lease: LeaseId = 0, prev_kv: bool = False, timeout: float | None = None
+        self,
+        key: Bytes,
+        value: Bytes,
+        *,
+        lease: LeaseId = 0,
+        ttl: float | None = None,
+        prev_kv: bool = False,
+        timeout: float | None = None,
     ) -> PutResult:
         """Set a key to a value, and create the key if it does not exist.
 
@@ -98,6 +107,8 @@ class Writes:
             value: The value, by default at most 1 MiB. Text is sent as UTF-8.
             lease: A lease or its id. The key is deleted when that lease ends. 0 detaches the key from any lease that
                 it had.
+            ttl: Seconds after which the key is deleted, also if this program has exited. It excludes `lease`. Each put
+                replaces the key's expiry, and None removes it. The key uses one of the cluster's leases.
             prev_kv: Also return the key as it was before the write.
             timeout: The deadline of the call in seconds. None uses the client's timeout.
 
@@ -105,7 +116,9 @@ class Writes:
             The revision of the write, and the previous key if `prev_kv` is set.
 
         Raises:
-            InvalidRequest: The key is empty, or the key or the value is too large.
+            InvalidRequest: The key is empty, or the key or the value is too large. Or `ttl` is not above 0, or is
+                given with `lease`.
+            TooManyLeases: `ttl` is given, and half of `leases_max`, or of the user's share or quota, is in use.
             LeaseNotFound: The lease does not exist, or has expired.
             NoSpace: A disk is full, or a quota is reached.
             RaftKVError: The cluster is unavailable, or has refused the call.
@@ -117,6 +130,9 @@ class Writes:
             >>> result.prev_kv.value
             b'queued'
         """
+        if ttl is not None:
+            written = self._put_key(key, value, ttl=ttl, lease=lease, prev_kv=prev_kv, timeout=timeout)
+            return PutResult(written.revision, written.prev_kv)
         command = [
             PUT,
             0,
@@ -322,7 +338,13 @@ class Writes:
         return Txn(self._commit, self._guards)
 
     def compare_and_set(
-        self, key: Bytes, expected: Bytes | None, value: Bytes, *, timeout: float | None = None
+        self,
+        key: Bytes,
+        expected: Bytes | None,
+        value: Bytes,
+        *,
+        ttl: float | None = None,
+        timeout: float | None = None,
     ) -> bool:
         """Write a key only if it has the expected value, in one atomic step.
 
@@ -332,6 +354,7 @@ class Writes:
             key: The key.
             expected: The value that the key must have. None means that the key must not exist.
             value: The new value.
+            ttl: Seconds after which the written key is deleted, as for `put`. A refused write changes no expiry.
             timeout: The deadline of the call in seconds. None uses the client's timeout.
 
         Returns:
@@ -348,14 +371,20 @@ class Writes:
             >>> kv.compare_and_set("job/1", "queued", "running")
             False
         """
+        if ttl is not None:
+            conditions = [requests.has_value(key, expected)]
+            return self._put_key(key, value, conditions, ttl=ttl, timeout=timeout).succeeded
         return view(TxnAnswer, self._write(requests.compare_and_set(key, expected, value), timeout)).succeeded
 
-    def put_if_absent(self, key: Bytes, value: Bytes, *, timeout: float | None = None) -> bool:
+    def put_if_absent(
+        self, key: Bytes, value: Bytes, *, ttl: float | None = None, timeout: float | None = None
+    ) -> bool:
         """Create a key only if it does not exist, in one atomic step.
 
         Args:
             key: The key.
             value: The value.
+            ttl: Seconds after which the written key is deleted, as for `put`. A refused write changes no expiry.
             timeout: The deadline of the call in seconds. None uses the client's timeout.
 
         Returns:
@@ -364,7 +393,43 @@ class Writes:
         Raises:
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        return self.compare_and_set(key, None, value, timeout=timeout)
+        if ttl is None:
+            return self.compare_and_set(key, None, value, timeout=timeout)
+        # A subclass may override `compare_and_set` without the argument `ttl`.
+        return Writes.compare_and_set(self, key, None, value, ttl=ttl, timeout=timeout)
+
+    def _put_key(
+        self,
+        key: Bytes,
+        value: Bytes,
+        conditions: "Conditions" = (),
+        *,
+        ttl: float | None,
+        lease: LeaseId = 0,
+        prev_kv: bool = False,
+        timeout: float | None = None,
+    ) -> "KeyWrite":
+        from raftkv.client.blocking.key_writes import put_key
+
+        submit = self._submit_within(timeout)
+        return put_key(submit, as_bytes(key), as_bytes(value), conditions, ttl=ttl, lease=lease, prev_kv=prev_kv)
+
+    def _submit_within(self, timeout: float | None) -> "SubmitCommand":
+        """A function that submits the commands of key_writes.py, which all share this timeout."""
+        requests.check_number(timeout)
+        timeout_s = self._timeout_s if timeout is None else timeout
+        ends_at = monotonic() + timeout_s
+        # Only the write is guarded: its lease must also be revoked when a guard has refused it.
+        client = self._client if isinstance(self, Guarded) else self
+
+        def submit(command: Command) -> Answer:
+            left_s = ends_at - monotonic()
+            if left_s <= 0:
+                raise DeadlineExceeded(f"not sent within {timeout_s:.3g} s, nothing was changed: give a longer timeout")
+            kind = LEADER_READ if command[0] == KEEP_ALIVE else self._write_kind
+            return (self if command[0] == TXN else client)._submit(command, kind, left_s)
+
+        return submit
 
     def increment(self, key: Bytes, delta: int = 1, *, lease: LeaseId = 0, timeout: float | None = None) -> int:
         """Add to the integer that a key holds as decimal text, atomically. A missing key counts as 0.

@@ -226,7 +226,7 @@ def _refused(request: Request, responses: Sequence[Any]) -> Changed:
         actual = kvs[0].create_revision if kvs else 0
         if actual != wanted:
             raise FencingTokenStale(
-                f"the guard was created at revision {wanted}, "
+                f"{key.decode(errors='replace')!r}: the guard was created at revision {wanted}, "
                 + (f"the key is of revision {actual} now" if actual else "the key is gone"),
                 details={"key": key, "create_revision": wanted, "actual": actual},
             )

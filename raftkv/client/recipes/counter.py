@@ -24,6 +24,13 @@ class AsyncCounter(PickledByArguments):
         self._kv = kv
         self._name = as_bytes(name)
 
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, (int, float)):
+            raise TypeError("a counter is not its number: compare `counter.value()`, which asyncio has to await")
+        return NotImplemented
+
+    __hash__ = object.__hash__
+
     async def add(self, delta: int = 1, *, timeout: float | None = None) -> int:
         """Add to the counter atomically.
 

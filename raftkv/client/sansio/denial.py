@@ -1,19 +1,21 @@
-"""Adds the user and the key to the message of a PermissionDenied error."""
+"""Adds the user and the key to the message of a PermissionDenied error, and the key to that of a refused guard."""
 
 import os
 from typing import Final, Iterator
 
-from raftkv.errors import RaftKVError
+from raftkv.errors import FencingTokenStale, RaftKVError
 from raftkv.wire import causes
 from raftkv.wire.commands import (
     APPEND,
     DELETE_RANGE,
     GET,
+    GUARDED,
     INCREMENT,
     KEY_FIELD,
     PUT,
     RANGE,
     READ_TXN,
+    TAKE,
     TXN,
     Command,
     unwrap,
@@ -26,10 +28,12 @@ _NAMED_KEYS_MAX: Final = 3
 
 
 def with_subject(error: RaftKVError, command: Command, user: str | None) -> RaftKVError:
-    """Name the user and the key in the message of a PermissionDenied. Any other error is returned unchanged.
+    """Name the user and the key in a PermissionDenied, or the key of a refused guard. Other errors stay unchanged.
 
     Members cannot add this themselves: their answers are replicated state, and must be the same in all versions.
     """
+    if isinstance(error, FencingTokenStale) and command[0] in (GUARDED, TAKE) and "key" in error.details:
+        error.args = (f"{os.fsdecode(error.details['key'])!r}: {error.message}", *error.args[1:])
     if user is None or causes.cause_of(error) != causes.NO_KEY_PERMISSION:
         return error
     command = unwrap(command)

@@ -274,12 +274,14 @@ def compact(revision: Revision) -> Command:
 
 def compare_and_set(key: Bytes, expected: Bytes | None, value: Bytes) -> Command:
     """The transaction for `compare_and_set`. If `expected` is None, the key must not exist."""
-    name = as_bytes(key)
+    return builders.txn([has_value(key, expected)], [put(key, value)])
+
+
+def has_value(key: Bytes, expected: Bytes | None) -> list[Any]:
+    """The comparison that the key has this value, or with None that it does not exist."""
     if expected is None:
-        compare = builders.compare(EQUAL, COMPARE_VERSION, name, 0)
-    else:
-        compare = builders.compare(EQUAL, COMPARE_VALUE, name, as_bytes(expected))
-    return builders.txn([compare], [put(name, value)])
+        return builders.compare(EQUAL, COMPARE_VERSION, as_bytes(key), 0)
+    return builders.compare(EQUAL, COMPARE_VALUE, as_bytes(key), as_bytes(expected))
 
 
 def range_(

@@ -189,6 +189,8 @@ def timeout_error(
         "causes": {address: causes.cause_of(error) for address, error in tried.items()},
     }
     within = f"within {timeout_s:.3g} s"
+    if timeout_s == 0:
+        within += " (a timeout of 0 leaves no time for an answer: leave it out, or give seconds such as timeout=1)"
     if uncertain:
         text = f"no answer {within}, the write may have happened{said}"
         return DeadlineExceeded(text, details=details, may_have_happened=True)

@@ -51,7 +51,7 @@ class Event(NamedTuple):
             has been compacted.
     """
 
-    type: str
+    type: Literal["put", "delete"]
     kv: KeyValue
     prev_kv: KeyValue | None
 

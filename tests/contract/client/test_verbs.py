@@ -21,6 +21,11 @@ async def test_put_and_get_take_text_and_bytes(kv):
     assert await kv.get_kv("nothing") is None
 
 
+async def test_a_timeout_of_zero_says_what_to_write(kv):
+    with pytest.raises(raftkv.RaftKVError, match="such as timeout=1"):
+        await kv.get("k", timeout=0)
+
+
 async def test_an_empty_value_is_not_a_missing_key(kv):
     await kv.put("empty", b"")
     assert await kv.get("empty", b"else") == b""

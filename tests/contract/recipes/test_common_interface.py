@@ -156,3 +156,12 @@ def test_a_mistake_is_named(kv, mistake):
 def test_the_id_of_an_item_can_be_text(kv):
     assert kv.queue("q").remove(kv.queue("q").put("x").decode())
     assert not kv.queue("q").retry("none")
+
+
+def test_a_counter_refuses_a_comparison_with_a_number(raftkv_cluster):
+    with raftkv.Client() as kv:
+        counter = kv.counter("n")
+        with pytest.raises(TypeError, match=r"counter\.value\(\)"):
+            _ = counter == 0
+        assert counter in {counter}
+        assert counter != kv.counter("m")

@@ -247,7 +247,7 @@ async def test_true_and_false_mean_what_they_mean_for_other_locks(kv):
     """To wait as without an argument, and not to wait."""
     first, second = AsyncLock(kv, "x"), AsyncLock(kv, "x", timeout=30)
     await first.acquire(True)
-    with pytest.raises(NotAcquired, match="within 0 s"):
+    with pytest.raises(NotAcquired, match=r"within 0 s.*acquire\(blocking=False\)"):
         await second.acquire(False)
     with pytest.raises(NotAcquired, match="within 30 s"):
         await second.acquire(True)

@@ -106,6 +106,13 @@ class Blocking(PickledByArguments):
         self._kv = kv
         self._async = type(self)._recipe(blocking(kv), *args, **options)
 
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, (int, float)):
+            return bool(self._async == other)  # A counter refuses this comparison.
+        return NotImplemented
+
+    __hash__ = object.__hash__
+
     @property
     def _timeout(self) -> float | None:
         return cast("float | None", self._async._timeout)

@@ -556,7 +556,17 @@ class AsyncAcquirable(AsyncFencedRecipe):
         # The owner is the task that makes this call, even if asyncio.wait_for runs the coroutine in another task.
         owner = self._holdings.enter()
         timeout = None if timeout == -1 else timeout
+        if blocking and timeout is False:
+            return self._acquire_or_advise(owner)
         return self._acquire(owner, timeout) if blocking else self._try(owner, timeout)
+
+    async def _acquire_or_advise(self, owner: object) -> Revision:
+        """`acquire(False)`. If it returned False, a program that expects the error would go on without the lock."""
+        try:
+            return await self._acquire(owner, 0)
+        except NotAcquired as error:
+            error.args = (f"{error.message}; to get False instead of this error, write acquire(blocking=False)",)
+            raise
 
     async def release(self) -> None:
         """Release the lock, or the share of the semaphore.
