@@ -2,11 +2,13 @@
 
 import os
 
+from raftkv.client.blocking.key_writes import delete_key, revision_is
+from raftkv.client.results import DeleteResult
 from raftkv.wire.commands import prefix_range_end
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call, one_row
 from raftkv_cli.connection.connect import OPEN_END
-from raftkv_cli.holds.guards import GUARD, writer
+from raftkv_cli.holds.guards import GUARD, IF_REVISION, condition_failed, writer
 from raftkv_cli.spec import Argument, Option, UsageError, Verb
 
 BATCH_KEYS = 1_000
@@ -16,6 +18,7 @@ def run(call: Call) -> int:
     prefix, from_key = call.flag("--prefix"), call.flag("--from-key")
     if prefix + from_key + ("--range-end" in call.options) > 1:
         raise UsageError("--prefix, --range-end and --from-key exclude each other")
+    call.at_most_one(IF_REVISION.name, "--prefix", "--range-end", "--from-key")
     text = call.arguments["KEY"]
     if (prefix or from_key) and not text and not call.flag("--all"):
         raise UsageError("an empty KEY deletes every key; confirm with --all")
@@ -25,7 +28,13 @@ def run(call: Call) -> int:
         key, range_end = key or OPEN_END, prefix_range_end(key) if prefix else OPEN_END
     elif "--range-end" in call.options:
         range_end = call.key("--range-end")
-    if call.flag("--atomic") or GUARD.name in call.options:
+    if IF_REVISION.name in call.options:
+        wanted = call.number(IF_REVISION.name)
+        outcome = delete_key(writer(call)._submit_within(None), key, [revision_is(key, wanted)])
+        if not outcome.succeeded:
+            raise condition_failed(key, wanted, outcome.found_revision)
+        result = DeleteResult(outcome.revision, outcome.deleted, [])
+    elif call.flag("--atomic") or GUARD.name in call.options:
         result = writer(call).delete_range(key, range_end)
     else:
         result = call.client.delete_range(key, range_end, batch_keys=BATCH_KEYS)
@@ -35,7 +44,7 @@ def run(call: Call) -> int:
 
 
 VERB = Verb(
-    description="Prints the number of deleted keys. Exit code 3: none were deleted."
+    description="Prints the number of deleted keys. Exit code 3: none were deleted. Exit code 1: a condition failed."
     f" More than {BATCH_KEYS} keys are deleted in batches, unless --atomic or --guard is given.",
     run=run,
     arguments=(Argument("KEY", "the key, the prefix, or the first key of a range"),),
@@ -45,6 +54,7 @@ VERB = Verb(
         Option("--from-key", "KEY and all keys after it"),
         Option("--all", "required with an empty KEY and --prefix or --from-key, which deletes every key"),
         Option("--atomic", f"delete more than {BATCH_KEYS} keys at one revision, too; all other writes wait meanwhile"),
+        IF_REVISION,
         GUARD,
     ),
     examples=(
