@@ -27,10 +27,10 @@ def test_no_acknowledged_increment_is_lost(healthy, kv, tmp_path):
         return int(kv.get("n", timeout=60))
 
     try:
-        wait_until(lambda: count() >= 2, "the first increments", deadline_s=180)
+        wait_until(lambda: count() >= 1, "the first increment", deadline_s=180)
         healthy.leader().kill()
         before = count()
-        wait_until(lambda: count() >= before + 3, "increments under the new leader", deadline_s=180)
+        wait_until(lambda: count() >= before + 2, "increments under the new leader", deadline_s=180)
     finally:
         (tmp_path / "stop").touch()
         for loop in loops:

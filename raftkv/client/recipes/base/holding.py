@@ -556,7 +556,8 @@ class AsyncAcquirable(AsyncFencedRecipe):
         # The owner is the task that makes this call, even if asyncio.wait_for runs the coroutine in another task.
         owner = self._holdings.enter()
         timeout = None if timeout == -1 else timeout
-        if blocking and timeout is False:
+        first_argument: object = timeout
+        if blocking and first_argument is False:
             return self._acquire_or_advise(owner)
         return self._acquire(owner, timeout) if blocking else self._try(owner, timeout)
 
