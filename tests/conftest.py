@@ -22,7 +22,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
 from tests.replay import PROJECT, replay
-from tests.systems import IS_LINUX
+from tests.systems import IS_LINUX, skip_verbs_that_need_linux
 
 pytest_plugins = ["tests.suites"]
 
@@ -70,6 +70,8 @@ def pytest_configure(config: pytest.Config) -> None:
     # Before any test module is imported, and for every process that a test starts.
     for name in ("RAFTKV_ENDPOINTS", "RAFTKV_CLUSTER_NAME", "RAFTKV_DEBUG"):
         os.environ.pop(name, None)
+    if not IS_LINUX:
+        skip_verbs_that_need_linux()
     # A shell that runs the tests in the background has them ignore Ctrl-C, nohup SIGHUP. What is ignored is inherited.
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:

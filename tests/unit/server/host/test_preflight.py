@@ -11,6 +11,7 @@ from raftkv.common.limits import DEFAULT_LIMITS, GIB, MIB, Limits
 from raftkv.errors import ConfigError
 from raftkv.server.host import preflight
 from raftkv.server.host.preflight import Facts, Finding
+from tests.systems import needs_linux
 
 GOOD = Facts(
     open_files=65536,
@@ -169,6 +170,7 @@ def test_the_bounds_follow_the_limits() -> None:
 # Measuring.
 
 
+@needs_linux("/proc names the file system")
 def test_this_machine_can_be_measured(tmp_path: Path) -> None:
     facts = preflight.measure(tmp_path, DEFAULT_LIMITS)
     assert len(facts.fsync_ms) == 9

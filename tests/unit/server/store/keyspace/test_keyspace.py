@@ -379,6 +379,6 @@ def test_the_size_of_a_value_is_found_without_reading_it(tmp_path, monkeypatch):
         monkeypatch.delattr(LmdbKeyspace, "get")
         monkeypatch.setattr(os, "pread", lambda file, size, offset: sizes.append(size) or pread(file, size, offset))
         assert keyspace.size_of(HEAD, b"large") == MIB
-        assert 0 < sum(sizes) <= 3 * resource.getpagesize()
+        assert 0 < sum(sizes) <= 3 * PAGESIZE
     finally:
         keyspace.close()

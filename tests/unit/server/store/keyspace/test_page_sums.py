@@ -17,6 +17,7 @@ from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
 from raftkv.server.store.keyspace.lmdb_pages import all_trees, changed_pages, find_small_value, read_meta
 from raftkv.server.store.keyspace.page_sums import SUMS_SUFFIX
 from raftkv_jepsen.nemesis import damage
+from tests.systems import needs_linux
 
 LIMITS = Limits()
 KEYS = [b"%05d" % number for number in range(4000)]
@@ -237,6 +238,7 @@ def test_pages_changed_on_disk_are_verified_before_a_read_returns(tmp_path, flip
     keyspace.close()
 
 
+@needs_linux("O_DIRECT")
 def test_damage_that_the_scrub_has_read_from_the_disk_is_no_answer(tmp_path, monkeypatch):
     """The page is in memory from then on, so no read notices by itself that it has come from the disk."""
     path = tmp_path / "store.lmdb"
@@ -303,7 +305,7 @@ def test_small_values_are_found_as_lmdb_finds_them(tmp_path):
     tree = all_trees(meta, read)[TABLE_NAMES[HEAD]]
     for key in (b"0", *KEYS, b"z"):
         value = keyspace.get(HEAD, key)
-        assert find_small_value(tree, key, read) == (value if value and len(value) < 5000 else None)
+        assert find_small_value(tree, key, read) == (value if value and len(value) < PAGESIZE // 2 else None)
     keyspace.close()
 
 
