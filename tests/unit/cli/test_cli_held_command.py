@@ -17,6 +17,7 @@ from raftkv_cli.main import signals_as_exceptions
 from raftkv_cli.supervision import held_command, supervisor
 from raftkv_cli.supervision.leftovers import Leftovers, Rules, Sent
 from raftkv_cli.supervision.supervisor import MARK_VARIABLE, Supervisor
+from tests.systems import needs_linux
 
 HOLD = held_command.hold_until_signal.__code__
 
@@ -83,7 +84,7 @@ def test_a_command_that_ignores_sigterm_is_killed_on_the_slowest_machine(monkeyp
             child.kill()
 
 
-@pytest.mark.parametrize("has_proc", [True, False])
+@pytest.mark.parametrize("has_proc", [pytest.param(True, marks=needs_linux("/proc")), False])
 def test_a_command_gets_sigterm_once_and_sigkill_at_the_earliest_deadline(monkeypatch, has_proc):
     """Without /proc, as on macOS, its process group is ended."""
     words, told, killpg, is_folder = ["sh", "-c", "trap '' TERM; echo ready; read line"], [], os.killpg, os.path.isdir

@@ -21,6 +21,7 @@ from raftkv_cli.signals import SignalInbox
 from raftkv_cli.spec import Failed
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.integration.shell import state_of
+from tests.systems import IS_LINUX
 from tests.unit.cli.stand_ins import STAND_IN, StandIns
 
 DEADLINE_SECONDS = 20.0
@@ -70,7 +71,7 @@ def test_a_directory_with_other_content_is_refused(tmp_path):
 def test_free_ports_differ():
     ports = [port for pair in free_ports(5) for port in pair]
     assert len(set(ports)) == 10
-    assert min(ports) >= 61_000, "a program that asks for any port gets a lower one"
+    assert min(ports) >= 61_000 if IS_LINUX else max(ports) < 49_152, "they are not ephemeral ports"
 
 
 def test_a_taken_port_is_named_before_anything_starts(tmp_path):

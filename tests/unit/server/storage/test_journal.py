@@ -16,6 +16,7 @@ from raftkv.server.wal.disk import Disk
 from raftkv.server.wal.frame import Identity
 from raftkv.server.wal.wal import Wal
 from tests.fakedisk import FakeDisk
+from tests.systems import needs_linux
 from tests.unit.conftest import Run
 
 LIMITS = Limits(wal_segment_bytes=64 * KIB)
@@ -327,6 +328,7 @@ def test_a_sync_that_blocks_the_loop_is_logged_by_the_thread_and_needs_more_fast
     run(scenario())
 
 
+@needs_linux("/proc measures that wait")
 def test_waiting_for_a_processor_does_not_make_the_disk_slow(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each sync takes 20 ms, of which the thread waits 19.9 ms for a processor."""
 

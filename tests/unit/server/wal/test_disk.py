@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.server.wal.disk import RealDisk, RealFile
+from tests.systems import needs_linux
 
 
 def test_written_buffers_are_read_back_in_order(tmp_path: Path) -> None:
@@ -17,6 +18,7 @@ def test_written_buffers_are_read_back_in_order(tmp_path: Path) -> None:
     file.close()
 
 
+@needs_linux("posix_fallocate")
 def test_preallocated_bytes_are_zeros_and_take_room(tmp_path: Path) -> None:
     path = tmp_path / "a"
     file = RealDisk().open(str(path), create=True)
@@ -69,7 +71,9 @@ def test_free_bytes_are_those_of_the_file_system(tmp_path: Path) -> None:
 def test_a_short_write_is_completed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = RealDisk().open(str(tmp_path / "a"), create=True)
     whole_pwrite = os.pwrite
-    monkeypatch.setattr(os, "pwritev", lambda fd, buffers, offset: whole_pwrite(fd, b"".join(buffers)[:3], offset))
+    monkeypatch.setattr(
+        os, "pwritev", lambda fd, buffers, offset: whole_pwrite(fd, b"".join(buffers)[:3], offset), raising=False
+    )
     monkeypatch.setattr(os, "pwrite", lambda fd, data, offset: whole_pwrite(fd, data[:2], offset))
     assert file.pwritev((b"0123", b"456789"), 5) == 10
     assert file.pread(10, 5) == b"0123456789"
