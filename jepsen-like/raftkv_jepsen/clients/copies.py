@@ -45,7 +45,7 @@ def restore_snapshot(make_copy: Callable[[], int] = fork_in_c) -> int:
     fork.process_id = os.getpid()
     closed, other_side = socket.socketpair()
     other_side.close()
-    for descriptor in map(int, os.listdir("/proc/self/fd")):
+    for descriptor in map(int, os.listdir("/dev/fd")):
         with suppress(OSError):  # one of them was that of the listing
             if stat.S_ISSOCK(os.fstat(descriptor).st_mode):
                 with socket.socket(fileno=os.dup(descriptor)) as sock:
