@@ -30,7 +30,7 @@ from raftkv_cli.supervision.supervisor import (
 )
 
 SHELLS: Final = frozenset(["sh", "ash", "bash", "busybox", "csh", "dash", "fish", "ksh", "mksh", "tcsh", "zsh"])
-WORKER_COMMANDS: Final = (b"\0from multiprocessing.", b"/torch_shm_manager\0")
+WORKER_COMMANDS: Final = (b"\0from multiprocessing.", b"; from multiprocessing.forkserver ", b"/torch_shm_manager\0")
 """Parts of the command lines of the processes that multiprocessing and torch start for a DataLoader."""
 LAUNCHER_WAITS: Final = (b"do_wait", b"pipe_read", b"poll")
 """Parts of the names of the kernel functions in which a launcher waits for its child, or for the child's output."""
