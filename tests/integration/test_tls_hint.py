@@ -1,6 +1,7 @@
 """A cut connection suggests TLS only for an endpoint that has never greeted this client without it."""
 
 import asyncio
+import socket
 
 import pytest
 
@@ -12,7 +13,9 @@ pytestmark = pytest.mark.integration
 
 @pytest.fixture(scope="module")
 def member():
-    with Cluster(ClusterOptions(size=1)) as cluster:
+    with Cluster(ClusterOptions(size=1)) as cluster, socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))  # otherwise a client would go on at the advertised address
+        cluster.nodes[0].flags["advertise"] = f"127.0.0.1:{closed.getsockname()[1]}"
         cluster.start()
         with raftkv.Client(cluster.endpoints) as kv:
             kv.put("a", "1")
