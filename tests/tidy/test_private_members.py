@@ -7,7 +7,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 OF_THE_STANDARD_LIBRARY = {"_asdict", "_exit", "_fields", "_make", "_replace"}
-OF_THE_CLIENT = {"_kv_engine", "_read", "_user_name", "_was_reached"}
+OF_THE_CLIENT = {"_kv_engine", "_put_key", "_read", "_submit_within", "_user_name", "_was_reached"}
 
 
 def private_members_in(source: str) -> set[str]:

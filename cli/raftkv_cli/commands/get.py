@@ -33,7 +33,9 @@ def run(call: Call) -> int:
         show(call, kvs, is_range)
     if not kvs and is_interactive():  # scripts have the exit code
         text = call.arguments["KEY"]
-        write_message("get", f"no key starts with {text!r}" if call.flag("--prefix") and text else "no such key")
+        problem = f"no key starts with {text!r}" if call.flag("--prefix") and text else "no such key"
+        advice = "; `*` is no wildcard: leave it out, and use --prefix" if text.endswith("*") else ""
+        write_message("get", problem + advice)
     return exit_codes.OK if kvs else exit_codes.NOT_FOUND
 
 

@@ -38,7 +38,8 @@ VERB = Verb(
     options=(
         Option(
             "--ttl",
-            "delete the key after this time, such as 30s, 5m or 7d (default: never, even if it had a TTL)",
+            "delete the key after this time, such as 30s, 5m or 7d, or later if the leader changes "
+            "(default: never, even if it had a TTL)",
             "DURATION",
             convert=age,
         ),

@@ -8,11 +8,11 @@ from typing import Container, Sequence
 
 LIST = "raftkv get PREFIX --prefix --keys-only (PREFIX has no *, and '' lists all keys)"
 DETAILS = "raftkv get KEY -o json"
-EXPIRING_PUT = "raftkv put KEY VALUE --ttl 30s"
+EXPIRING_PUT = "raftkv put KEY VALUE --ttl SECONDS"
 PUT_IF_ABSENT = "raftkv put KEY VALUE --if-absent"
 IF_REVISION = f"--if-revision N, with the mod_revision from {DETAILS}"
 COMPARE_AND_SET = f"raftkv put KEY VALUE {IF_REVISION}"
-TIME_LEFT = f"raftkv lease ttl ID, with the lease_id from {DETAILS}"
+TIME_LEFT = f"raftkv lease ttl ID, with the lease_id from {DETAILS}; a key without one does not expire"
 PUT_FILE = "raftkv put KEY - < FILE"
 
 VERB_ALIASES: dict[tuple[str, ...], str] = {

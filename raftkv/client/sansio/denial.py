@@ -21,6 +21,7 @@ from raftkv.wire.commands import (
     unwrap,
     walk,
 )
+from raftkv.wire.key_leases import is_key_lease
 from raftkv.wire.layouts import CompareFields, PutCommand, TxnCommand
 
 _WORDS: Final = {PUT: "write", INCREMENT: "write", APPEND: "write", DELETE_RANGE: "delete", GET: "read", RANGE: "read"}
@@ -47,7 +48,11 @@ def with_subject(error: RaftKVError, command: Command, user: str | None) -> Raft
     else:
         request = "for this request"
     text = f"user {user!r} has no permission {request}"
-    if any(operation[0] == PUT and PutCommand(*operation).lease for operation in walk(command)):
+    puts = [PutCommand(*operation) for operation in walk(command) if operation[0] == PUT]
+    if len(puts) == 1 and is_key_lease(puts[0].lease, puts[0].key):  # the program has only given a TTL
+        rights = "read and write" if command[0] == TXN and TxnCommand(*command).compares else "write"
+        text = f"user {user!r} has no permission to {rights} {os.fsdecode(puts[0].key)!r}"
+    elif any(put.lease for put in puts):
         text += "; a put with a lease also needs the permission to write all other keys of that lease"
     error.args = (text, *error.args[1:])
     return error

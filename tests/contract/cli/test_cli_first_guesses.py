@@ -99,7 +99,7 @@ def test_import_says_how_to_convert_an_export_of_consul(cli, cluster, text):
     [
         ("SET k v EX 10", "put KEY VALUE --ttl"),
         ("set k v nx", "put KEY VALUE --if-absent"),
-        ("set k v NX PX 5000", "--ttl 30s --if-absent"),
+        ("set k v NX PX 5000", "--ttl SECONDS --if-absent"),
         ("put k v --ex 10", "put KEY VALUE --ttl"),
         ("SETEX k 10 v", "put KEY VALUE --ttl"),
         ("setnx k v", "--if-absent"),

@@ -4,7 +4,9 @@ import pytest
 
 from raftkv.client.sansio.denial import with_subject
 from raftkv.errors import KeyNotFound, PermissionDenied
+from raftkv.wire import builders
 from raftkv.wire.commands import GET, GUARDED, LEASES, PUT, TXN, Command
+from raftkv.wire.key_leases import key_lease_id
 
 PUT_A: Command = [PUT, 1, b"a\n", b"v", 0, 0]
 LEASED: Command = [PUT, 1, b"b", b"v", 7, 0]
@@ -37,3 +39,8 @@ def test_other_errors_stay_as_they_are():
 @pytest.mark.parametrize("command", [LEASED, [TXN, 0, [], [PUT_A], [[TXN, 0, [], [LEASED], []]]]])
 def test_the_other_keys_of_a_lease_are_named_as_a_possible_cause(command):
     assert with_subject(PermissionDenied(), command, "ann").message.endswith("all other keys of that lease")
+
+
+def test_a_denied_put_with_a_ttl_mentions_no_lease():
+    command = builders.txn([], [builders.put(b"k", b"v", lease=key_lease_id(b"k", b"abc"))])
+    assert with_subject(PermissionDenied(), command, "ann").message == "user 'ann' has no permission to write 'k'"
