@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from raftkv_jepsen.machines.process import raftkv_environment
-from tests.contract.processes.test_dev import Dev, is_raftkv
+from tests.contract.processes.dev_process import Dev, is_raftkv
 from tests.contract.support import RAFTKV, Process, wait_until
 
 pytestmark = pytest.mark.integration
