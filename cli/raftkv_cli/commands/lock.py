@@ -126,7 +126,7 @@ VERB = Verb(
         ("raftkv lock merge --wait 60 -- ./merge.sh", "exit code 4 if it is not acquired within a minute"),
         ("raftkv lock nightly --wait 0 -- ./nightly.sh", "from cron: not while the last run lasts"),
         ("raftkv lock merge --verbose -- ./merge.sh", "in a CI job: its log says who has the lock"),
-        ("raftkv lock merge -- sh -c 'raftkv put model v8 --guard \"$RAFTKV_LOCK_KEY:$RAFTKV_LOCK_TOKEN\"'", "fencing"),
+        ('raftkv put model v8 --guard "$RAFTKV_LOCK_KEY:$RAFTKV_LOCK_TOKEN"', "fencing, within ./merge.sh"),
         ("raftkv lock merge --queue", "the holders and the waiting clients"),
         ("raftkv lock --queue", "all locks, semaphores and elections that are in use"),
         ("raftkv lock merge --break 41", "take the lock from a holder that hangs, by the token that --queue prints"),

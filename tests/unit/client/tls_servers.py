@@ -117,8 +117,9 @@ def server_context(forge: Forge, *names: str, asks: bool = False) -> ssl.SSLCont
 
 
 @pytest.fixture
-def lone():
+def lone(closed_address):
     with FakeCluster(1) as running:
+        running.members[0].advertised = closed_address  # its own port has no TLS, so no probe may go there
         yield running
 
 
