@@ -127,7 +127,10 @@ class Start:
         (job,) = await table.find_all([offer.job_id])
         if job is None or job.state != QUEUED or used_by(job.resources) != offer.amounts:
             return
-        lease = self._lease = await jobs._shared_lease.enter()
+        lease = await jobs._shared_lease.enter()
+        if lease.at_risk.is_set():
+            return  # The cluster is just back. Without a renewal first, the job would be stopped again at once.
+        self._lease = lease
         key = self._claim_key = starter.new_claim_key(job, lease)
         conditions = [ModRevision(entry.key) == entry.mod_revision]
         at_start: list[Operation] = [Delete(entry.key)]

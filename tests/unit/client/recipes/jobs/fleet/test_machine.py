@@ -14,6 +14,7 @@ from raftkv.errors import JobState, NotAcquired
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM
 from tests.unit.client.recipes.faults import FAULTS, TTL_S, at_each_request
+from tests.unit.client.recipes.jobs.fleet.simulated import live
 
 from .machines import GPUS, job, with_machines
 from .simulated import Site, in_virtual_time, use_virtual_ports
@@ -460,3 +461,18 @@ async def test_a_machine_that_has_failed_is_not_called_busy(site):
     assert await site.jobs.explain("waiting") == (
         "It is the next one, but no available worker with its resources asks for a job. Not answering: a."
     )
+
+
+def test_a_machine_starts_no_job_while_the_lease_of_its_claims_is_at_risk(monkeypatch):
+    async def scenario(site):
+        site.add("m", {"cpu": 1})
+        await asyncio.sleep(1)
+        lease = await site.machines["m"][0]._queues["q"]._shared_lease.enter()
+        lease.at_risk.set()
+        await site.jobs.submit("100")
+        await asyncio.sleep(3)
+        assert not site.runs
+        lease.at_risk.clear()
+        await site.until(lambda: site.running)
+
+    live(monkeypatch, scenario)
