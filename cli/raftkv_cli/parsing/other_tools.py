@@ -89,7 +89,7 @@ OPTION_ADVICE: dict[str, dict[str, str]] = {
         **dict.fromkeys(("nx", "if-not-exists", "create"), PUT_IF_ABSENT),
         **dict.fromkeys(("cas", "modify-index"), f"{COMPARE_AND_SET}, or --if-absent for a new key"),
         **dict.fromkeys(("xx", "ifeq", "if-value", "if-match", "rev", "revision"), COMPARE_AND_SET),
-        **dict.fromkeys(("keepttl", "ignore-lease"), f"{EXPIRING_PUT}: each write sets the expiry anew"),
+        **dict.fromkeys(("keepttl", "ignore-lease"), f"{EXPIRING_PUT}: each write replaces the expiry"),
         **dict.fromkeys(("acquire", "release", "session"), "raftkv lock NAME -- COMMAND"),
         **dict.fromkeys(("get", "prev-kv"), "raftkv txn, with a get before the put"),
         "base64": "base64 -d | raftkv put KEY -",

@@ -1,4 +1,4 @@
-"""A value is stored as given or refused without being printed, and a wrong guess is told the right command."""
+"""A value is stored as given or refused without being printed, and a wrong guess gets the right command."""
 
 import re
 import shlex

@@ -189,7 +189,7 @@ def test_a_write_tries_the_advertised_address_then_unknown_endpoints_and_is_then
     greet(cluster_view, A, 1, PEERS[1])
     call = retry(cluster_view, WRITE)
     assert sent_to(call.start(100.0)) == B
-    assert sent_to(call.on_unreachable(100.1, Unreachable("refused"))) == A, "whoever answers may know more"
+    assert sent_to(call.on_unreachable(100.1, Unreachable("refused"))) == A, "a follower may name a newer leader"
     assert not call.on_sending(100.1, handshake(1))
     assert sent_to(call.on_refused(100.1, names_leader(2))) == "y:1", "any member may be behind an unknown endpoint"
     assert sent_to(call.on_unreachable(100.2, Unreachable("refused"))) == A
