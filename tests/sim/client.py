@@ -357,6 +357,7 @@ class SimClient:
             if call is None:
                 continue
             if answer[0] == OK:
+                _retry_of(call).on_served()
                 self._finish(call, answer)
             else:
                 self._on_refused(call, failure_of(answer), now)

@@ -360,6 +360,8 @@ class Connection(MemberConnection):
                 if session is not None:
                     session.registered = True
                     session.finish(call.sequence)
+                if call.retry is not None:
+                    call.retry.on_served()
                 future = call.future
                 if not future.done():
                     future.set_result(answer)

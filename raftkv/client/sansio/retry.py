@@ -340,12 +340,14 @@ class Retry:
         "_connect_timeouts",
         "_draw",
         "_errors",
+        "_has_paused",
         "_hops",
         "_kind",
         "_listener",
         "_logins",
         "_may_forward",
         "_mismatches",
+        "_presumed_leader",
         "_rounds",
         "_session",
         "_silences",
@@ -398,6 +400,8 @@ class Retry:
         self._connect_timeouts: dict[str, int] = {}
         self._unserved_since: dict[str, float] = {}
         self._may_forward = kind in _FOR_LEADER  # whether the attempt's member can, and was not asked to
+        self._presumed_leader = NO_NODE  # the attempt's member, if it can serve the attempt only as the leader
+        self._has_paused = False  # in the current round through the members
         self._rounds = self._hops = self._logins = self._silences = 0
 
     def attempt_s(self, address: str) -> float:
@@ -452,9 +456,16 @@ class Retry:
         # While no leader is known, the plain request gets either its answer or a hint.
         is_forwarded = can_forward and self._cluster_view.leader_id not in (NO_NODE, handshake.member_id)
         self._may_forward = can_forward and not is_forwarded
+        # A CONTROL request may itself change the leader.
+        self._presumed_leader = handshake.member_id if self._may_forward and self._kind != CONTROL else NO_NODE
         if is_forwarded:
             self._cluster_view.on_forwarded(now)
         return is_forwarded
+
+    def on_served(self) -> None:
+        """The attempt has succeeded. A new leader that is asked first sends no hint, so this is how it is learned."""
+        if self._cluster_view.leader_id == NO_NODE:
+            self._cluster_view.leader_id = self._presumed_leader
 
     def on_unreachable(self, now: float, error: RaftKVError) -> Decision:
         """The connection or its handshake failed, so the command was not sent."""
@@ -676,13 +687,20 @@ class Retry:
             return self._back_off(now)
         address = self._way_to_leader(now) or self._first_unvisited(cluster_view.candidates(now))
         if address is None:
-            cluster_view.on_all_failed(now)
-            self._visited.clear()
-            self._rounds += 1
-            return self._back_off(now)
+            return self._next_round(now)
         if self.current is not None:
             self._log_retry(now, address)
         return self._send(now, address)
+
+    def _next_round(self, now: float) -> Decision:
+        """All addresses were tried. Pause unless this round has: a quick election is shorter than one pause."""
+        self._cluster_view.on_all_failed(now)
+        self._visited.clear()
+        self._rounds += 1
+        has_time = now < self.deadline - BACKOFF_S_MIN
+        decision = self._next_attempt(now) if self._has_paused and has_time else self._back_off(now)
+        self._has_paused = False
+        return decision
 
     def _way_to_leader(self, now: float) -> str | None:
         """An address that probably leads to the leader, unless this round has tried all, or any member will do."""
@@ -714,6 +732,7 @@ class Retry:
         """
         if now >= self.deadline:
             return self._expired(now)
+        self._has_paused = True
         ceiling_s = min(ROUND_BACKOFF_S_MAX, BACKOFF_S_MAX * 2 ** min(max(self._rounds - 1, 0), 8))
         pause_s = BACKOFF_S_MIN + (ceiling_s - BACKOFF_S_MIN) * self._draw()
         return Wait(now + pause_s if now + pause_s < self.deadline - BACKOFF_S_MIN else self.deadline)

@@ -369,6 +369,7 @@ class NativeDispatcher:
         if isinstance(outcome, list):
             with self._lock:
                 self.cluster_view.on_answer(send.address)
+                retry.on_served()
             self._leader = send.address if connection.handshake.member_id == self.cluster_view.leader_id else ""
         return outcome
 

@@ -140,6 +140,28 @@ def test_every_way_to_lose_an_attempt(kind):
 # The leader, and the way to it.
 
 
+def test_a_quick_election_costs_one_pause():
+    call = retry(known_cluster(), WRITE)
+    assert sent_to(call.start(100.0)) == A
+    assert sent_to(call.on_lost(100.0, Unreachable("connection lost"))) == B
+    assert sent_to(call.on_refused(100.0, Unreachable("this member has no connection to the leader"))) == C
+    assert type(call.on_refused(100.0, errors.NotLeader(details={"members": HINTS}))) is Wait
+    assert sent_to(call.on_wait_over(100.01)) == C
+    for _ in range(2):
+        assert type(call.on_unreachable(100.01, Unreachable("connection refused"))) is Send
+    assert type(call.on_unreachable(100.01, Unreachable("connection refused"))) is Wait, "every round has a pause"
+
+
+@pytest.mark.parametrize(("kind", "leader_id"), [(WRITE, 1), (WRITE_WITHOUT_SESSION, 1), (READ, 0), (CONTROL, 0)])
+def test_a_member_that_serves_a_write_itself_is_the_leader(kind, leader_id):
+    cluster_view = known_cluster(leader=None)
+    call = retry(cluster_view, kind)
+    assert sent_to(call.start(100.0)) == A
+    assert not call.on_sending(100.0, handshake(1)._replace(forwards_control=True))
+    call.on_served()
+    assert cluster_view.leader_id == leader_id
+
+
 def test_a_hint_is_followed_at_once_even_to_a_member_that_was_asked():
     cluster_view = known_cluster(leader=None)
     call = retry(cluster_view, WRITE)
