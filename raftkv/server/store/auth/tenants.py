@@ -15,11 +15,12 @@ from raftkv.errors import PermissionDenied
 from raftkv.server.store.auth.permissions import Grants
 from raftkv.server.store.auth.pool_rights import administers
 from raftkv.server.store.auth.users import Auth
-from raftkv.server.store.pools.model import ANY_TENANT, Pool
+from raftkv.server.store.pools.model import Pool
 from raftkv.server.store.pools.pools import Pools
 from raftkv.wire.admin_layouts import PoolRequestCommand
 from raftkv.wire.commands import Command, prefix_range_end
 from raftkv.wire.identity import NEVER_OUTDATED
+from raftkv.wire.pool_tenants import ANY_TENANT, default_tenant, listed_tenants
 from raftkv.wire.pools import GRANT_PREFIX, WEIGHT_MAX, grant_key, pool_key
 from raftkv.wire.users import ROOT
 from raftkv.wire.versions import TEAMS_FORMAT
@@ -81,7 +82,7 @@ def _new_tenant(auth: Auth, all_pools: Pools, grants: Grants, command: Command) 
     if named in allowed:
         return named
     if not named and (allowed or is_administrator):
-        return grants.user if grants.user in allowed or not allowed else min(allowed)
+        return default_tenant(grants.user, allowed)
     raise _tenant_denied(auth, grants, pools, named, allowed)
 
 
@@ -123,9 +124,8 @@ def _takes_free_name(pool: Pool, name: str) -> bool:
 def _allowed_tenants(all_pools: Pools, grants: Grants, pools: Mapping[str, Pool], wanted: str) -> set[str]:
     """The tenants that the user may name in a request. If `wanted` is allowed, the result may be just `{wanted}`."""
     own = {grants.user, *grants.roles}
-    names = own - {ANY_TENANT}
-    listed = [found for pool in pools.values() if (found := names & pool.quotas.keys() or _weighted(names, pool))]
-    if listed:
+    by_pool = (listed_tenants(own, pool.quotas, pool.tenant_weights, pool.share) for pool in pools.values())
+    if listed := [names for names in by_pool if names]:
         return own.intersection(*listed)
     counted = {name for name, pool in pools.items() if pool.share or ANY_TENANT in pool.quotas}
     if not counted or not all_pools.counts.tally.of(grants.user):
@@ -140,10 +140,6 @@ def _allowed_tenants(all_pools: Pools, grants: Grants, pools: Mapping[str, Pool]
                 return {wanted}
             in_use.add(request.tenant)
     return in_use or own
-
-
-def _weighted(names: set[str], pool: Pool) -> set[str]:
-    return names & pool.tenant_weights.keys() if pool.share else set()
 
 
 def _check_weight(grants: Grants, pools: Mapping[str, Pool], options: Mapping[str, Any]) -> None:

@@ -32,6 +32,7 @@ from raftkv.wire.admin_layouts import NamedCommand
 from raftkv.wire.commands import OK, Answer, Command
 from raftkv.wire.layouts import view
 from raftkv.wire.pool_changes import changed_settings
+from raftkv.wire.pool_tenants import exceeded_resource
 from raftkv.wire.pools import (
     CREATE,
     FIRST_MACHINES_MAX,
@@ -216,7 +217,8 @@ def _request_of(state: "State", command: Command) -> Request:
             raise PoolNotFound(f"there is no pool {name!r}")
         if klass and klass not in pool.classes:
             raise InvalidRequest(f"pool {name!r} has no class {klass!r}")
-        quota = pool.quota_of(tenant) or {}
+        quota = pool.quota_of(tenant)
+        over_quota = exceeded_resource(quota, amounts)
         if pool.machines and not state.pools.requests.lines[name].machines.large_enough(amounts, []):
             wanted = ", ".join(f"{amount} of {resource}" for resource, amount in sorted(amounts.items()))
             raise DemandTooLarge(f"no machine of pool {name!r} has {wanted}")
@@ -226,7 +228,7 @@ def _request_of(state: "State", command: Command) -> Request:
                     f"pool {name!r} has {pool.capacity.get(resource, 0)} of {resource} in total, "
                     f"but {amount} were requested"
                 )
-            if amount > quota.get(resource, amount):
+            if resource == over_quota:
                 raise DemandTooLarge(
                     f"tenant {tenant!r} may have {quota[resource]} of {resource} in pool {name!r}, not {amount}"
                 )

@@ -21,6 +21,7 @@ from raftkv.server.store.pools.line import Line
 from raftkv.server.store.pools.machines import NEVER_MS
 from raftkv.server.store.pools.model import Amounts, Request, eligible_ms, grace_ms
 from raftkv.server.store.pools.schedule import Decision
+from raftkv.wire.pool_tenants import quota_left
 from raftkv.wire.pools import NEVER_STARTS, NO_RUN_LIMIT, TOO_MANY_REQUESTS
 
 STEPS_MAX = 2_000  # One step examines one request, grant or machine.
@@ -154,7 +155,7 @@ class _Bounds:
         quota, tenant = line.pool.quota_of(name), line.tenants.get(name)
         if not quota or tenant is None:
             return True
-        left = {resource: limit - tenant.used.get(resource, 0) for resource, limit in quota.items()}
+        left = quota_left(quota, tenant.used)
         for number in numbers(tenant.waiting & among):
             self._spend(1)
             for resource, amount in self._requests.waiting[number].demand[line.name].items():
@@ -291,7 +292,7 @@ class _Bounds:
                 starts_ms += self._full_ms(line, capacity, among.bit_count() or 1, blocked, holders)
             if line.name in request.demand and not self._within_quota(line, request.tenant, rivals):
                 own = [one for one in grants + waiting if one.tenant == request.tenant]
-                quota = line.pool.quota_of(request.tenant) or {}
+                quota = dict(line.pool.quota_of(request.tenant))
                 starts_ms += self._full_ms(line, quota, 1, [one for one in own if one.waits], own)
         return starts_ms
 

@@ -13,13 +13,10 @@ from typing import Final
 from raftkv.common.units import Milliseconds, Revision
 from raftkv.server.store.pools.ladder import Bits, Item, Ladder, flags, numbers
 from raftkv.server.store.pools.machines import NEVER_MS, Ends, Levels, Machines
-from raftkv.server.store.pools.model import ANY_TENANT, HOUR_MS, Amounts, Pool, Request
+from raftkv.server.store.pools.model import HOUR_MS, Amounts, Pool, Request
+from raftkv.wire.pool_tenants import dominant_share, exceeded_resource, quota_left, weight_of
 
 NO_MACHINE: Final = ""
-# A tenant's share is the fraction of the pool that it uses. Shares are compared as integers: multiplied by this scale
-# and rounded down. Rounding never makes two different shares equal, because fractions with denominators below 2**128
-# differ by more than 2**-256.
-_SHARE_SCALE: Final = 1 << 256
 _BEFORE_ALL_SHARES: Final = -1
 _LEFT_MAX = 32
 _ROOMS_MAX: Final = 32
@@ -124,7 +121,7 @@ class Line:
             self.fit_now.add(request, number)
         else:
             is_too_large = any(amount > self.pool.capacity.get(resource, 0) for resource, amount in wanted.items())
-        if is_too_large or (quota and any(amount > quota.get(name, amount) for name, amount in wanted.items())):
+        if is_too_large or exceeded_resource(quota, wanted) is not None:
             self.unable |= bit
 
     def check_sizes(self, waiting: dict[int, Request], *, has_new_machines: bool) -> None:
@@ -139,7 +136,7 @@ class Line:
         else:
             self.unable = self.order.all ^ self.within(self.pool.capacity, self.order.all)
         for name, tenant in self.tenants.items():
-            for resource, limit in (self.pool.quota_of(name) or {}).items():
+            for resource, limit in self.pool.quota_of(name).items():
                 if resource in self.wants:
                     self.unable |= tenant.waiting & self.wants[resource].above(limit)
 
@@ -241,9 +238,9 @@ class Line:
     def _apply_quota(self, name: str, tenant: Tenant, able: Bits) -> None:
         over = held = 0
         tenant.holders.clear()
-        for resource, limit in (self.pool.quota_of(name) or {}).items():
+        for resource, left in quota_left(self.pool.quota_of(name), tenant.used).items():
             if resource in self.wants and resource in tenant.used:
-                found = tenant.waiting & able & self.wants[resource].above(limit - tenant.used[resource])
+                found = tenant.waiting & able & self.wants[resource].above(left)
                 if found:
                     over |= found
                     first = tenant.holders[resource] = self.order.first(found)
@@ -276,16 +273,11 @@ class Line:
             self.shares.add(item)
 
     def weight_of(self, tenant: str) -> int:
-        return self.pool.tenant_weights.get(tenant, self.pool.tenant_weights.get(ANY_TENANT, 1))
+        return weight_of(self.pool.tenant_weights, tenant)
 
     def dominant(self, tenant: str, used: Amounts) -> tuple[int, str]:
-        """The tenant's dominant share, as in Dominant Resource Fairness, and the resource that determines it.
-
-        The share is the largest fraction of any resource in `used`, times _SHARE_SCALE, divided by the tenant's weight.
-        """
-        capacity, weight = self.pool.capacity, self.weight_of(tenant)
-        parts = [(used[name] * _SHARE_SCALE // (capacity[name] * weight), name) for name in used if capacity.get(name)]
-        return max(parts, default=(0, ""))
+        """The tenant's share if it holds `used`, and the resource that determines it."""
+        return dominant_share(used, self.pool.capacity, self.weight_of(tenant))
 
     def room_ms(self, wanted: Amounts, among: Bits) -> Milliseconds:
         """The time by which `wanted` is sure to be free on a machine in `among`. 0 means now.

@@ -10,10 +10,10 @@ from typing import Any, Final, Mapping
 import msgpack
 
 from raftkv.common.units import Milliseconds, Revision
+from raftkv.wire.pool_tenants import quota_of
 
 HOUR_MS: Final = 3_600_000
 MILLI: Final = 1_000
-ANY_TENANT: Final = "*"
 
 Amounts = dict[str, int]
 Demand = dict[str, Amounts]
@@ -48,8 +48,8 @@ class Pool:
         fields = astuple(self)
         return _pack(fields, 10 if self.weight_max is None else len(fields))
 
-    def quota_of(self, tenant: str) -> Amounts | None:
-        return self.quotas.get(tenant, self.quotas.get(ANY_TENANT))
+    def quota_of(self, tenant: str) -> Mapping[str, int]:
+        return quota_of(self.quotas, tenant)
 
 
 @dataclass(slots=True)

@@ -46,6 +46,7 @@ from raftkv.server.store.pools.model import (
 )
 from raftkv.server.store.pools.requests import Requests
 from raftkv.server.store.steps import Steps, at_once
+from raftkv.wire.pool_tenants import exceeded_resource, quota_left
 from raftkv.wire.pools import BEHIND, BEHIND_OWN, BELOW_THRESHOLD, FITS, HEAD, OVER_QUOTA, TOO_LARGE
 from raftkv.wire.versions import TEAMS_FORMAT
 
@@ -522,11 +523,10 @@ class Decision:
             quota = line.pool.quota_of(request.tenant)
             if not quota:
                 continue
-            for resource, amount in wanted.items():
-                used = line.tenants[request.tenant].used.get(resource, 0)
-                if resource in quota and used + amount > quota[resource]:
-                    details = {"pool": name, "resource": resource, "wants": amount, "used": used}
-                    return Reason(OVER_QUOTA, {**details, "quota": quota[resource], "tenant": request.tenant})
+            used = line.tenants[request.tenant].used
+            if (resource := exceeded_resource(quota_left(quota, used), wanted)) is not None:
+                details = {"pool": name, "resource": resource, "wants": wanted[resource], "used": used.get(resource, 0)}
+                return Reason(OVER_QUOTA, {**details, "quota": quota[resource], "tenant": request.tenant})
         return None
 
     def _behind_own(self, request: Request, number: int) -> Reason | None:
