@@ -10,6 +10,7 @@ different lock, and a lock whose release has failed still ends with its lease.
 
 from types import TracebackType
 from typing import Awaitable, Callable, Final, Protocol
+from weakref import WeakMethod
 
 from raftkv.client.aio.lease_keepalive import ANY_FAILURE, Event, clock
 from raftkv.client.engine import Renewer
@@ -294,6 +295,16 @@ class AsyncKeptLease:
         if self._renewal is not None:
             self._renewal.released = True
             self._renewal.stop_sharing()
+
+    def _end_with_client(self) -> None:
+        """Renew the lease only while the program has it or its client. Otherwise, the renewer keeps both alive."""
+        weak = WeakMethod(self._on_change)
+
+        def on_change() -> None:
+            if (method := weak()) is not None:
+                method()
+
+        self._entered().on_change = on_change
 
     def _drop(self) -> None:
         """Revoke the lease in the background, because the program can no longer use it."""

@@ -3,6 +3,9 @@ that die in the middle.
 """
 
 import asyncio
+import gc
+import os
+import pickle
 import re
 import threading
 from typing import Any, Callable
@@ -374,3 +377,19 @@ async def test_the_proxy_does_each_write_once_although_the_answers_stay_away(hea
                     node.resume()
             assert await reader.readexactly(len(answer)) == answer
         writer.close()
+
+
+@pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")  # the copied clients are never closed
+def test_a_dropped_store_keeps_its_round_only_as_long_as_its_client(kv):
+    def in_use():
+        return {*threading.enumerate(), *os.listdir("/dev/fd")}
+
+    kv.rendezvous("kept", ttl=3).set("master", "a")
+    before = in_use()
+    for _ in range(10):
+        pickle.loads(pickle.dumps(kv.rendezvous("dropped", ttl=4))).add("done", 1)
+    gc.collect()
+    wait_until(lambda: not kv.count("rdzv/dropped/"), "the round to expire")
+    gc.collect()
+    assert len(in_use() - before) < 10
+    assert kv.rendezvous("kept").get("master", timeout=0) == b"a"

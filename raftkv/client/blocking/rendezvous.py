@@ -16,9 +16,10 @@ class Store(PickledByArguments, BlockingHold):
     job may fail. A round never sees the keys of another round.
 
     A client becomes a participant with its first write, or by entering a `with` block, and keeps the round alive until
-    `close`. The keys are deleted `ttl` seconds after the last participant has stopped. When the round has expired or an
-    operator has closed it, the writes and waits of its participants raise LockLost. Calls that wait for other ranks go
-    on waiting through an outage, until their timeout.
+    `close`, or until the program has dropped both the store and its client. The keys are deleted `ttl` seconds after
+    the last participant has stopped. When the round has expired or an operator has closed it, the writes and waits of
+    its participants raise LockLost. Calls that wait for other ranks go on waiting through an outage, until their
+    timeout.
 
     Examples:
         >>> with kv.rendezvous("run-7") as store:

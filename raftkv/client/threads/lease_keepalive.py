@@ -99,12 +99,19 @@ class Owner:
     """A weak reference to the engine whose leases are renewed, so that the renewer does not keep the engine alive."""
 
     def __init__(self, engine: object) -> None:
-        self._engine = ref(engine)
+        self.on_collected: Callable[[], None] = lambda: None
+        """Called by the garbage collector, in any thread."""
+        self._engine = ref(engine, lambda _: self.on_collected())
+
+    @property
+    def is_collected(self) -> bool:
+        """Whether the program has dropped the client, and so all of its leases, which refer to it."""
+        return self._engine() is None
 
     @property
     def is_gone(self) -> bool:
         """Whether the client is gone, so that no more leases can be added."""
-        return self._engine() is None
+        return self.is_collected
 
     def is_paused(self, on_resumed: Callable[[], None]) -> bool:
         """Whether the program has stopped using the client, perhaps for ever. Its leases are not renewed meanwhile."""
@@ -137,6 +144,7 @@ class LeaseRenewer:
         # Released to wake the thread. Unlike notifying a Condition, that never blocks, so it is safe during garbage
         # collection.
         self._wake_up = threading.Lock()
+        owner.on_collected = self._wake
         self._dropped: deque[int] = deque()
         self._revokes_at = 0.0
         self._revokes_fail_since: float | None = None
@@ -259,8 +267,9 @@ class LeaseRenewer:
     def _run(self) -> None:
         while not self._closed:
             self._step()
+            is_unused = self._owner.is_collected or (self._owner.is_gone and not len(self._schedule))
             # Check `_closed` last: `stop` also empties the schedule, and its caller still needs the connection.
-            if self._owner.is_gone and not len(self._schedule) and not self._dropped and not self._closed:
+            if is_unused and not self._dropped and not self._closed:
                 self.close()  # the program has dropped its client without closing it
 
     def _step(self) -> None:

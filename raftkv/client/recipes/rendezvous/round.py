@@ -142,7 +142,9 @@ class Round(PickledByArguments):
     async def _renew(self) -> LeaseHandle:
         """Start renewing the lease of the round. The lease is granted first if it does not exist."""
         lease = self.kv.lease(self._ttl, shared_id=self.lease_id)
-        return await LeaseHandle.enter(self.kv, lease, "this rendezvous")
+        handle = await LeaseHandle.enter(self.kv, lease, "this rendezvous")
+        handle.kept._end_with_client()  # each unpickled store has a client of its own, which nobody closes
+        return handle
 
     async def _resume(self, lost: RoundIncarnation) -> RoundIncarnation:
         """Renew the lease again after this client failed to renew it in time. Returns `lost` if the incarnation ended.

@@ -36,6 +36,9 @@ class Lease:
         self.cluster.renewed.append(self)
         return self
 
+    def _end_with_client(self):
+        pass
+
     async def _end(self, *_):
         self.cluster.renewed.remove(self)
 
