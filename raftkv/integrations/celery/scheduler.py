@@ -69,7 +69,9 @@ class Scheduler(beat.Scheduler):
         super().__init__(app, *args, **options)
 
     def setup_schedule(self) -> None:
-        super().setup_schedule()
+        # This is the order of Celery's persistent scheduler. The base class would drop `celery.backend_cleanup` again.
+        self.merge_inplace(self.app.conf.beat_schedule)
+        self.install_default_entries(self.data)
         self.schedule = self.data
         configured = self.app.conf.beat_scheduler
         is_other = isinstance(configured, str) and not configured.startswith(("celery.beat", "raftkv"))
@@ -119,14 +121,38 @@ class Scheduler(beat.Scheduler):
             return False
         self._awaited = ""
         logger.info("beat: this instance leads")
-        for name, entry in self.schedule.items():
-            if (state := self._last_run(name)) is None:
+        self._mark_removed_entries()
+        for entry in self.schedule.values():
+            if (state := self._last_run(entry.name)) is not None:
+                self._restore(entry, state)
+            if state != self._state_of(entry):
                 self._save(entry)  # so that a change of leader does not postpone the first run
-            else:
-                entry.last_run_at = datetime.fromisoformat(state["last_run_at"])
-                entry.total_run_count = state["total_run_count"]
         self._heap = None  # Celery rebuilds its heap from these times
         return True
+
+    def _restore(self, entry: Any, state: dict[str, Any]) -> None:
+        """Continue from the recorded run, or for an entry that starts anew, from a later start of this instance."""
+        last_run_at = datetime.fromisoformat(state["last_run_at"])
+        # Celery 5.6 counts in the zone of the last run, and the recorded offset does not follow summer time.
+        if last_run_at.tzinfo and (zone := entry.default_now().tzinfo):
+            last_run_at = last_run_at.astimezone(zone)
+        if self._starts_anew(entry.name, state):
+            entry.last_run_at = max(entry.last_run_at, last_run_at, key=datetime.timestamp)
+        else:
+            entry.last_run_at, entry.total_run_count = last_run_at, state["total_run_count"]
+
+    def _starts_anew(self, name: str, state: dict[str, Any]) -> bool:
+        """Whether Celery's own scheduler would have forgotten the recorded run."""
+        is_default = name == "celery.backend_cleanup" and name not in self.app.conf.beat_schedule
+        has_other_zone = any(state.get(setting) not in (None, value) for setting, value in self._zone().items())
+        return is_default or has_other_zone or "removed" in state
+
+    def _mark_removed_entries(self) -> None:
+        """Their records stay, or a waiting instance with the earlier schedule could send their last runs again."""
+        scheduled = {self._keys(name)[0] for name in self.schedule}
+        for pair in self.kv.get_prefix(self._app_prefix + b"runs/"):
+            if pair.key not in scheduled and "removed" not in (state := json.loads(pair.value)):
+                self._write([pair.key], state | {"removed": True})
 
     def _acquire(self, name: bytes, *, shared: bool) -> Lock | None:
         """Wait WAIT_S for a lock. If another instance keeps it, say so once for each holder, and return None."""
@@ -151,12 +177,21 @@ class Scheduler(beat.Scheduler):
         state: dict[str, Any] | None = older if older is not None and "app" not in older else own
         return state
 
+    def _zone(self) -> dict[str, Any]:
+        timezone = self.app.conf.timezone
+        return {"timezone": str(timezone) if timezone else None, "enable_utc": self.app.conf.enable_utc}
+
+    def _state_of(self, entry: Any) -> dict[str, Any]:
+        runs = {"last_run_at": entry.last_run_at.isoformat(), "total_run_count": entry.total_run_count}
+        return {**runs, "app": self.app.main, **self._zone()}
+
     def _save(self, entry: Any) -> None:
+        self._write(self._keys(entry.name), self._state_of(entry))
+
+    def _write(self, keys: list[bytes], state: dict[str, Any]) -> None:
         assert self._lock is not None and self._older_lock is not None, "only the leader sends tasks"
-        last_run_at, app = entry.last_run_at.isoformat(), self.app.main
-        state = json.dumps({"last_run_at": last_run_at, "total_run_count": entry.total_run_count, "app": app})
         guarded = self._lock.guard(self._older_lock.guard())
-        guarded.txn().then(*(Put(key, state) for key in self._keys(entry.name))).commit()
+        guarded.txn().then(*(Put(key, json.dumps(state)) for key in keys)).commit()
 
     def _resign(self) -> None:
         locks, self._lock, self._older_lock = (self._older_lock, self._lock), None, None
