@@ -145,3 +145,22 @@ def test_a_revoked_task_does_not_run_after_a_rolling_restart(member, tmp_path):
     finally:
         for worker in workers:
             worker.stop()
+
+
+def test_events_are_not_collected_for_a_closed_channel(app):
+    from kombu import Queue
+
+    def bound():
+        with app.connection() as sender:
+            app.events.Receiver(sender).exchange(sender).declare()
+            return sorted(row[2] for row in sender.default_channel.get_table("celeryev"))
+
+    with app.connection() as worker:
+        for _ in range(2):  # the same queue can be bound again
+            channel = worker.channel()
+            events = app.events.Receiver(channel, node_id="gossip").queue
+            tasks = Queue("tasks", events.exchange, "#", auto_delete=True)
+            with channel.Consumer([events], no_ack=True), channel.Consumer([tasks]):
+                assert bound() == ["celeryev.gossip", "tasks"]
+            channel.close()
+            assert bound() == ["tasks"], "other workers may consume a queue of tasks"

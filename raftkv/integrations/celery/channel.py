@@ -100,6 +100,8 @@ class Channel(virtual.Channel):
         self._exchanges = connection.fanout_exchanges
         self._transient: set[str] = set()
         """Queues that end with this connection."""
+        self._subscriptions: set[tuple[str, str, str]] = set()
+        """The queue, exchange and routing key of the bindings that end with this channel, such as those of events."""
 
     @cached_property
     def puller(self) -> Puller:
@@ -308,6 +310,10 @@ class Channel(virtual.Channel):
         else:
             if not no_ack:
                 self.connection.receiver.keep_while_blocked()
+            elif queue in self._transient:
+                for exchange, routing_key, _ in self.state.queue_bindings(queue):
+                    if self.typeof(exchange).type == "topic":
+                        self._subscriptions.add((queue, exchange, routing_key))
             self.puller.consume(queue, no_ack)
             self._warn_of_older_messages(queue)
         if "celery.worker" in sys.modules:  # kombu is also used without Celery
@@ -341,6 +347,16 @@ class Channel(virtual.Channel):
         elif queue is not None and "puller" in self.__dict__:
             self.puller.cancel(queue)
             self.connection.refuse(queue)
+
+    def close(self) -> None:
+        transport = self.connection
+        super().close()
+        # A stopping worker closes the channel of its events, but keeps the connection until its last task has finished.
+        while self._subscriptions and "receiver" in transport.__dict__ and not transport.receiver.is_inherited:
+            queue, exchange, routing_key = self._subscriptions.pop()
+            if queue not in transport._callbacks:
+                transport.state.binding_delete(queue, exchange, routing_key)
+                transport.delete_with_lease(self._prefix(b"b", exchange, queue) + part(routing_key or ""))
 
     def _get(self, queue: str, timeout: float | None = None) -> dict[str, Any]:
         delivery = self.puller.get(queue)

@@ -1,5 +1,6 @@
 """The broker for Celery, as a transport of kombu. channel.py routes messages, and receiver.py takes them."""
 
+from contextlib import suppress
 from functools import cached_property, partial
 from queue import Empty
 from typing import Any, Final
@@ -10,6 +11,8 @@ from kombu.transport import virtual
 
 import raftkv
 from raftkv import errors
+from raftkv.client.kept_lease import WITHDRAW_S
+from raftkv.client.sansio.txn import Delete, Lease
 from raftkv.errors import LeaseNotFound, RaftKVError
 from raftkv.integrations.celery import full_cluster, hooks, task_retries
 from raftkv.integrations.celery.address import LEASE_TTL_S, find_broker, parse, without_password
@@ -141,6 +144,11 @@ class Transport(virtual.Transport):
                 channel.__dict__.pop("puller", None)
             self.inbox.take_all()  # discard the error which says that the old lease has ended
             full_cluster.put(self.kv, key, lease_id=self.receiver.lease_id)
+
+    def delete_with_lease(self, key: bytes) -> None:
+        """Undo `put_with_lease`, unless another connection has written the key since."""
+        with suppress(RaftKVError):  # the key also ends with this connection
+            self.kv.txn().if_(Lease(key) == self.receiver.lease_id).then(Delete(key)).commit(timeout=WITHDRAW_S)
 
     def send(self, write: Write, confirmed: bool) -> None:
         """Publish a message.
