@@ -13,7 +13,7 @@ import json
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Awaitable, Callable, Final, Iterable, Mapping, Sequence, TypeVar
+from typing import Any, Awaitable, Callable, Final, Iterable, Mapping, NamedTuple, Sequence, TypeVar
 
 from raftkv.client.process.clock import monotonic
 from raftkv.client.recipes.base.adapter import LeaseHandle
@@ -23,7 +23,8 @@ from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.jobs.fleet.loops import noting_full
 from raftkv.client.recipes.jobs.fleet.mirror import Mirror
-from raftkv.client.recipes.jobs.placement.pool_order import Answers, demand_of
+from raftkv.client.recipes.jobs.model.tenants import tenant_from
+from raftkv.client.recipes.jobs.placement.pool_order import Answer, AnswerState, binds_users, demand_of
 from raftkv.client.recipes.jobs.placement.records import GrantRecord, Kind, request_id
 from raftkv.client.recipes.jobs.storage.keys import FleetKeys
 from raftkv.client.recipes.pool import AsyncGrant, AsyncPool, Granted, PoolInfo
@@ -58,25 +59,25 @@ async def share_lease(kv: ClientOperations, lease_id: int, ttl: float) -> LeaseH
     return await LeaseHandle.enter(kv, kv.lease(ttl, shared_id=lease_id), "the grant of a job")
 
 
-async def restart_run_limit(kv: ClientOperations, grant: GrantRecord) -> bool:
+async def begin_using(kv: ClientOperations, grant: GrantRecord) -> str | None:
     """Restart the pool's `max_run`, because a grant can wait long for a machine.
 
-    Returns False if the grant has ended.
+    Returns the tenant of the grant, or None if the grant has ended.
     """
     name = request_id(grant.lease)
     entry = await kv.get_kv(grant_key(name))
     if entry is None or entry.create_revision != grant.token:
-        return False
+        return None
     record = json.loads(entry.value)
     if record["max_run_ms"]:
         options = {"class": record["class"], "restart": True}
         try:
             await kv._write(pool_requests.ask(name, grant.lease, record["demand"], options), None)
         except PoolRequestNotFound:
-            return False
+            return None
         except Unsupported:  # with members before 0.3.2, `max_run` counts from the grant
             pass
-    return True
+    return str(record["tenant"])
 
 
 async def revoke(kv: ClientOperations, lease_id: int) -> None:
@@ -109,6 +110,8 @@ class Request:
     lease: int
     is_recorded: bool = False
     """Whether the mirror has seen the request's key."""
+    is_probe: bool = False
+    """Whether the request only serves to learn the tenant of its kind."""
     task: "asyncio.Task[None] | None" = None
     avoid: Sequence[str] = ()
     token: Revision = 0
@@ -123,6 +126,11 @@ class Request:
     @property
     def grant(self) -> GrantRecord:
         return GrantRecord(self.kind_id, self.lease, self.token)
+
+
+class _Refusal(NamedTuple):
+    reason: str
+    at: float
 
 
 class Requests:
@@ -145,19 +153,43 @@ class Requests:
         """The requests by lease, oldest first."""
         self._withdrawn: set[int] = set()
         """The leases of the withdrawn requests whose keys the mirror may still have."""
-        self._refused_at: dict[str, float] = {}
-        self.refusals: dict[str, str] = {}
-        """Why the last request of a kind was refused, by the id of the kind."""
-        self._tenants: dict[tuple[str, str], str] = {}
+        self._refusals: dict[str, _Refusal] = {}
+        """The kinds whose last request was refused, by id."""
+        self._chosen: dict[tuple[str, str], str] = {}
+        """The tenant that the pool has last chosen, by the tenant that a job names and its submitter."""
         self._delayed: set[str] = set()
+        """The tenants whose last request had to wait."""
 
     @property
-    def answers(self) -> Answers:
-        newest_first = (
-            one for one in reversed(self._requests.values()) if one.reason and not (one.token or one.is_over)
-        )
-        waiting = {one.kind_id: one.reason in PASSED_OVER for one in newest_first}  # so the oldest one counts
-        return Answers(self._tenants, waiting, self.refusals, self._delayed)
+    def refusals(self) -> dict[str, str]:
+        """Why the last request of a kind was refused, by the id of the kind."""
+        return {kind_id: refusal.reason for kind_id, refusal in self._refusals.items()}
+
+    def answers(self, kinds: Iterable[Kind], pool: PoolInfo) -> dict[Kind, Answer]:
+        """What the pool has answered for each of these kinds."""
+        waiting = [one for one in self._requests.values() if one.reason and not (one.token or one.is_over)]
+        reasons = {one.kind_id: one.reason for one in reversed(waiting)}  # the oldest request of a kind counts
+        answers = {}
+        for kind in kinds:
+            kind_id, tenant = kind.id, self._tenant_of(kind)
+            if kind_id in self._refusals:
+                state = AnswerState.REFUSED
+            elif self._is_tenant_unknown(kind, pool):
+                state = AnswerState.TENANT_UNKNOWN
+            elif kind_id in reasons:
+                state = AnswerState.PASSED_OVER if reasons[kind_id] in PASSED_OVER else AnswerState.WAITING
+            else:
+                state = AnswerState.DELAYED if tenant in self._delayed else AnswerState.OPEN
+            answers[kind] = Answer(state, tenant)
+        return answers
+
+    def _tenant_of(self, kind: Kind) -> str:
+        return tenant_from(kind.tenant, self._chosen.get((kind.tenant, kind.submitter), ""), kind.submitter)
+
+    def _is_tenant_unknown(self, kind: Kind, pool: PoolInfo) -> bool:
+        """Whether the pool has yet to choose the tenant of this kind, or to accept the one that it names."""
+        is_new = bool(kind.submitter) and (kind.tenant, kind.submitter) not in self._chosen
+        return is_new and binds_users(pool) and bool(demand_of(kind, pool))
 
     def follow(self, mirror: Mirror) -> None:
         """Take over the requests of earlier placers, and forget those with which jobs have started."""
@@ -190,15 +222,15 @@ class Requests:
     def refuse(self, request: Request, reason: str) -> None:
         """Give up a request, and make no other request of its kind for a while."""
         request.is_over = True
-        self.refusals[request.kind_id], self._refused_at[request.kind_id] = reason, monotonic()
+        self._refusals[request.kind_id] = _Refusal(reason, monotonic())
 
     async def adjust(
         self, wanted: Mapping[Kind, int], avoid: Mapping[Kind, Sequence[str]], pool: PoolInfo, *, withdraws: bool
     ) -> None:
         """Make requests until each kind has as many as wanted. With `withdraws`, also withdraw the surplus requests."""
         present, ids = self.by_kind(), {kind: kind.id for kind, count in wanted.items() if count}
-        for kind_id in self.refusals.keys() - ids.values():
-            del self.refusals[kind_id], self._refused_at[kind_id]
+        for kind_id in self._refusals.keys() - ids.values():
+            del self._refusals[kind_id]
         # Alternate between the kinds, because a pool with room grants requests in the order in which they arrive.
         for number in range(max(wanted.values(), default=0)):
             for kind, kind_id in ids.items():
@@ -207,9 +239,9 @@ class Requests:
                     continue
                 if number >= len(own):
                     # After a refusal, only one request probes whether the cause is gone.
-                    if kind_id in self.refusals and (own or monotonic() < self._refused_at[kind_id] + REFUSED_S):
+                    if kind_id in self._refusals and (own or monotonic() < self._refusals[kind_id].at + REFUSED_S):
                         continue
-                    own.append(Request(kind_id, draw_lease_id()))
+                    own.append(Request(kind_id, draw_lease_id(), is_probe=self._is_tenant_unknown(kind, pool)))
                     self._requests[own[-1].lease] = own[-1]
                 self._ask(own[number], kind, avoid.get(kind, ()), pool)
         if withdraws:
@@ -254,7 +286,7 @@ class Requests:
         A waiting request is sent again if the machines to avoid have changed, and keeps its place in the pool.
         """
         if request.task is not None:
-            if request.token or request.avoid == avoid:
+            if request.token or request.is_probe or request.avoid == avoid:
                 return
             request.task.cancel()
         request.avoid = avoid
@@ -274,7 +306,10 @@ class Requests:
                 await self._repeated(what, record.commit)
             token, machines = await self._repeated(what, partial(self._send, request, kind, pool, lease))
             self._on_accepted(request)
-            (self._delayed.discard if token else self._delayed.add)(kind.owner)
+            if request.is_probe:
+                await self._end_probe(request, kind, what)
+                return
+            (self._delayed.discard if token else self._delayed.add)(self._tenant_of(kind))
             if not token or kind.submitter:
                 explaining = asyncio.create_task(self._explain(request, kind))
             if not token:
@@ -297,6 +332,19 @@ class Requests:
             if lease is not None:
                 await lease.end()
 
+    async def _end_probe(self, request: Request, kind: Kind, what: str) -> None:
+        """Read the tenant of a request that was made to learn it, and end the request.
+
+        Its job has not competed as a job of that tenant. With the grant, it would overtake all jobs that wait for room.
+        """
+        with suppress(PoolRequestNotFound):  # the next request tries again
+            found = await self._repeated(what, partial(self._pool.explain, request_id(request.lease)))
+            try:
+                await self._repeated(what, partial(revoke, self._kv, request.lease))
+            finally:  # the placer cancels this task if it sees the end of the request first
+                self._chosen[kind.tenant, kind.submitter] = found.tenant
+        request.is_over = True
+
     async def _repeated(self, what: str, step: Callable[[], Awaitable[T]]) -> T:
         """Repeat a step of a request through outages, and record it if the cluster is full."""
 
@@ -311,7 +359,9 @@ class Requests:
         while True:
             with suppress(RaftKVError):  # `_hold` notices if the request has ended
                 found = await self._pool.explain(request_id(request.lease))
-                self._tenants[kind.tenant, kind.submitter] = found.tenant
+                if self._chosen.get((kind.tenant, kind.submitter)) != found.tenant:
+                    self._chosen[kind.tenant, kind.submitter] = found.tenant
+                    self._changed.set()
                 if found.token:
                     return
                 if request.reason != found.reason:
@@ -332,6 +382,5 @@ class Requests:
         return await ask(options | {"tenant": kind.owner})
 
     def _on_accepted(self, request: Request) -> None:
-        if self.refusals.pop(request.kind_id, None) is not None:
-            del self._refused_at[request.kind_id]
+        if self._refusals.pop(request.kind_id, None) is not None:
             self._changed.set()

@@ -7,7 +7,7 @@ read in pieces, in the order of the queue, so that its first jobs start while th
 import asyncio
 from bisect import bisect_left, insort
 from itertools import islice
-from typing import Final, Iterator, NamedTuple, TypeVar
+from typing import Final, Iterable, Iterator, NamedTuple, TypeVar
 
 from raftkv.client.recipes.base.paging import pages, ranges_of, read
 from raftkv.client.recipes.jobs.model.job import QUEUED, as_id, is_queue_name
@@ -102,6 +102,10 @@ class Mirror:
 
     def is_queued(self, job_id: str) -> bool:
         return job_id in self._entries
+
+    def kinds_of(self, job_ids: Iterable[str]) -> dict[str, Kind]:
+        """The kinds of those of these jobs that are queued, by id."""
+        return {job_id: self._jobs[job_id].kind for job_id in job_ids if job_id in self._jobs}
 
     def offered(self) -> Iterator[tuple[bytes, int, str]]:
         """Yield the key of each offer, the presence of its machine, and the id of its job."""

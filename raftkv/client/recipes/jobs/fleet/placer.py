@@ -26,11 +26,10 @@ from raftkv.client.recipes.jobs.placement.plan import Candidate, Fleet, Placemen
 from raftkv.client.recipes.jobs.placement.pool_order import (
     PoolOrder,
     demand_of,
-    is_kept,
     kept_precedence,
     precedence_in_pool,
 )
-from raftkv.client.recipes.jobs.placement.records import GrantRecord, Kind, Precedence, pack, unpack_offer
+from raftkv.client.recipes.jobs.placement.records import Kind, Offer, pack, unpack_offer
 from raftkv.client.recipes.jobs.storage.keys import LAST_UPKEEP_KEY, FleetKeys
 from raftkv.client.recipes.pool import AsyncPool, PoolInfo, PoolRequest
 from raftkv.client.sansio.txn import CreateRevision, Delete, Get, Operation, Put, missing
@@ -157,7 +156,7 @@ class _Placer:
         else:
             pool, requests = self._pool, self._requests
             requests.follow(mirror)
-            order = PoolOrder(fleet, pool, granted, requests.answers, mirror.revision)
+            order = PoolOrder(fleet, pool, granted, requests.answers(mirror.by_kind, pool), mirror.revision)
             placements, wanted = self._plan_with_pool(fleet, offered, pool, requests, order)
             avoid = {kind: _avoided(fleet, kind, pool) for kind in wanted}
             planned_s = monotonic() - began_s
@@ -194,17 +193,14 @@ class _Placer:
         """Make a plan. Also returns how many requests each kind should have."""
         mirror, now = self._mirror, monotonic()
         present = requests.by_kind()
-        stored = filter(None, map(unpack_offer, mirror.offers.values()))
-        kept = {offer.job_id: offer.precedence for offer in stored if is_kept(offer.precedence)}
-        wanted: Counter[Kind] = Counter()
-        candidates = {}
-        without_room: dict[GrantRecord, tuple[Kind, Request]] = {}
+        granted: dict[Kind, list[Request]] = {}
         for kind in mirror.by_kind:
             own = _usable(fleet, kind, requests, present.get(kind.id, ())) if present else []
-            own = own[: len([*islice(mirror.startable(kind), len(own))])]
-            candidates[kind] = self._pool_candidates(kind, pool, own, kept)
-            without_room |= {request.grant: (kind, request) for request in own}
-            wanted[kind] += len(own)
+            granted[kind] = own[: len([*islice(mirror.startable(kind), len(own))])]
+        wanted = Counter({kind: len(own) for kind, own in granted.items()})
+        without_room = {request.grant: (kind, request) for kind, own in granted.items() for request in own}
+        kept = self._kept_since(pool, granted, order)
+        candidates = {kind: self._pool_candidates(kind, pool, own, kept) for kind, own in granted.items()}
         placements = plan(fleet, candidates, offered, order)
 
         asking: Counter[Kind] = Counter()
@@ -232,6 +228,23 @@ class _Placer:
                 wanted[kind] -= 1
         return placements, +wanted
 
+    def _kept_since(
+        self, pool: PoolInfo, granted: Mapping[Kind, Sequence[Request]], order: PoolOrder
+    ) -> dict[str, Revision]:
+        """Since when jobs keep their precedence, by their ids. The stored offers are the only record of that."""
+        mirror = self._mirror
+        offers: dict[int, list[Offer]] = {}
+        for key, presence, _ in mirror.offered():
+            if (offer := unpack_offer(mirror.offers[key])) is not None:
+                offers.setdefault(presence, []).append(offer)
+        firsts = {
+            kind: job
+            for kind, own in granted.items()
+            for job in islice(self._pool_candidates(kind, pool, own, {}), len(own), len(own) + 1)
+        }
+        kinds = mirror.kinds_of(offer.job_id for each in offers.values() for offer in each)
+        return order.kept_since(firsts, kinds, offers)
+
     async def _read_pool(self) -> None:
         if self._requests is None or monotonic() < self._pool_read_at + POOL_READ_S:
             return
@@ -251,18 +264,19 @@ class _Placer:
         return (Candidate(job.precedence, job.id) for job in self._mirror.startable(kind))
 
     def _pool_candidates(
-        self, kind: Kind, pool: PoolInfo, granted: Sequence[Request], kept: Mapping[str, Precedence]
+        self, kind: Kind, pool: PoolInfo, granted: Sequence[Request], kept: Mapping[str, Revision]
     ) -> Iterator[Candidate]:
         """The first jobs of a kind get the granted requests."""
         jobs, needs_grant = self._mirror.startable(kind), bool(demand_of(kind, pool))
         for request, job in zip(granted, jobs, strict=False):
-            precedence = kept.get(job.id) or kept_precedence(
-                precedence_in_pool(job.precedence, kind, pool), request.token
-            )
+            since = kept.get(job.id, request.token)
+            precedence = kept_precedence(precedence_in_pool(job.precedence, kind, pool), since)
             yield Candidate(precedence, job.id, request.grant, request.machine)
         for number, job in enumerate(jobs):
+            precedence = precedence_in_pool(job.precedence, kind, pool)
             # A job that is no longer the first of its kind has lost the precedence that it kept.
-            precedence = (not number and kept.get(job.id)) or precedence_in_pool(job.precedence, kind, pool)
+            if not number and job.id in kept:
+                precedence = kept_precedence(precedence, kept[job.id])
             yield Candidate(precedence, job.id, awaits_grant=needs_grant)
 
     async def _write(self, placements: Iterable[Placement], refusals: Mapping[str, str]) -> None:

@@ -12,7 +12,7 @@ from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.block import free_eventually
 from raftkv.client.recipes.base.outages import Expiring
 from raftkv.client.recipes.base.paging import ranges_of
-from raftkv.client.recipes.jobs.fleet.grants import restart_run_limit, revoke, share_lease
+from raftkv.client.recipes.jobs.fleet.grants import begin_using, revoke, share_lease
 from raftkv.client.recipes.jobs.fleet.loops import side_by_side
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
 from raftkv.client.recipes.jobs.model.job import QUEUED
@@ -152,9 +152,12 @@ class Start:
                 self.has_joined = await self._joiner.add_claim(job, claims, key, lease, *conditions, also=[rank])
                 return
             at_start.append(rank)
-        if grant is not None and not await restart_run_limit(self._kv, grant):
+        tenant = "" if grant is None else await begin_using(self._kv, grant)
+        if tenant is None:
             return
-        self.job = await starter.start(job, claims, lease, *conditions, key=key, also=at_start, amounts=offer.amounts)
+        self.job = await starter.start(
+            job, claims, lease, *conditions, key=key, also=at_start, amounts=offer.amounts, tenant=tenant
+        )
         self._started_at = 0 if self.job is None else self.job.attempt.job.revision
 
     async def settle(self, *, stays: bool) -> None:

@@ -128,7 +128,8 @@ class Job:
         owners: The names of the workers that run it now, at most 100. Not to be confused with `owner`.
         history: The latest state changes, oldest first. Each has `state`, `who`, `when` and `attempt`, and may have
             `note`, `user`, and `lost` with the machines whose workers were lost. Without users, the first one has the
-            local `account` of a submitter on the command line.
+            local `account` of a submitter on the command line. A start has `tenant` if a pool has counted the attempt
+            for another tenant than `owner`.
         order: The job's sequence number in the order of submission.
         revision: The revision of the job's last change.
         pause: The older name of `retry_delay`.

@@ -28,6 +28,11 @@ def tenant_of(job: Job) -> str:
     return tenant_from(job.tenant, chosen if isinstance(chosen, str) else "", job.submitter)
 
 
+def chosen_field(job: Job, chosen: str) -> dict[str, str]:
+    """What the history entry of a start records of the tenant that the pool has chosen."""
+    return {} if chosen in ("", job.owner) else {CHOSEN_TENANT: chosen}
+
+
 def expected_tenant(named: str, submitter: str, roles: Iterable[str], settings: Mapping[str, Any]) -> str:
     """The tenant that a job will have in a pool with these settings, for a caller that knows the submitter's roles."""
     weights, share = settings.get("tenant_weights", {}), settings.get("share", False)

@@ -6,7 +6,7 @@ compete for room in the order in which the pool would grant them:
 
 1. Jobs go by the weight of their class, then by their tenant's share of a pool with `share`, and then as they do
    without a pool.
-2. The jobs of one owner and class that compete for the same resources form a *line*. The first job of each line
+2. The jobs of one tenant and class that compete for the same resources form a *line*. The first job of each line
    always gets a reservation.
 3. A job can *keep its precedence*: it then comes before all shares of its class. Otherwise the jobs whose end it waits
    for would lower the shares of their tenants, who would take the room back. Such jobs go by when they began to
@@ -15,30 +15,35 @@ compete for room in the order in which the pool would grant them:
    - The first job of a line keeps it once room is idle for it, once it waits for something that shares do not measure,
      or once its tenant holds nothing.
    - The first job of a line does not begin to keep it if it could then take the room that is reserved for an earlier
-     job of the same owner and class.
-4. While the pool lets a job wait, the later jobs of its line get no offer. A job that a quota stops, or that the pool
+     job of the same tenant and class.
+4. A kept precedence holds against other tenants, not against the tenant's own priorities. A job loses it to a job of
+   its tenant and class that has a higher priority and needs its machines. Within a line, that job takes it over.
+5. While the pool lets a job wait, the later jobs of its line get no offer. A job that a quota stops, or that the pool
    passes over for another reason, takes no room either, unless it keeps its precedence.
 """
 
 import math
 from collections import Counter, defaultdict
 from copy import deepcopy
+from enum import Enum, auto
 from heapq import heappop, heappush
-from typing import Final, Mapping, NamedTuple, Sequence
+from typing import Final, Iterator, Mapping, NamedTuple, Sequence
 
-from raftkv.client.recipes.jobs.placement.amounts import fits, used_by
+from raftkv.client.recipes.jobs.placement.amounts import fits, used_by, without
 from raftkv.client.recipes.jobs.placement.plan import Candidate, Fleet, Head, JobOrder, Placement
-from raftkv.client.recipes.jobs.placement.records import PRECEDENCE_START, Kind, Precedence
+from raftkv.client.recipes.jobs.placement.records import PRECEDENCE_START, Kind, Offer, Precedence
 from raftkv.client.recipes.pool import PoolInfo, PoolRequest
 from raftkv.common.units import Revision
+from raftkv.wire.pool_tenants import dominant_share, exceeded_resource, quota_left, quota_of, weight_of
 
 JOBS: Final = "jobs"
 """Each job takes one unit of this resource, if the pool has it."""
 ASKING_MAX: Final = 16
-"""The most jobs of a line that ask at once. Only one asks after the pool has let a request of their owner wait."""
+"""The most jobs of a line that ask at once. Only one asks after the pool has let a request of their tenant wait."""
 KEPT: Final = -1
 """What a job that keeps its precedence has in place of a share."""
 SHARE_SCALE: Final = 10**9
+"""The scale of the shares in precedences, which machines compare between the placers of all versions."""
 
 
 def demand_of(kind: Kind, pool: PoolInfo) -> dict[str, int]:
@@ -64,17 +69,51 @@ def is_kept(precedence: Precedence) -> bool:
     return len(precedence) > 2 and precedence[0] == PRECEDENCE_START and precedence[2] == KEPT
 
 
-class Answers(NamedTuple):
-    """What the pool has answered to the requests of a queue."""
+def _priority(precedence: Precedence) -> int:
+    """The priority of a job, given its precedence in a pool."""
+    return -precedence[4 if is_kept(precedence) else 3]
 
-    tenants: Mapping[tuple[str, str], str]
-    """The tenant that the pool has chosen, by the tenant and the submitter of a job."""
-    waiting: Mapping[str, bool]
-    """The ids of the kinds that have a waiting request, and whether the pool passes over that request."""
-    refused: Mapping[str, str]
-    """The ids of the kinds whose requests the pool refuses, and why."""
-    delayed: set[str]
-    """The owners whose last request had to wait."""
+
+def binds_users(pool: PoolInfo) -> bool:
+    """Whether the pool may choose another tenant for a user than the user's name."""
+    return bool(pool.settings["quotas"] or (pool.settings.get("share") and pool.settings.get("tenant_weights")))
+
+
+class AnswerState(Enum):
+    """What the pool has last answered for a kind, and what follows for its jobs."""
+
+    TENANT_UNKNOWN = auto()
+    """The pool has not said yet for which tenant the submitter counts. One request finds that out."""
+    OPEN = auto()
+    """No request waits. The jobs that have room ask together."""
+    DELAYED = auto()
+    """No request waits, but the tenant's last one had to. The jobs ask one at a time."""
+    WAITING = auto()
+    """A request waits for the pool's capacity. Its job keeps its room."""
+    PASSED_OVER = auto()
+    """A request waits without blocking other tenants, as for a quota. It stays even if its job has no room."""
+    REFUSED = auto()
+    """The pool has refused the last request. The jobs take no room until it accepts one."""
+
+
+class Answer(NamedTuple):
+    """The state of a kind in the pool, and the tenant of its jobs (model/tenants.py)."""
+
+    state: AnswerState
+    tenant: str
+
+    @property
+    def waits(self) -> bool:
+        return self.state in (AnswerState.WAITING, AnswerState.PASSED_OVER)
+
+
+class _Line(NamedTuple):
+    """What the jobs of a line have in common. `groups` are the groups of machines that are large enough for them."""
+
+    tenant: str
+    priority_class: str
+    resources: frozenset[str]
+    groups: tuple[int, ...]
 
 
 class PoolOrder(JobOrder):
@@ -83,7 +122,12 @@ class PoolOrder(JobOrder):
     reserving_kinds_max = ASKING_MAX  # a reservation is the slowest step of a plan, and each line has one anyway
 
     def __init__(
-        self, fleet: Fleet, pool: PoolInfo, granted: Sequence[PoolRequest], answers: Answers, revision: Revision
+        self,
+        fleet: Fleet,
+        pool: PoolInfo,
+        granted: Sequence[PoolRequest],
+        answers: Mapping[Kind, Answer],
+        revision: Revision,
     ) -> None:
         self._fleet = fleet
         self._pool = pool
@@ -95,24 +139,83 @@ class PoolOrder(JobOrder):
             self._granted[grant.tenant].update(demand := grant.demand.get(pool.name, {}))
             squares.update({name: amount**2 for name, amount in demand.items()})
         in_use = sum(self._granted.values(), Counter[str]())
-        self._half_job = {name: squares[name] / amount / 2 for name, amount in in_use.items()}
-        """Half the mean size of the running jobs, weighted by size: a large job also raises a share for longer."""
+        self._half_job = {name: SHARE_SCALE * squares[name] // (2 * amount) for name, amount in in_use.items()}
+        """Half the mean size of the running jobs, times SHARE_SCALE.
+
+        The mean is weighted by size, because a large job also raises a share for longer.
+        """
         self._held = deepcopy(self._granted)
         """What each tenant was granted, and what its jobs in this plan take."""
         # Each tenant has a heap, because its share rises during the plan. Jobs with a kept precedence are under None.
         self._heaps: dict[str | None, list[Head]] = {}
-        self._lines: dict[Kind, object] = {}
-        self._reserving: set[object] = set()
+        self._lines: dict[Kind, _Line] = {}
+        self._firsts: defaultdict[tuple[str, str], list[tuple[Kind, Candidate]]] = defaultdict(list)
+        """By tenant and class: the first job without a grant of each kind, in order of priority and age."""
+        self._reserving: set[_Line] = set()
         self._reserved_unkept: defaultdict[tuple[str, str], set[int]] = defaultdict(set)
-        """By owner and class: the machines that reserve room for jobs which do not keep their precedence."""
-        self._closed: set[object] = set()
-        self._asking: Counter[object] = Counter()
+        """By tenant and class: the machines that reserve room for jobs which do not keep their precedence."""
+        self._closed: dict[_Line, Kind] = {}
+        """The lines whose later jobs get no offer, and the kind that they wait behind."""
+        self._asking: Counter[_Line] = Counter()
         self._is_settled = True
         """False once a job is about to ask or start. A later job must not take its room by keeping its precedence."""
         self.asking_without_room: set[Kind] = set()
-        """The kinds that keep one request although they have no room, because the pool refuses or passes over it."""
+        """The kinds that keep one request even if they have no room: see AnswerState."""
         self.notes: dict[str, str] = {}
         """Why a kind has neither an offer nor a request, by its id."""
+
+    def kept_since(
+        self, firsts: Mapping[Kind, Candidate], kinds: Mapping[str, Kind], offers: Mapping[int, Sequence[Offer]]
+    ) -> dict[str, Revision]:
+        """Since when jobs keep their precedence after rule 4, by their ids. Call this before the plan.
+
+        `firsts` has the first job without a grant of each kind. `offers` are the stored offers by machine, and `kinds`
+        has the kinds of their jobs, if those are still queued.
+        """
+        for kind, job in sorted(firsts.items(), key=lambda item: item[1].precedence):
+            self._firsts[self._tenant_of(kind), kind.priority_class].append((kind, job))
+        kept = {one.job_id: one for each in offers.values() for one in each if is_kept(one.precedence)}
+        since: dict[str, Revision] = {}
+        for job_id, offer in sorted(kept.items(), key=lambda item: item[1].precedence):
+            if job_id not in kinds:
+                continue
+            kind, first = kinds[job_id], firsts.get(kinds[job_id])
+            # The priority may have been changed since the offer was written.
+            precedence = first.precedence if first and first.job_id == job_id else offer.precedence
+            rivals = () if offer.grant else self._outranking(kind, precedence)
+            # A job that can start elsewhere must not cost a large job the room that it has collected.
+            rival = next((one for one in rivals if not self._starts_beside(*one, offers)), None)
+            if rival is None:
+                since.setdefault(job_id, offer.precedence[3])
+            elif self._line_of(rival[0]) == self._line_of(kind):
+                since.setdefault(rival[1].job_id, offer.precedence[3])
+        return since
+
+    def _outranking(self, kind: Kind, precedence: Precedence) -> Iterator[tuple[Kind, Candidate]]:
+        """The jobs of the same tenant and class that have a higher priority, and could use this job's machines."""
+        line = self._line_of(kind)
+        for other, job in self._firsts[line.tenant, line.priority_class]:
+            if _priority(job.precedence) <= _priority(precedence):
+                return
+            if set(line.groups).isdisjoint(self._fleet.groups_for(other)):
+                continue
+            # A job that waits for its quota is no rival of a job that needs no quota.
+            if job.awaits_grant and (self._asks_at_once(other) or (not line.resources and self._is_over_quota(other))):
+                continue
+            able = set(self._fleet.able(other))
+            if len(able) >= other.workers and not able.isdisjoint(self._fleet.able(kind)):
+                yield other, job
+
+    def _starts_beside(self, kind: Kind, job: Candidate, offers: Mapping[int, Sequence[Offer]]) -> bool:
+        """Whether a job has room that is offered to no other job, and the pool is not known to stop it."""
+        if self._answers[kind].waits or self._is_over_quota(kind):
+            return False
+        amounts, count = used_by(dict(kind.resources)), 0
+        for lease in self._fleet.able(kind):
+            record = self._fleet.machines[lease]
+            taken = [one.amounts for one in offers.get(lease, ()) if one.job_id != job.job_id]
+            count += fits(amounts, without(record.free, [*taken, *(each for _, each in record.promised)]))
+        return count >= kind.workers
 
     def push(self, head: Head) -> None:
         job, _, kind, _ = head
@@ -133,51 +236,56 @@ class PoolOrder(JobOrder):
 
     def _competes(self, kind: Kind, job: Candidate) -> bool:
         """Whether a job that needs a grant may take room."""
-        line, user = self._line_of(kind), (kind.tenant, kind.submitter)
+        line, answer = self._line_of(kind), self._answers[kind]
         if self._asks_at_once(kind):
             self.asking_without_room.add(kind)
             return False
-        if line in self._closed:
+        if (first := self._closed.get(line)) is not None:
+            # reason.py finds the earlier jobs of the same owner, but cannot know which users are one tenant.
+            if first.owner != kind.owner and (self._answers[first].waits or first.id in self.notes):
+                self.notes[kind.id] = "it waits behind another job of its tenant"
             return False
-        if kind.submitter and self._pool.settings["quotas"] and user not in self._answers.tenants:
-            self._closed.add(line)
-            self.asking_without_room.add(kind)  # only the pool knows whose quota counts for this user
-            return False
-        if kind.id not in self._answers.waiting and not is_kept(job.precedence) and self._is_stopped_by_quota(kind):
-            self._closed.add(line)
-            self.notes[kind.id] = "it would exceed the quota of its tenant"
-            return False
-        if (is_passed_over := self._answers.waiting.get(kind.id)) is not None:
-            self._closed.add(line)
-        if is_passed_over:
-            self.asking_without_room.add(kind)
-        return not is_passed_over or is_kept(job.precedence)
+        match answer.state:
+            case AnswerState.TENANT_UNKNOWN:
+                self.asking_without_room.add(kind)
+                takes_room = True  # otherwise the user whose answer arrives first would get the room
+            case AnswerState.WAITING:
+                takes_room = True
+            case AnswerState.PASSED_OVER:
+                self.asking_without_room.add(kind)
+                takes_room = is_kept(job.precedence)
+            case _:
+                if is_kept(job.precedence) or not self._is_stopped_by_quota(kind):
+                    return True
+                self.notes[kind.id] = "it would exceed the quota of its tenant"
+                takes_room = False
+        self._closed[line] = kind
+        return takes_room
 
     def _asks_at_once(self, kind: Kind) -> bool:
         """Whether the pool may refuse this kind. It then asks before it takes room, and its owner learns why."""
-        settings = self._pool.settings
+        settings, state, demand = self._pool.settings, self._answers[kind].state, demand_of(kind, self._pool)
         return bool(
-            kind.id in self._answers.refused
+            state is AnswerState.REFUSED
             or (kind.priority_class and kind.priority_class not in settings["classes"])
             or (kind.workers > 1 and settings.get("machines"))
-            or self._exceeds(kind, self._pool.capacity, {})
-            or self._exceeds(kind, self._quota_of(kind), {})
+            or exceeded_resource(self._pool.capacity, demand)
+            or (state is not AnswerState.TENANT_UNKNOWN and exceeded_resource(self._quota_of(kind), demand))
         )
 
     def _is_stopped_by_quota(self, kind: Kind) -> bool:
         """Whether a job is over its quota and has no room. With room it asks, and the pool has the last word."""
-        if not self._exceeds(kind, self._quota_of(kind), self._granted[self._tenant_of(kind)]):
+        if not self._is_over_quota(kind):
             return False
         amounts = used_by(dict(kind.resources))
         return sum(fits(amounts, self._fleet.machines[lease].free) for lease in self._fleet.able(kind)) < kind.workers
 
-    def _quota_of(self, kind: Kind) -> Mapping[str, int]:
-        quotas: Mapping[str, Mapping[str, int]] = self._pool.settings["quotas"]
-        return quotas.get(self._tenant_of(kind), quotas.get("*", {}))
+    def _is_over_quota(self, kind: Kind) -> bool:
+        left = quota_left(self._quota_of(kind), self._granted[self._tenant_of(kind)])
+        return exceeded_resource(left, demand_of(kind, self._pool)) is not None
 
-    def _exceeds(self, kind: Kind, limits: Mapping[str, int], held: Mapping[str, int]) -> bool:
-        demand = demand_of(kind, self._pool)
-        return any(held.get(name, 0) + demand[name] > limit for name, limit in limits.items() if name in demand)
+    def _quota_of(self, kind: Kind) -> Mapping[str, int]:
+        return quota_of(self._pool.settings["quotas"], self._tenant_of(kind))
 
     def must_reserve(self, kind: Kind, job: Candidate) -> bool:
         return job.grant is not None or self._line_of(kind) not in self._reserving
@@ -187,33 +295,36 @@ class PoolOrder(JobOrder):
         if offer.grant is not None:
             self._is_settled = False
             return placement
-        demand = demand_of(kind, self._pool)
+        demand, answer = demand_of(kind, self._pool), self._answers[kind]
         # A reservation counts in the share, or the later jobs of its tenant could use up the share that it waits for.
         # A job that keeps its precedence waits for no share. Counting it would put the later jobs of this queue behind
         # the tenant's younger jobs in other queues, whose placers do not count it.
         if placement.fits_now or not is_kept(offer.precedence):
-            self._held[self._tenant_of(kind)].update(demand)
+            self._held[answer.tenant].update(demand)
         if placement.fits_now:
             self._asking[line] += offer.awaits_grant
-            if self._asking[line] >= (1 if kind.owner in self._answers.delayed else ASKING_MAX):
-                self._closed.add(line)
-            keeps_precedence = kind.id in self._answers.waiting
+            if self._asking[line] >= (1 if answer.state is AnswerState.DELAYED else ASKING_MAX):
+                self._closed.setdefault(line, kind)
+            keeps_precedence = answer.waits
             self._is_settled &= keeps_precedence
         else:
             keeps_precedence = line not in self._reserving and self._keeps_precedence(placement, demand)
             self._reserving.add(line)
-        if keeps_precedence and self._is_settled and not is_kept(offer.precedence):
+        begins_to_keep = keeps_precedence and self._is_settled and not is_kept(offer.precedence)
+        if begins_to_keep and not any(self._outranking(kind, offer.precedence)):
             return placement._replace(
                 offer=offer._replace(precedence=kept_precedence(offer.precedence, self._revision))
             )
         if not placement.fits_now and not is_kept(offer.precedence):
-            self._reserved_unkept[kind.owner, kind.priority_class].update(placement.machines)
+            self._reserved_unkept[self._tenant_of(kind), kind.priority_class].update(placement.machines)
         return placement
 
     def _keeps_precedence(self, placement: Placement, demand: Mapping[str, int]) -> bool:
         """Rule 3, for the first job of a line."""
         kind = placement.kind
-        reserved = self._reserved_unkept[kind.owner, kind.priority_class]
+        if self._answers[kind].state is AnswerState.TENANT_UNKNOWN:
+            return False  # each user of a team would keep a machine
+        reserved = self._reserved_unkept[self._tenant_of(kind), kind.priority_class]
         if reserved and not reserved.isdisjoint(self._fleet.able(kind)):
             return False
         if not self._pool.settings.get("share"):
@@ -229,21 +340,18 @@ class PoolOrder(JobOrder):
         precedence = self._heaps[tenant][0][0].precedence
         if tenant is None or not self._pool.settings.get("share"):
             return precedence
-        weights, capacity = self._pool.settings.get("tenant_weights", {}), self._pool.capacity
+        weight = weight_of(self._pool.settings.get("tenant_weights", {}), tenant)
         # A tenant's share is lowest when it gets its next job, by half a job on average. Without that half, the tenants
         # with small weights would get too much. A tenant that holds nothing still comes first.
-        parts = (
-            int(SHARE_SCALE * (held + self._half_job.get(name, 0)) / capacity[name])
-            for name, held in self._held[tenant].items()
-            if capacity.get(name)
-        )
-        return (*precedence[:2], max(parts, default=0) // weights.get(tenant, weights.get("*", 1)), *precedence[3:])
+        scaled = {name: SHARE_SCALE * held + self._half_job.get(name, 0) for name, held in self._held[tenant].items()}
+        share, _ = dominant_share(scaled, self._pool.capacity, weight, scale=1)
+        return (*precedence[:2], share, *precedence[3:])
 
     def _tenant_of(self, kind: Kind) -> str:
-        return self._answers.tenants.get((kind.tenant, kind.submitter), kind.owner)
+        return self._answers[kind].tenant
 
-    def _line_of(self, kind: Kind) -> object:
+    def _line_of(self, kind: Kind) -> _Line:
         if kind not in self._lines:
-            resources = frozenset(demand_of(kind, self._pool))
-            self._lines[kind] = kind.owner, kind.priority_class, resources, self._fleet.groups_for(kind)
+            resources, groups = frozenset(demand_of(kind, self._pool)), self._fleet.groups_for(kind)
+            self._lines[kind] = _Line(self._tenant_of(kind), kind.priority_class, resources, groups)
         return self._lines[kind]

@@ -14,6 +14,7 @@ from raftkv.client.recipes.base.block import free_eventually
 from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.base.owners import process_name
 from raftkv.client.recipes.jobs.model.job import RUNNING, Job, backdate, machine_of, replaced
+from raftkv.client.recipes.jobs.model.tenants import chosen_field
 from raftkv.client.recipes.jobs.older_clients.claims import end_ignored_claims
 from raftkv.client.recipes.jobs.storage.table import Attempt, Change, JobTable, is_claim
 from raftkv.client.recipes.jobs.worker.claim_state import ClaimState
@@ -87,18 +88,20 @@ class JobStarter:
         key: bytes = b"",
         also: Sequence[Operation] = (),
         amounts: Mapping[str, float] | None = None,
+        tenant: str = "",
     ) -> StartedJob | None:
         """Claim a job as the last of its workers, which starts it. Returns None if the job has changed.
 
         `claims` are the claims of the other workers. `key` is the key of the new claim, if the caller has chosen it.
         The operations in `also` are written with the claim. `amounts` is what the attempt uses on each of its machines,
-        and is recorded in the job's history.
+        and `tenant` is that of its grant. Both are recorded in the job's history.
         """
         key, worker = key or self.new_claim_key(job, lease), self.worker
         owners = [claim.value.decode(errors="replace") for claim in claims]
         begun = job.begun([*owners, worker], worker)
         if amounts is not None:
-            begun = replaced(begun, history=[*begun.history[:-1], {**begun.history[-1], "amounts": dict(amounts)}])
+            entry = {**begun.history[-1], "amounts": dict(amounts), **chosen_field(job, tenant)}
+            begun = replaced(begun, history=[*begun.history[:-1], entry])
         conditions = [*more_conditions, missing(self._table.paused_key), self.is_not_drained]
         conditions += map(is_claim, claims[:COMPARED_MAX])
         if not claims:  # with other claims, joining.py has checked that only their workers are at work

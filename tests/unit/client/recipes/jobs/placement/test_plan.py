@@ -5,11 +5,20 @@ from itertools import permutations
 from random import Random
 from types import SimpleNamespace
 
+import pytest
+
 from raftkv.client.recipes.jobs.model.resources import has_all
 from raftkv.client.recipes.jobs.placement.amounts import fits, numbers_of, used_by, without
 from raftkv.client.recipes.jobs.placement.plan import BLOCKED_KINDS_MAX, Candidate, Fleet, JobOrder, plan
-from raftkv.client.recipes.jobs.placement.pool_order import Answers, PoolOrder, is_kept, precedence_in_pool
-from raftkv.client.recipes.jobs.placement.records import PRECEDENCE_START, Kind, MachineRecord
+from raftkv.client.recipes.jobs.placement.pool_order import (
+    Answer,
+    AnswerState,
+    PoolOrder,
+    is_kept,
+    kept_precedence,
+    precedence_in_pool,
+)
+from raftkv.client.recipes.jobs.placement.records import PRECEDENCE_START, Kind, MachineRecord, Offer
 from raftkv.client.recipes.pool import PoolInfo
 
 SIZES = [{"cpu": 8}, {"cpu": 16, "gpu": 4, "model": "t4"}, {"cpu": 64, "gpu": 8, "model": "a100"}]
@@ -154,9 +163,34 @@ def test_a_job_does_not_keep_its_turn_against_an_earlier_job_of_its_owner():
         # A tenant that holds nothing would keep its precedence for that reason.
         granted = [SimpleNamespace(tenant="ann", demand={"p": {"gpu": 1}})]
         granted += [SimpleNamespace(tenant="bob", demand={"p": {"gpu": 5}})]
-        placements = plan(fleet, candidates, {}, PoolOrder(fleet, pool, granted, Answers({}, {}, {}, set()), 7))
+        answers = {each: Answer(AnswerState.OPEN, each.tenant) for each in candidates}
+        placements = plan(fleet, candidates, {}, PoolOrder(fleet, pool, granted, answers, 7))
         assert [(one.offer.job_id, one.fits_now) for one in placements] == [("gang", False), ("later", False)]
         return [one.offer.job_id for one in placements if is_kept(one.offer.precedence)]
 
     assert keepers("ann") == []
     assert keepers("bob") == ["later"]
+
+
+@pytest.mark.parametrize(
+    ("changes", "priority", "free_elsewhere", "expected"),
+    [
+        ({}, 100, 0, {"new": 5}),
+        ({}, 0, 0, {"large": 5}),
+        ({}, 100, 1, {"large": 5}),
+        ({"tenant": "bob"}, 100, 0, {"large": 5}),
+        ({"workers": 3}, 100, 0, {"large": 5}),
+        ({"resources": (("cpu", 8),)}, 100, 0, {}),
+    ],
+)
+def test_a_turn_is_lost_only_to_a_higher_priority_that_needs_the_room(changes, priority, free_elsewhere, expected):
+    fleet = Fleet({n: machine(n, {"gpu": 4, "cpu": 8}, {"gpu": gpus}) for n, gpus in enumerate([3, free_elsewhere])})
+    pool = PoolInfo("p", {"gpu": 8}, {}, 0, 0, {"classes": {}, "quotas": {}, "share": True})
+    large, new = kind({"gpu": 4})._replace(tenant="ann"), kind({"gpu": 1})._replace(**{"tenant": "ann"} | changes)
+    firsts = {
+        each: Candidate(precedence_in_pool((PRECEDENCE_START, *key), each, pool), name, awaits_grant=True)
+        for name, each, key in [("large", large, (0, 1)), ("new", new, (-priority, 2))]
+    }
+    order = PoolOrder(fleet, pool, [], {each: Answer(AnswerState.OPEN, each.tenant) for each in firsts}, 7)
+    offer = Offer("large", kept_precedence(firsts[large].precedence, 5), {"gpu": 4}, None, awaits_grant=True)
+    assert order.kept_since(firsts, {"large": large}, {0: [offer]}) == expected
