@@ -38,3 +38,6 @@ def test_the_ranking_and_the_chart(cluster, open_page):
     expect(page.get_by_role("img", name=re.compile("^gpu hours by day"))).to_be_visible()
     page.get_by_role("link", name="cpu", exact=True).click()
     expect(rows.first).to_contain_text("1. speech")
+    page.get_by_role("link", name="by owner").click()
+    expect(page.get_by_role("columnheader", name="Owner")).to_be_visible()
+    expect(rows.first).to_contain_text("1. speech")

@@ -1,4 +1,4 @@
-"""`raftkv usage`: who has used how much of each resource, by tenant or by day."""
+"""`raftkv usage`: who has used how much of each resource, by tenant, owner or day."""
 
 import time
 from datetime import date
@@ -7,7 +7,7 @@ from typing import Any, Mapping, Sequence
 from raftkv.client.recipes.base.adapter import blocking, run
 from raftkv.client.recipes.base.names import prefix_of
 from raftkv.client.recipes.jobs.queries.usage_report import is_known_queue, queues_with_usage, report
-from raftkv.client.recipes.jobs.storage.usage import day_of
+from raftkv.client.recipes.jobs.storage.usage import Grouping, day_of
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.output import readable, write_message
@@ -42,9 +42,10 @@ def show(call: Call) -> int | None:
         write_message("usage", f"there is no job queue {' or '.join(unknown)}: without --queue, all queues are counted")
         return exit_codes.NOT_FOUND
     prefixes = named or run(queues_with_usage(kv))
-    found = run(report(kv, prefixes, since, until, resource))
+    by: Grouping = "owner" if call.text("--by") == "owner" else "tenant"
+    found = run(report(kv, prefixes, since, until, resource, by))
     shown = {**found, "until": until and until.isoformat(), "queues": [readable(prefix[:-1]) for prefix in prefixes]}
-    call.show(shown, table=by_day(found) if call.text("--by") == "day" else ranking(found))
+    call.show(shown, table=by_day(found) if call.text("--by") == "day" else ranking(found, by))
     if not found["tenants"] and call.output != "json":
         days = f"from {since} to {until}" if until else f"since {since}"
         if resource and (others := run(report(kv, prefixes, since, until))["resources"]):
@@ -55,18 +56,18 @@ def show(call: Call) -> int | None:
     return None
 
 
-def ranking(found: Mapping[str, Any]) -> tuple[list[str], list[list[object]]]:
-    """The table of tenants. Its share column is for the first resource, by which they are ranked."""
+def ranking(found: Mapping[str, Any], by: Grouping) -> tuple[list[str], list[list[object]]]:
+    """The table of tenants or owners. Its share column is for the first resource, by which they are ranked."""
     resources, tenants = found["resources"], found["tenants"]
     if not resources:
-        return ["rank", "tenant"], []
+        return ["rank", by], []
     first = resources[0]
     total = sum(row["seconds"].get(first, 0) for row in tenants) or 1
     rows = [
         [rank, row["tenant"] or NO_TENANT, f"{row['seconds'].get(first, 0) / total:.0%}", *hours(row, resources)]
         for rank, row in enumerate(tenants, 1)
     ]
-    return ["rank", "tenant", f"{first} share", *headings(resources)], rows
+    return ["rank", by, f"{first} share", *headings(resources)], rows
 
 
 def by_day(found: Mapping[str, Any]) -> tuple[list[str], list[list[object]]]:
@@ -96,7 +97,12 @@ VERB = Verb(
         Option("--until", "the last day, in the same form (default: no limit)", "WHEN", convert=day),
         Option("--queue", "these job queues (default: all that you may read)", "NAME,..."),
         Option("--resource", "show only this resource, and rank by it (default: all; by gpu, or else cpu)", "NAME"),
-        Option("--by", "rows by tenant or by day (default: tenant)", "tenant|day", convert=OneOf("tenant", "day")),
+        Option(
+            "--by",
+            "rows by tenant, by day, or by owner: the user, unless a job names a tenant (default: tenant)",
+            "tenant|day|owner",
+            convert=OneOf("tenant", "day", "owner"),
+        ),
     ),
     examples=(
         ("raftkv usage --since 7d", "ranks the tenants of all queues"),

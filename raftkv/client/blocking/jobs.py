@@ -13,7 +13,7 @@ from raftkv.client.recipes.jobs.model.job import Job, State
 from raftkv.client.recipes.jobs.model.options import NewJob, Payload
 from raftkv.client.recipes.jobs.queries.summary import JobSummary
 from raftkv.client.recipes.jobs.storage.bulk import Action
-from raftkv.client.recipes.jobs.storage.usage import Usage
+from raftkv.client.recipes.jobs.storage.usage import Grouping, Usage
 from raftkv.client.recipes.jobs.worker.drain import DrainedMachine
 from raftkv.client.recipes.jobs.worker.registry import Worker
 from raftkv.client.recipes.jobs.worker.work_call import StopEvent
@@ -480,22 +480,25 @@ class Jobs(WorkQueue):
         """
         return run(self._async.drained())
 
-    def usage(self, *, since: date | str | None = None, until: date | str | None = None) -> Sequence[Usage]:
+    def usage(
+        self, *, since: date | str | None = None, until: date | str | None = None, by: Grouping = "tenant"
+    ) -> Sequence[Usage]:
         """Report the resources that the ended attempts of this queue have used, including those of removed jobs.
 
         Args:
             since: The first day in UTC, as a date or a text such as "2026-01-31". None means no limit.
             until: The last day, in the same form. None means no limit.
+            by: "tenant" sums a team as its pool does. "owner" lists the users who have named no tenant one by one.
 
         Returns:
             One row for each day, tenant and resource, sorted in this order. Its `seconds` is the amount times the
             duration times the number of workers.
 
         Raises:
-            InvalidRequest: `since` or `until` is not a date.
+            InvalidRequest: `since` or `until` is not a date, or `by` is unknown.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        return run(self._async.usage(since=since, until=until))
+        return run(self._async.usage(since=since, until=until, by=by))
 
     def is_paused(self) -> bool:
         """Check whether the queue is paused.

@@ -1,10 +1,10 @@
 """Console route for the resources that each tenant's jobs have used, summed over the queues that the user may read."""
 
 import time
-from typing import Final
+from typing import Final, cast
 
 from raftkv.client.recipes.jobs.queries.usage_report import report
-from raftkv.client.recipes.jobs.storage.usage import DAY_S, day_of
+from raftkv.client.recipes.jobs.storage.usage import DAY_S, Grouping, day_of
 from raftkv.errors import InvalidRequest
 from raftkv.server.console.call import Json, RouteCall, may_read
 from raftkv.server.console.catalog import JOBS
@@ -19,9 +19,11 @@ async def show(call: RouteCall) -> Json:
     text = call.query.get("days", str(DAYS))
     if not (text.isascii() and text.isdigit() and len(text) < 10 and int(text) <= DAYS_MAX):
         raise InvalidRequest(f"days must be a number from 0 to {DAYS_MAX}, not {text!r}")
+    if (by := call.query.get("by", "tenant")) not in ("tenant", "owner"):
+        raise InvalidRequest(f"by must be 'tenant' or 'owner', not {by!r}")
     catalog, service, now = call.console.catalog, call.console.api.service, time.time()
     is_complete = await catalog.open(JOBS)
     prefixes = (name.prefix for name in catalog.queues(None))
     readable = (prefix for prefix in prefixes if may_read(service, call.caller, prefix, prefix_range_end(prefix)))
-    found = await report(call.kv, readable, day_of(now - int(text) * DAY_S), day_of(now))
+    found = await report(call.kv, readable, day_of(now - int(text) * DAY_S), day_of(now), by=cast(Grouping, by))
     return {**found, "until": day_of(now).isoformat(), "complete": is_complete}

@@ -1,4 +1,4 @@
-"""`raftkv usage` says why it has nothing to show."""
+"""`raftkv usage` shows teams or their users, and says why it has nothing to show."""
 
 import json
 from datetime import UTC, datetime
@@ -20,3 +20,16 @@ def test_an_unknown_resource_is_answered_with_the_known_ones(cli, cluster):
     stderr = cli("usage", "--queue", "train", "--resource", "gpus").stderr
     assert "no resource 'gpus' was counted" in stderr
     assert "only 'gpu', 'cpu'" in stderr
+
+
+def test_a_team_is_one_row_or_one_for_each_owner(cli, cluster):
+    day = datetime.now(UTC).date().isoformat()
+    for owner, hours in {"ann": 1, "bob": 3}.items():
+        sums = {"day": day, "tenant": "speech", "owner": owner, "seconds": {"gpu": 3600 * hours}}
+        cluster.kv.put(f"train/raftkv.usage/day/{day}/{owner}", json.dumps(sums))
+
+    def rows(*flags):
+        return [line.split()[1:3] for line in cli("usage", "--queue", "train", *flags).stdout.decode().splitlines()]
+
+    assert rows() == [["TENANT", "GPU"], ["speech", "100%"]]
+    assert rows("--by", "owner") == [["OWNER", "GPU"], ["bob", "75%"], ["ann", "25%"]]

@@ -44,7 +44,7 @@ from raftkv.client.recipes.jobs.storage.dependencies import (
 )
 from raftkv.client.recipes.jobs.storage.runs import retry_change
 from raftkv.client.recipes.jobs.storage.table import JobTable
-from raftkv.client.recipes.jobs.storage.usage import Usage, read_usage
+from raftkv.client.recipes.jobs.storage.usage import Grouping, Usage, read_usage
 from raftkv.client.recipes.jobs.submitting import Submitter
 from raftkv.client.recipes.jobs.upkeep.settling import Upkeep
 from raftkv.client.recipes.jobs.worker import drain as drains
@@ -581,22 +581,25 @@ class AsyncJobs(AsyncWorkQueue):
         """
         return [*(await drains.read_drained(self._table)).values()]
 
-    async def usage(self, *, since: date | str | None = None, until: date | str | None = None) -> Sequence[Usage]:
+    async def usage(
+        self, *, since: date | str | None = None, until: date | str | None = None, by: Grouping = "tenant"
+    ) -> Sequence[Usage]:
         """Report the resources that the ended attempts of this queue have used, including those of removed jobs.
 
         Args:
             since: The first day in UTC, as a date or a text such as "2026-01-31". None means no limit.
             until: The last day, in the same form. None means no limit.
+            by: "tenant" sums a team as its pool does. "owner" lists the users who have named no tenant one by one.
 
         Returns:
             One row for each day, tenant and resource, sorted in this order. Its `seconds` is the amount times the
             duration times the number of workers.
 
         Raises:
-            InvalidRequest: `since` or `until` is not a date.
+            InvalidRequest: `since` or `until` is not a date, or `by` is unknown.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        return await read_usage(self.kv, self._prefix, since, until)
+        return await read_usage(self.kv, self._prefix, since, until, by)
 
     async def is_paused(self) -> bool:
         """Check whether the queue is paused.

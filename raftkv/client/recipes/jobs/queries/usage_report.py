@@ -9,7 +9,7 @@ from raftkv.client.recipes.base.idle_workers import WAKE_UP_KEY
 from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import page, read
 from raftkv.client.recipes.jobs.storage.keys import COUNTER_KEY, USAGE_TABLE
-from raftkv.client.recipes.jobs.storage.usage import in_steps, read_usage, summed
+from raftkv.client.recipes.jobs.storage.usage import Grouping, in_steps, read_usage, summed
 from raftkv.client.recipes.queue_search import find_prefixes
 from raftkv.client.sansio.txn import Get
 
@@ -51,10 +51,15 @@ async def is_known_queue(kv: ClientOperations, prefix: bytes) -> bool:
 
 
 async def report(
-    kv: ClientOperations, prefixes: Iterable[bytes], since: date, until: date | None = None, resource: str = ""
+    kv: ClientOperations,
+    prefixes: Iterable[bytes],
+    since: date,
+    until: date | None = None,
+    resource: str = "",
+    by: Grouping = "tenant",
 ) -> UsageReport:
-    """Add up the usage of these queues, only that of `resource` if one is given."""
-    rows = await summed(kv, [row for prefix in prefixes for row in await read_usage(kv, prefix, since, until)])
+    """Add up the usage of these queues, only that of `resource` if one is given. `by` says what `tenant` holds."""
+    rows = await summed(kv, [row for prefix in prefixes for row in await read_usage(kv, prefix, since, until, by)])
     by_tenant: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
     by_day: dict[tuple[date, str], dict[str, float]] = defaultdict(dict)
     async for row in in_steps(kv, rows):

@@ -5,6 +5,9 @@
 | `new/REVISION-HASH` | the record of an ended attempt that is not in the sums yet. HASH is that of the job's id |
 | `day/DATE/HASH` | the sums of one tenant on one day in UTC. HASH is that of the tenant |
 
+If a pool has chosen another tenant than the job's owner (model/tenants.py), the record also has the `owner`. Each such
+owner has sums of its own within the tenant, and HASH covers both names.
+
 The transaction that ends an attempt also writes its record, so each attempt has exactly one. It cannot add to the sums
 itself, because the ends of different jobs would conflict. From time to time, the client that has written a record folds
 the records into the sums: one conditional transaction adds them and deletes them. A reader adds up sums and records at
@@ -16,12 +19,25 @@ import math
 from collections import defaultdict
 from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
-from typing import Any, AsyncIterator, Final, Iterable, Iterator, Mapping, NamedTuple, Sequence, TypeVar
+from typing import (
+    Any,
+    AsyncIterator,
+    Final,
+    Iterable,
+    Iterator,
+    Literal,
+    Mapping,
+    NamedTuple,
+    Sequence,
+    TypeAlias,
+    TypeVar,
+)
 
 from raftkv.client.recipes.base.adapter import runtime_of
 from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import after, page, read
 from raftkv.client.recipes.jobs.model.job import NAME_BYTES_MAX, RUNNING, Job, shortened
+from raftkv.client.recipes.jobs.model.tenants import tenant_of
 from raftkv.client.recipes.jobs.storage.keys import USAGE_RECORD_TABLE, USAGE_SUM_TABLE
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Delete, Get, ModRevision, Operation, Put
@@ -41,6 +57,8 @@ FOLD_STEPS_MAX: Final = 4
 """One record in 16 starts a fold of up to this many transactions, so a backlog shrinks faster than it can grow."""
 ITEMS_PER_STEP: Final = 1_000
 
+Grouping: TypeAlias = Literal["tenant", "owner"]
+
 _T = TypeVar("_T")
 _EPOCH: Final = date(1970, 1, 1)
 _TIME_MAX_S: Final = (date.max - _EPOCH).days * DAY_S
@@ -52,7 +70,8 @@ class Usage(NamedTuple):
 
     Attributes:
         day: The day in UTC.
-        tenant: The `owner` of the jobs. Empty for jobs without an owner.
+        tenant: The tenant for which a pool has counted the jobs, or else their `owner`. With `by="owner"`, always their
+            `owner`. Empty for jobs without an owner.
         resource: The name of the resource.
         seconds: The amount times the duration times the number of workers: 8 GPUs for a minute are 480.
     """
@@ -70,6 +89,7 @@ class _Record(NamedTuple):
     begin_s: float
     end_s: float
     amounts: Mapping[str, float]
+    owner: str
 
     def days(self) -> Iterator[tuple[date, float, float]]:
         """Split the attempt at midnight in UTC: yield each day, with the start and the end of the attempt on it."""
@@ -85,7 +105,13 @@ class _Record(NamedTuple):
         return {resource: amount * seconds for resource, amount in self.amounts.items()}
 
     def pack(self) -> str:
-        return json.dumps(self._asdict())
+        used = {"begin_s": self.begin_s, "end_s": self.end_s, "amounts": self.amounts}
+        return json.dumps({**_names(self.tenant, self.owner), **used})
+
+
+def _names(tenant: str, owner: str) -> dict[str, str]:
+    # Clients up to version 0.5.0 skip a record that has an owner, until a later client has folded it.
+    return {"tenant": tenant} if owner == tenant else {"tenant": tenant, "owner": owner}
 
 
 def record_of(prefix: bytes, old: Job, new: Job) -> tuple[Sequence[Operation], bool]:
@@ -97,7 +123,8 @@ def record_of(prefix: bytes, old: Job, new: Job) -> tuple[Sequence[Operation], b
         amounts: dict[str, float] = defaultdict(float)
         for name, amount in numbers[:RESOURCES_MAX]:
             amounts[shortened(name, NAME_BYTES_MAX)] += min(amount, AMOUNT_MAX) * old.workers
-        record = _checked(shortened(old.owner, 4 * NAME_BYTES_MAX), begin["when"], new.history[-1]["when"], amounts)
+        tenant, owner = (shortened(name, 4 * NAME_BYTES_MAX) for name in (tenant_of(old), old.owner))
+        record = _checked(tenant, begin["when"], new.history[-1]["when"], amounts, owner)
     except _UNDECODABLE:
         # Another program has written the document. The attempt still has to end, so it gets no record.
         return (), False
@@ -125,53 +152,60 @@ async def fold(kv: ClientOperations, prefix: bytes) -> None:
 
 async def _fold_some(kv: ClientOperations, prefix: bytes, records: Sequence[tuple[KeyValue, _Record]]) -> bool:
     """Fold as much of these records as fits into one transaction. Returns False if another client was faster."""
-    added: dict[tuple[date, str], list[dict[str, float]]] = {}
+    added: dict[tuple[date, str, str], list[dict[str, float]]] = {}
     operations: list[Operation] = []
     for entry, record in records:
         rest = record
         for day, begin_s, end_s in record.days():
-            if (day, record.tenant) not in added and len(added) == FOLDED_SUMS_MAX:
+            if (day, record.tenant, record.owner) not in added and len(added) == FOLDED_SUMS_MAX:
                 break
-            added.setdefault((day, record.tenant), []).append(record.used_between(begin_s, end_s))
+            added.setdefault((day, record.tenant, record.owner), []).append(record.used_between(begin_s, end_s))
             rest = record._replace(begin_s=end_s)
         if rest.begin_s >= rest.end_s:
             operations.append(Delete(entry.key))
         elif rest is not record:
             # Only the first days of this record fit, so the record keeps its remaining days.
             operations.append(Put(entry.key, rest.pack()))
-    keys = [_sums_key(prefix, day, tenant) for day, tenant in added]
+    keys = [_sums_key(prefix, day, tenant, owner) for day, tenant, owner in added]
     conditions = [ModRevision(entry.key) == entry.mod_revision for entry, _ in records]
     stored = await read(kv, *map(Get, keys)) if keys else []
-    for key, found, ((day, tenant), parts) in zip(keys, stored, added.items(), strict=True):
+    for key, found, ((day, tenant, owner), parts) in zip(keys, stored, added.items(), strict=True):
         before = [{row.resource: row.seconds for entry in found.kvs for row in _unpack_sums(entry)}]
         seconds = {
             resource: math.fsum(part.get(resource, 0.0) for part in before + parts)
             for resource in sorted({resource for part in before + parts for resource in part})
         }
         conditions.append(ModRevision(key) == (found.kvs[0].mod_revision if found.kvs else 0))
-        operations.append(Put(key, json.dumps({"day": day.isoformat(), "tenant": tenant, "seconds": seconds})))
+        operations.append(Put(key, json.dumps({"day": day.isoformat(), **_names(tenant, owner), "seconds": seconds})))
     return (await kv.txn().if_(*conditions).then(*operations).commit()).succeeded
 
 
 async def read_usage(
-    kv: ClientOperations, prefix: bytes, since: date | str | None = None, until: date | str | None = None
+    kv: ClientOperations,
+    prefix: bytes,
+    since: date | str | None = None,
+    until: date | str | None = None,
+    by: Grouping = "tenant",
 ) -> list[Usage]:
     """The sums of a queue from the day `since` to the day `until`, sorted. Raises InvalidRequest."""
+    if by not in ("tenant", "owner"):
+        raise InvalidRequest(f"by must be 'tenant' or 'owner', not {by!r}")
     first, last = _as_day("since", since, date.min), _as_day("until", until, date.max)
     # The records sort behind the sums, so one range has both at one revision.
     found = await kv.range(
         prefix + USAGE_SUM_TABLE + first.isoformat().encode(), prefix_range_end(prefix + USAGE_RECORD_TABLE)
     )
-    return await summed(kv, _rows(prefix, found.kvs), first, last)
+    return await summed(kv, _rows(prefix, found.kvs, by), first, last)
 
 
-def _rows(prefix: bytes, entries: Iterable[KeyValue]) -> Iterator[Usage]:
+def _rows(prefix: bytes, entries: Iterable[KeyValue], by: Grouping) -> Iterator[Usage]:
     for entry in entries:
         if entry.key.startswith(prefix + USAGE_SUM_TABLE):
-            yield from _unpack_sums(entry)
+            yield from _unpack_sums(entry, by)
         elif entry.key.startswith(prefix + USAGE_RECORD_TABLE) and (record := _unpack_record(entry)) is not None:
+            name = record.owner if by == "owner" else record.tenant
             for day, begin_s, end_s in record.days():
-                yield from (Usage(day, record.tenant, *used) for used in record.used_between(begin_s, end_s).items())
+                yield from (Usage(day, name, *used) for used in record.used_between(begin_s, end_s).items())
 
 
 async def summed(
@@ -209,8 +243,9 @@ def _as_day(name: str, day: date | str | None, default: date) -> date:
         raise InvalidRequest(f"{name} must be a date, or a text such as '2026-01-31', not {day!r}") from None
 
 
-def _sums_key(prefix: bytes, day: date, tenant: str) -> bytes:
-    return prefix + USAGE_SUM_TABLE + day.isoformat().encode() + b"/" + _hash(tenant)
+def _sums_key(prefix: bytes, day: date, tenant: str, owner: str) -> bytes:
+    names = tenant if owner == tenant else f"{tenant}\0{owner}"
+    return prefix + USAGE_SUM_TABLE + day.isoformat().encode() + b"/" + _hash(names)
 
 
 def _hash(text: str) -> bytes:
@@ -220,11 +255,12 @@ def _hash(text: str) -> bytes:
     return blake2b(text.encode(errors="backslashreplace"), digest_size=10).hexdigest().encode()
 
 
-def _checked(tenant: Any, begin_s: Any, end_s: Any, amounts: Any) -> _Record:
+def _checked(tenant: Any, begin_s: Any, end_s: Any, amounts: Any, owner: Any = None) -> _Record:
     """Validate and build a record, cut to its last ATTEMPT_DAYS_MAX days. Raises one of _UNDECODABLE."""
     if not (isinstance(tenant, str) and begin_s >= 0 and 0 <= end_s < _TIME_MAX_S and len(amounts) <= RESOURCES_MAX):
         raise ValueError("not the record of an attempt")
-    return _Record(tenant, max(begin_s, end_s - ATTEMPT_DAYS_MAX * DAY_S), end_s, _numbers(amounts))
+    owner = tenant if owner is None else str(owner)
+    return _Record(tenant, max(begin_s, end_s - ATTEMPT_DAYS_MAX * DAY_S), end_s, _numbers(amounts), owner)
 
 
 def _numbers(amounts: Any) -> dict[str, float]:
@@ -242,11 +278,11 @@ def _unpack_record(entry: KeyValue) -> _Record | None:
         return None
 
 
-def _unpack_sums(entry: KeyValue) -> list[Usage]:
+def _unpack_sums(entry: KeyValue, by: Grouping = "tenant") -> list[Usage]:
     """Decode the sums of one day and tenant. The list is empty if the key holds something else."""
     try:
         sums = json.loads(entry.value)
-        day = date.fromisoformat(sums["day"])
-        return [Usage(day, str(sums["tenant"]), *used) for used in _numbers(sums["seconds"]).items()]
+        day, name = date.fromisoformat(sums["day"]), str(sums.get(by, sums["tenant"]))
+        return [Usage(day, name, *used) for used in _numbers(sums["seconds"]).items()]
     except _UNDECODABLE:
         return []

@@ -6,6 +6,7 @@ import { Empty, Failure, Loading, Meter, Table, raftkv } from "../parts.js";
 import { link } from "../router.js";
 
 const PERIODS = ["7", "30", "90"];
+const GROUPINGS = ["tenant", "owner"];
 const DAY_MS = 86_400_000;
 const HOUR_S = 3600;
 const NAMED = 4; // so many tenants have a colour of their own, and the next colour is that of all others
@@ -21,7 +22,8 @@ const used = (row, resource) => (Object.hasOwn(row.seconds, resource) ? row.seco
 
 export function Tenants({ query }) {
   const days = PERIODS.includes(query.days) ? query.days : PERIODS[0];
-  const { data, error } = useData(`job-usage?days=${days}`);
+  const by = GROUPINGS.includes(query.by) ? query.by : GROUPINGS[0];
+  const { data, error } = useData(`job-usage?days=${days}&by=${by}`);
   const resource = data?.resources.includes(query.resource) ? query.resource : data?.resources[0];
   const tabs = (label, name, values, current, text) => html`<nav class="tabs" aria-label=${label}>${values.map((value) =>
     html`<a href=${link(["usage"], { ...query, [name]: value })} aria-current=${value === current ? "true" : null}>${text(value)}</a>`)}</nav>`;
@@ -29,17 +31,18 @@ export function Tenants({ query }) {
     <h1>Usage</h1>
     <div class="choices">
       ${tabs("Period", "days", PERIODS, days, (value) => `${value} days`)}
+      ${tabs("Rows", "by", GROUPINGS, by, (value) => `by ${value}`)}
       ${resource && tabs("Resource", "resource", data.resources, resource, String)}
     </div>
     ${error && html`<${Failure} error=${error} />`}
-    ${resource ? html`<${Report} data=${data} resource=${resource} />`
+    ${resource ? html`<${Report} by=${by} data=${data} resource=${resource} />`
       : data?.complete ? html`<${Empty} title="Nothing was counted in these days." command=${raftkv("usage --since 365d")}>
           An attempt counts when it has ended, if its job names resources or is run by <code>raftkv job work</code>.
           This command looks further back:<//>`
       : !error && html`<${Loading} />`}`;
 }
 
-function Report({ data, resource }) {
+function Report({ by, data, resource }) {
   const ranking = data.tenants.toSorted((one, other) => used(other, resource) - used(one, resource))
     .map((row, index) => ({ ...row, rank: index + 1 }));
   const total = sum(ranking.map((row) => used(row, resource))) || 1;
@@ -47,7 +50,7 @@ function Report({ data, resource }) {
   const share = (row) => html`<${Meter} used=${used(row, resource)} capacity=${total}
     text=${`${Math.round((100 * used(row, resource)) / total)}%`} />`;
   const columns = [
-    { title: "Tenant", long: true, cell: (row) => `${row.rank}. ${nameOf(row.tenant)}` },
+    { title: by === "owner" ? "Owner" : "Tenant", long: true, cell: (row) => `${row.rank}. ${nameOf(row.tenant)}` },
     { title: `Share of ${resource}`, cell: share },
     ...resources.map((name) => ({ title: `${name} hours`, number: true, cell: (row) => hours(used(row, name)) })),
   ];

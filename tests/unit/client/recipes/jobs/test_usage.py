@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.client.recipes import queue_search
+from raftkv.client.recipes.jobs.model.tenants import chosen_field
 from raftkv.client.recipes.jobs.queries.usage_report import queues_with_usage, report
 from raftkv.client.recipes.jobs.storage import usage
 from raftkv.errors import InvalidRequest, RaftKVError
@@ -225,3 +226,28 @@ async def test_an_outage_before_an_interrupted_claim_is_given_back_is_not_work(k
             raise asyncio.CancelledError
     await until_state(observer, "a", "queued")
     assert (await totals(observer))["gpu"] == pytest.approx(12, abs=0.1)
+
+
+async def test_a_team_is_summed_and_its_users_stay_apart_through_folds(jobs, cluster, kv):
+    async def run_as(user, chosen, seconds):
+        job = await jobs.submit("x", resources={"gpu": 1})
+        begun = job.begun(["w"], "w")
+        begun.history[0]["user"] = user
+        begun.history[-1] |= chosen_field(begun, chosen)
+        await jobs._table.write(job, begun)
+        cluster.advance(seconds)
+        await jobs.cancel(job.id)
+
+    async def seconds_by(by):
+        return {row.tenant: round(row.seconds) for row in await jobs.usage(by=by)}
+
+    for times in (1, 2):
+        for attempt in [("ann", "speech", 10), ("bob", "speech", 20), ("ann", "", 5)]:
+            await run_as(*attempt)
+        for _ in range(2):
+            assert await seconds_by("tenant") == {"speech": 30 * times, "ann": 5 * times}
+            assert await seconds_by("owner") == {"ann": 15 * times, "bob": 20 * times}
+            await usage.fold(kv, b"jobs/")
+        assert await records(kv) == 0
+    with pytest.raises(InvalidRequest, match="by must be 'tenant' or 'owner'"):
+        await jobs.usage(by="day")
