@@ -9,6 +9,7 @@ So a rule such as "after a minute" keeps its time, and takes effect at the next 
 import asyncio
 import math
 import selectors
+from functools import partialmethod
 from heapq import heappop, heappush
 from itertools import count
 from random import Random
@@ -17,8 +18,11 @@ from typing import Any, Callable
 from raftkv.client.client import AsyncClient
 from raftkv.errors import DeadlineExceeded, Unreachable
 from raftkv.testing import Cluster
-from raftkv.wire.commands import OK, Answer, Command, error_of
+from raftkv.testing import cluster as cluster_module
+from raftkv.wire.commands import OK, Answer, Command, encode_batch, error_of
+from raftkv.wire.identity import NEVER_OUTDATED
 from raftkv.wire.protocol import WAIT
+from raftkv.wire.users import ROOT
 
 TIMEOUT_S = 5.0
 LATENCY_S = (0.001, 0.01)
@@ -45,6 +49,7 @@ class Loop(asyncio.SelectorEventLoop):
         self._skipped_s = 0.0
         self._events: list[tuple[float, int, Callable[[], object]]] = []
         self._numbers = count()
+        self._user = ROOT
         self.in_flight = 0
         """The number of requests that are under way, without those that wait for a condition."""
 
@@ -89,8 +94,20 @@ class Loop(asyncio.SelectorEventLoop):
         while self._events and self._events[0][0] <= self.now:
             self.call_soon(heappop(self._events)[2])
 
-    def connect(self) -> AsyncClient:
-        kv = self._cluster.connect(timeout=TIMEOUT_S)
+    def identify_callers(self, patch: Callable[[object, str, object], None]) -> None:
+        """Stand in for the logins that the cluster in memory lacks. Watches and waits are those of root."""
+        hub = self._cluster._hub
+        patch(cluster_module, "encode_batch", self._encode_batch)
+        for owner, name in ((type(hub), "create"), (type(hub.waits), "add")):
+            patch(owner, name, partialmethod(getattr(owner, name), user=ROOT, auth_revision=NEVER_OUTDATED))
+
+    def _encode_batch(self, at_ms: int, groups: list[list[Any]]) -> bytes:
+        """Sign writes with the user of their client, as a member does."""
+        user, self._user = self._user, ROOT  # the writes that follow from this one are the cluster's own
+        return encode_batch(at_ms, [[*group[:3], user, NEVER_OUTDATED, group[5]] for group in groups])
+
+    def connect(self, user: str = ROOT) -> AsyncClient:
+        kv = self._cluster.connect(timeout=TIMEOUT_S, user=user, password="unused")
         kv._kv_engine.bind = lambda: lambda command, kind, timeout: self._send(kv, command, timeout or TIMEOUT_S)
         return kv
 
@@ -101,7 +118,9 @@ class Loop(asyncio.SelectorEventLoop):
         if command[0] == WAIT:
             answer = await self._wait(command, timeout_s)
         else:
+            self._user = kv._user_name
             answer = self._cluster._execute(command)
+            self._user = ROOT
         self.in_flight += 1
         try:
             await asyncio.sleep(self._chance.uniform(*LATENCY_S))

@@ -1,4 +1,4 @@
-"""The six promises of job placement, checked against the truth of world.py and without the placer's code.
+"""The eight promises of job placement, checked against the truth of world.py and without the placer's code.
 
 Of the cluster, the oracle reads the jobs' states, the pool's grants, which machines are set aside or have a counted
 failure, and for which jobs a machine keeps room. It accepts the last three as
@@ -13,6 +13,7 @@ A wrong state counts once it has lasted for PATIENCE_S, which covers the electio
 1. ROOM. No job waits while enough healthy machines have room for it. There are these exceptions, and no others:
    - Its tenant's quota or the pool's capacity forbids the start, or is needed by a job ahead that it stops.
    - The room is kept for a queued job that is ahead and can run there. Promise 2 makes that job start in the end.
+     Of the equal jobs of a tenant that is over its quota, only one may keep room, whoever has submitted them.
    - The machine is *suspect*, and the job waits for machines that are not, or that are suspect too. It is suspect if
      it is set aside. For one minute after the job has lost an attempt, it is also suspect if the job or the queue's
      latest attempt has failed on it. That lasts longer only while there is *evidence* against the machine: a job
@@ -36,6 +37,10 @@ A wrong state counts once it has lasted for PATIENCE_S, which covers the electio
 6. REASONS. Each sentence that explains a queued job is known here, and agrees with the truth. A job that is called the
    next one on a machine does not lose that room to a job behind it, as long as its machines stay in service and
    the fleet has not settled with its reservation on another machine.
+7. PRIORITY. A job does not start in place of a job of its tenant, class and queue that has a higher priority, could
+   have started in that room, and needs no more of the pool.
+8. TENANTS. A job counts for its team if it names the team, or if the pool has a quota or a weight for the team.
+   Otherwise it counts for its user. Usage shows the GPUs under these tenants, and by owner under the owners.
 """
 
 import asyncio
@@ -43,6 +48,7 @@ import json
 import re
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
+from itertools import product
 from typing import Iterable, Iterator, Mapping
 
 from raftkv.client.recipes.jobs.model.job import Job, unpack_job
@@ -55,6 +61,7 @@ from tests.sim.fleet.world import (
     LOST,
     POOL,
     STOPPED,
+    TEAMS,
     TTL_S,
     Host,
     Process,
@@ -63,8 +70,8 @@ from tests.sim.fleet.world import (
     World,
 )
 
-PROMISES = "room", "progress", "failures", "stops", "recurring", "reasons"
-ROOM, PROGRESS, FAILURES, STOPS, RECURRING, REASONS = PROMISES
+PROMISES = "room", "progress", "failures", "stops", "recurring", "reasons", "priority", "tenants"
+ROOM, PROGRESS, FAILURES, STOPS, RECURRING, REASONS, PRIORITY, TENANTS = PROMISES
 PATIENCE_S = 45.0
 ROUNDS_MAX = 4
 ELSEWHERE_S = 60.0
@@ -99,6 +106,8 @@ class Tracked:
     killed_on: set[str] = field(default_factory=set)
     """The machines that lost power while they had a claim of its last attempt, with or without a process."""
     returned_to: str = ""
+    overtaken_by: str = ""
+    """The job with a lower priority that has started in room that this one could have used."""
     queued_at: float = 0.0
     ran_until: float = float("-inf")
     """Until when the cluster has had it as running."""
@@ -224,7 +233,7 @@ class Oracle:
             self._queued[job.id] = tracked
         elif self._queued.pop(job.id, None):
             tracked.kept_since = tracked.room_since = float("inf")
-            tracked.next_on, tracked.round_hosts = {}, []
+            tracked.next_on, tracked.round_hosts, tracked.overtaken_by = {}, [], ""
         if job.state == old.state:
             return
         if job.state == "running":
@@ -266,10 +275,25 @@ class Oracle:
             else:
                 self.seen["returns to a broken machine without evidence"] += 1
         for other in self._queued.values():
+            if self._is_overtaken(other, job, host):
+                other.overtaken_by = job.id  # this is no fault if it is about to start, too
             is_behind = job in other.next_on.get(host.name, ()) and other in self._kept()[host.name]
             if is_behind and not _fits(job.spec.amounts, self._free(host, [other])):
                 text = f"{other.id} was called the next one on {host.name}, but {job.id} has taken its room"
                 self.fail(Broken(REASONS, text, other.id, job.id))
+
+    def _is_overtaken(self, waiting: Tracked, starting: Tracked, host: Host) -> bool:
+        a, b = waiting.spec, starting.spec
+        if (a.queue, a.priority_class) != (b.queue, b.priority_class) or a.priority <= b.priority:
+            return False
+        if not self._is_surely_ahead(waiting, starting) or self._world.loop.now < waiting.queued_at + LAG_S:
+            return False
+        if a.workers > 1 or not host.suits(a) or self._is_suspect(waiting, host) or self._still_at_work(waiting):
+            return False
+        if self._world.pool and (waiting.gpus > starting.gpus or self._is_behind_quota(waiting)):
+            return False
+        others = [one for one in self._kept()[host.name] if one not in (waiting, starting)]
+        return _fits(a.amounts, self._free(host, others))
 
     def _on_ended(self, process: Process) -> None:
         job, name = self.jobs[process.id], process.host.name
@@ -340,6 +364,10 @@ class Oracle:
 
     def _may_keep(self, job: Tracked, host: Host) -> bool:
         count = sum(job_id == job.id for job_id, _ in self._offers.values())
+        if self._is_over_quota(job):
+            kept = (one for jobs in self._kept().values() for one in jobs)
+            if any(one.age < job.age and _needs(one.spec) == _needs(job.spec) for one in kept):
+                return False
         return host.suits(job.spec) and count <= job.spec.workers <= len(self._in_service(job))
 
     def _holders(self) -> list[Process]:
@@ -356,14 +384,14 @@ class Oracle:
         a, b, pool = first.spec, second.spec, self._world.pool
         if pool and a.priority_class != b.priority_class:
             return pool["classes"].get(a.priority_class, 0) > pool["classes"].get(b.priority_class, 0)
-        return (not pool or a.tenant == b.tenant) and (-a.priority, first.age) < (-b.priority, second.age)
+        return (not pool or _are_of_one_tenant(a, b)) and (-a.priority, first.age) < (-b.priority, second.age)
 
     def _is_ahead(self, first: Tracked, second: Tracked) -> bool:
         if first is second or self._is_surely_ahead(first, second):
             return first is not second
         if not self._world.pool or first.spec.priority_class != second.spec.priority_class:
             return False
-        return first.spec.tenant != second.spec.tenant or first.kept_since < second.room_since
+        return not _are_of_one_tenant(first.spec, second.spec) or first.kept_since < second.room_since
 
     def _gpus_held(self, tenant: str = "") -> int:
         attempts = {one.attempt: self.jobs[one.id] for one in self._holders()}
@@ -389,6 +417,10 @@ class Oracle:
         ahead = (one for one in self._queued.values() if self._is_over_capacity(one) and self._is_ahead(one, job))
         return job.gpus > 0 and any(self._would_fit(one) for one in ahead)
 
+    def _is_stopped_by_pool(self, job: Tracked) -> bool:
+        causes = self._is_over_quota, self._is_behind_quota, self._is_over_capacity, self._is_behind_capacity
+        return any(holds(job) for holds in causes)
+
     def _would_fit(self, job: Tracked) -> bool:
         return sum(_fits(job.spec.amounts, self._free(host)) for host in self._in_service(job)) >= job.spec.workers
 
@@ -402,6 +434,9 @@ class Oracle:
         for (_, name), since in self._aside.items():
             if now > since + ASIDE_S_MAX:
                 found[FAILURES, name] = Broken(FAILURES, f"{name} is set aside for more than an hour", name)
+        for job in self._queued.values():
+            if other := job.overtaken_by:
+                found[PRIORITY, job.id] = Broken(PRIORITY, f"{other} has started in place of {job.id}", job.id, other)
         self._count_rounds()
         queued, kept = list(self._queued.values()), self._kept()
         for job in queued:
@@ -418,6 +453,15 @@ class Oracle:
             if now > since + PATIENCE_S:
                 self.fail(found[key])
         return not self._suspected
+
+    async def check_usage(self) -> None:
+        """Check the names in the usage of each queue, once all jobs have ended. Raises Broken."""
+        for queue, by in product(TEAMS, ("tenant", "owner")) if TENANTS in self._promises else ():
+            ran = (one.spec for one in self.jobs.values() if one.gpus and one.ran_until > 0)
+            expected = sorted({getattr(spec, by) for spec in ran if spec.queue == queue})
+            rows = await self._world.kv.jobs(queue).usage(by=by)
+            if (shown := sorted({row.tenant for row in rows if row.resource == "gpu"})) != expected:
+                raise Broken(TENANTS, f"the usage of {queue} by {by} shows {shown}, not {expected}")
 
     async def _unused_grants(self) -> dict[tuple[str, str], Broken]:
         world, self._unused_gpus = self._world, 0
@@ -576,6 +620,8 @@ class Oracle:
             yield job.gpus > self._quota(job)
         if says(f"Pool {POOL} gives it no grant: it would exceed the quota of its tenant"):
             yield self._is_over_quota(job)
+        if says(f"Pool {POOL} gives it no grant: it waits behind another job of its tenant"):
+            yield any(one in ahead and self._is_stopped_by_pool(one) for one in own)
         if says(f"Pool {POOL} gives it no grant: pool '{POOL}' has .* in total, but .*"):
             yield job.gpus > self._world.pool["gpu"]
         if words := says(rf"It waits for a grant of pool {POOL}: its request \S+ is (.*)"):
@@ -591,6 +637,16 @@ class Oracle:
             yield is_pools_reason(words, own)
         if words := says(f"It waits behind another job of its owner, whose request to pool {POOL} is (.*)"):
             yield is_pools_reason(words, (one for one in own if one in ahead))
+
+
+def _needs(spec: Spec) -> tuple[object, ...]:
+    return spec.tenant, spec.queue, spec.priority_class, spec.amounts, spec.model, spec.workers
+
+
+def _are_of_one_tenant(a: Spec, b: Spec) -> bool:
+    """Whether two jobs must be ordered as those of one tenant. The pool chooses none for a job that needs no grant."""
+    are_known = all("gpu" in one.amounts or one.tenant == one.owner for one in (a, b))
+    return a.tenant == b.tenant and (are_known or (a.owner, a.queue) == (b.owner, b.queue))
 
 
 def _fits(amounts: Mapping[str, int], free: Mapping[str, int]) -> bool:

@@ -6,21 +6,22 @@ from dataclasses import replace
 import pytest
 
 from raftkv.client.process.clock import time
-from raftkv.client.recipes.jobs.fleet import placer
+from raftkv.client.recipes.jobs.fleet import grants, placer
 from raftkv.client.recipes.jobs.fleet.starting import Started
 from raftkv.client.recipes.jobs.model.job import Job, machine_of
 from raftkv.client.recipes.jobs.placement.avoidance import Failures
 from raftkv.client.recipes.jobs.placement.pool_order import PoolOrder, demand_of, precedence_in_pool
 from raftkv.client.recipes.jobs.placement.reason import why_not_placed
 from raftkv.client.recipes.jobs.queries import explain
+from raftkv.client.recipes.jobs.storage import usage
 from raftkv.client.recipes.jobs.storage.runs import read_runs
 from raftkv.client.recipes.jobs.upkeep import cron, settling
 from raftkv.client.recipes.jobs.worker import failing_machines
 from raftkv.client.recipes.jobs.worker.claim import AsyncJobClaim
 from raftkv.client.recipes.jobs.worker.failing_machines import Period
-from tests.sim.fleet.promises import FAILURES, PROGRESS, REASONS, RECURRING, ROOM, STOPS, Broken
+from tests.sim.fleet.promises import FAILURES, PRIORITY, PROGRESS, REASONS, RECURRING, ROOM, STOPS, TENANTS, Broken
 from tests.sim.fleet.week import HOUR_S, Week, simulate
-from tests.sim.fleet.world import Host, Spec
+from tests.sim.fleet.world import PEOPLE, Host, Spec
 
 
 @pytest.mark.quick
@@ -50,7 +51,7 @@ async def two_models(world):
     for number in range(3):
         await world.submit(Spec(f"sweep{number}", HOUR_S, {"gpu": 4}, "a100"))
     await world.loop.sleep(10)
-    await world.submit(Spec("small", 60, {"gpu": 1}, "t4", tenant="speech"))
+    await world.submit(Spec("small", 60, {"gpu": 1}, "t4", team="speech"))
 
 
 async def merge_during_a_sweep(world):
@@ -59,6 +60,33 @@ async def merge_during_a_sweep(world):
     for number in range(14):
         await world.submit(Spec(f"sweep{number}", HOUR_S * (1.5 if number == 0 else 1), {"gpu": 2, "cpu": 2}))
     await world.submit(Spec("merge", 60, {"cpu": 8}, priority=100))
+
+
+async def colleagues_over_their_quota(world):
+    await world.create_pool(12, classes={}, quotas={"speech": {"gpu": 4}}, share=True)
+    await boot(world, "a", "b", "c")
+    for number in range(6):
+        await world.submit(Spec(f"sweep-{number}", HOUR_S + 100 * number, {"gpu": 4}))
+    for person in PEOPLE:
+        await world.loop.sleep(10)
+        await world.submit(Spec(f"own{person}", 5 * HOUR_S, {"gpu": 4}, team="speech", person=person, names_team=False))
+
+
+def two_priorities(first, second, **settings):
+    """Two colleagues submit jobs with these options while another team fills both machines."""
+
+    async def scenario(world):
+        await world.create_pool(16, classes={}, **settings)
+        await boot(world, "a", model="a100")
+        await boot(world, "t", model="t4")
+        await world.submit(Spec("short", HOUR_S, {"gpu": 4}, "a100"))
+        await world.submit(Spec("long", 9 * HOUR_S, {"gpu": 4}, "t4"))
+        for person, options in enumerate([first, second], 1):
+            await world.loop.sleep(10)
+            spec = Spec(f"own{person}", HOUR_S, {"gpu": 4}, team="speech", person=person, names_team=False)
+            await world.submit(replace(spec, **options))
+
+    return scenario
 
 
 async def broken_machine(world):
@@ -133,6 +161,23 @@ def each_job_with_an_offer_is_called_the_next_one(patch):
     patch(explain, "why_not_placed", why)
 
 
+def each_user_has_a_line(patch):
+    line_of = PoolOrder._line_of
+    patch(PoolOrder, "_line_of", lambda order, kind: line_of(order, kind)._replace(tenant=kind.owner))
+
+
+def a_turn_stays_with_its_job(patch):
+    patch(PoolOrder, "_outranking", lambda *_: iter(()))
+
+
+def only_quotas_make_teams(patch):
+    patch(grants, "binds_users", lambda pool: bool(pool.settings["quotas"]))
+
+
+def usage_counts_for_the_owner(patch):
+    patch(usage, "tenant_of", lambda job: job.owner)
+
+
 def machines_are_avoided_for_a_minute(patch):
     patch(failing_machines, "is_evidence", lambda *_: False)
 
@@ -178,7 +223,14 @@ def a_new_job_ignores_the_runs_of_the_old_one(patch):
     patch(settling, "read_runs", read)
 
 
+QUOTA = {"quotas": {"speech": {"gpu": 8}}}
+WEIGHT = {"share": True, "tenant_weights": {"speech": 2}}
 PLANTED = [
+    (ROOM, colleagues_over_their_quota, each_user_has_a_line),
+    (TENANTS, two_priorities({}, {}, **QUOTA), usage_counts_for_the_owner),
+    (PRIORITY, two_priorities({}, {"priority": 100}, **QUOTA), a_turn_stays_with_its_job),
+    (PRIORITY, two_priorities({}, {"priority": 100, "model": "a100"}, **WEIGHT), a_turn_stays_with_its_job),
+    (PRIORITY, two_priorities({"model": "a100"}, {"priority": 100}, **WEIGHT), only_quotas_make_teams),
     (ROOM, two_models, jobs_ask_the_pool_without_room),
     (PROGRESS, two_models, jobs_ask_the_pool_without_room),
     (PROGRESS, merge_during_a_sweep, jobs_without_a_grant_come_last),

@@ -20,10 +20,9 @@ from raftkv.testing import Cluster
 from raftkv.testing import cluster as cluster_module
 from tests.sim.fleet.clock import Loop
 from tests.sim.fleet.promises import PROGRESS, PROMISES, Broken, Oracle
-from tests.sim.fleet.world import Host, Spec, World, use_simulated_processes
+from tests.sim.fleet.world import PEOPLE, TEAMS, Host, Spec, World, use_simulated_processes
 
 MINUTE_S, HOUR_S, DAY_S = 60.0, 3600.0, 86_400.0
-TEAMS = ("vision", "speech", "robots")
 QUIET_S = 2.3
 """Time is skipped once nothing has happened for this long, which is more than the placer's poll."""
 UNSETTLED_S_MAX = 30 * MINUTE_S
@@ -54,6 +53,7 @@ def simulate(scenario: Scenario, seed: int = 0, promises: Iterable[str] = PROMIS
         patch.setattr(cluster_module._MemoryWatches, "_tick", lambda _: asyncio.sleep(0))
         patch.setattr(cron, "CHECK_S", DAY_S)
         with asyncio.Runner(loop_factory=partial(Loop, cluster, Random(f"latency {seed}"))) as runner:
+            runner.get_loop().identify_callers(patch.setattr)
             try:
                 return runner.run(_run(cluster, scenario, seed, promises))
             finally:
@@ -62,6 +62,7 @@ def simulate(scenario: Scenario, seed: int = 0, promises: Iterable[str] = PROMIS
 
 async def _run(cluster: Cluster, scenario: Scenario, seed: int, promises: Iterable[str]) -> Oracle:
     world = World(cluster, asyncio.get_running_loop(), Random(f"world {seed}"))
+    await world.enable_users()
     oracle = Oracle(world, promises)
     watches = [asyncio.create_task(oracle.follow(queue)) for queue in TEAMS]
     await asyncio.sleep(0.1)
@@ -100,6 +101,7 @@ async def _pass_time(world: World, oracle: Oracle, users: asyncio.Task[None]) ->
         idle_s = 0.0 if active_at > skipped_at else idle_s
         if users.done() and not world.running:
             if not (left := oracle.unfinished()):
+                await oracle.check_usage()
                 return
             if idle_s > DAY_S:
                 raise Broken(PROGRESS, f"{left[0].id} never starts", left[0].id)
@@ -151,6 +153,7 @@ class Week:
             await world.create_pool(self._gpus, quotas=quotas, classes={"urgent": 100}, **shares)
         # Everything is drawn before the first job runs, so that a change of the product leaves the week as it is.
         steps = [*self._spread(10, self._single), *self._spread(1.5, self._sweep), *self._spread(0.3, self._recurring)]
+        steps += self._spread(1, self._colleagues)
         faults = self._spread(3, self._fault)
         self._locks = {host: asyncio.Lock() for host in hosts}
         for host in hosts:
@@ -182,7 +185,9 @@ class Week:
                 model=chance.choice(["", "a100", "t4"]) if count else "",
                 workers=chance.choice(workers),
                 queue=team if chance.random() < 0.8 else chance.choice(TEAMS),
-                tenant=team,
+                team=team,
+                person=chance.choice(PEOPLE),
+                names_team=chance.random() < 0.25,
                 priority=chance.choice([0, 0, 0, 10, 100]),
                 priority_class="urgent" if self._world.pool and chance.random() < 0.1 else "",
                 attempts=chance.choice([1, 2, 3, 3, 3, 5]),
@@ -203,6 +208,19 @@ class Week:
         async def submit() -> None:
             for line, seconds in enumerate(times):
                 await self._world.submit(replace(spec, id=f"{spec.id}-{line}", seconds=seconds))
+
+        return submit
+
+    def _colleagues(self, number: int) -> Step:
+        """The people of a team submit similar jobs one after the other, each with a priority of their own."""
+        chance = self._chance
+        spec = replace(self._spec(f"team{number}", self._between(HOUR_S, 12 * HOUR_S), [2, 4, 4, 8]), names_team=False)
+        jobs = [(person, chance.choice([0, 0, 10, 100]), self._between(5, HOUR_S)) for person in PEOPLE * 2]
+
+        async def submit() -> None:
+            for line, (person, priority, pause_s) in enumerate(jobs):
+                await self._world.submit(replace(spec, id=f"{spec.id}x{line}", person=person, priority=priority))
+                await self._world.loop.sleep(pause_s)
 
         return submit
 

@@ -8,7 +8,7 @@ import asyncio
 import json
 from contextlib import suppress
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -24,12 +24,18 @@ from raftkv.client.recipes.jobs.fleet.machine import Machine, Started
 from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
 from raftkv.errors import LeaseNotFound
 from raftkv.testing import Cluster
+from raftkv.wire.pools import pool_key
+from raftkv.wire.users import ROOT
 from raftkv_cli.job_work import attempt as attempt_module
 from raftkv_cli.job_work.attempt import Attempt, Setup
 from raftkv_cli.job_work.supervisor import Ending
 from tests.sim.fleet.clock import Loop
 
 POOL = "gpus"
+TEAMS = ("vision", "speech", "robots")
+"""Each team is a role, and has a queue."""
+PEOPLE = (1, 2, 3)
+WORKERS_USER = "machines"
 TTL_S = 300.0
 GRACE_S = 30.0
 STOPPED, FOLLOWED, FAULTY, BROKEN, LOST = "stopped", "followed another rank", "faulty job", "broken machine", "lost"
@@ -47,11 +53,24 @@ class Spec:
     model: str = ""
     workers: int = 1
     queue: str = "vision"
-    tenant: str = "vision"
+    team: str = "vision"
+    person: int = 1
+    names_team: bool = True
+    """Whether it is submitted with the team as its tenant."""
+    tenant: str = ""
+    """For whom it has to count. `World.submit` fills this in."""
     priority: int = 0
     priority_class: str = ""
     attempts: int = 3
     is_faulty: bool = False
+
+    @property
+    def user(self) -> str:
+        return f"{self.team}{self.person}"
+
+    @property
+    def owner(self) -> str:
+        return self.team if self.names_team else self.user
 
     @property
     def sweep(self) -> str:
@@ -65,7 +84,7 @@ class Spec:
 
     def __str__(self) -> str:
         needs = ",".join(f"{name}={amount}" for name, amount in self.amounts.items())
-        who = f"tenant {self.tenant}, queue {self.queue}, priority {self.priority} {self.priority_class}"
+        who = f"{self.user} for {self.tenant}, queue {self.queue}, priority {self.priority} {self.priority_class}"
         return f"{self.workers} x {needs} {self.model or 'anywhere'}, {who.strip()}"
 
 
@@ -195,6 +214,7 @@ class World:
         self.on_ended: Callable[[Process], None] = lambda process: None
         self._left: dict[tuple[str, float], str] = {}
         """The attempts that a rank has left early, and why."""
+        self._clients: dict[str, AsyncClient] = {}
         self._pids = count(1)
 
     def note(self, text: str) -> None:
@@ -206,19 +226,34 @@ class World:
 
     # Users.
 
+    async def enable_users(self) -> None:
+        """Create the teams and the workers' user. All may use each queue, and the workers administer the pool."""
+        kv, roles = self.kv, {f"{team}{person}": team for team in TEAMS for person in PEOPLE}
+        for role in (*TEAMS, WORKERS_USER):
+            await kv.role_add(role)
+            for queue in TEAMS:
+                await kv.role_grant_permission(role, "readwrite", prefix=f"{queue}/")
+            await kv.role_grant_permission(role, "write", f"raftkv.pools/u/{POOL}" if role in TEAMS else pool_key(POOL))
+        for user, role in (roles | {ROOT: ROOT, WORKERS_USER: WORKERS_USER}).items():
+            await kv.user_add(user, None)
+            await kv.user_grant_role(user, role)
+        await kv.auth_enable()
+        self._clients = {user: self.loop.connect(user) for user in roles}
+
     async def create_pool(self, gpus: int, **settings: Any) -> None:
         self.pool = {"gpu": gpus, **settings}
         self.note(f"the pool has {self.pool}")
         await self.kv.pool(POOL).create({"gpu": gpus}, **settings)
 
     async def submit(self, spec: Spec, **schedule: Any) -> None:
-        self.specs[spec.id] = spec
+        is_listed = spec.team in self.pool.get("quotas", {}) or spec.team in self.pool.get("tenant_weights", {})
+        self.specs[spec.id] = spec = replace(spec, tenant=spec.team if is_listed else spec.owner)
         resources = spec.amounts | ({"gpu_model": spec.model} if spec.model else {})
-        options = {
-            name: getattr(spec, name) for name in ("workers", "tenant", "priority", "priority_class", "attempts")
-        }
+        options = {name: getattr(spec, name) for name in ("workers", "priority", "priority_class", "attempts")}
+        options["tenant"] = spec.team if spec.names_team else ""
         self.note(f"{spec.id} is submitted: {spec} {schedule or ''}")
-        await self.kv.jobs(spec.queue).submit(spec.command, job_id=spec.id, resources=resources, **options, **schedule)
+        jobs = self._clients[spec.user].jobs(spec.queue)
+        await jobs.submit(spec.command, job_id=spec.id, resources=resources, **options, **schedule)
 
     async def remove(self, spec: Spec) -> None:
         self.note(f"{spec.id} is cancelled and removed")
@@ -230,7 +265,7 @@ class World:
     async def boot(self, host: Host) -> None:
         """Start the worker. It first revokes the leases that a killed worker has left in its state directory."""
         self.hosts[host.name] = host
-        kv, name, stopping = self.loop.connect(), f"{host.name}:{next(self._pids)}", asyncio.Event()
+        kv, name, stopping = self.loop.connect(WORKERS_USER), f"{host.name}:{next(self._pids)}", asyncio.Event()
         for process in [one for one in self.killed if one.host is host]:
             for lease in process.started.leases:
                 with suppress(LeaseNotFound):
