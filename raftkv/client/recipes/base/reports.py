@@ -9,7 +9,7 @@ ENDING_SIGNALS: Final = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT")
 
 
 def as_text(value: object) -> str:
-    """Convert a result or an error to text.
+    """Convert a report, a name or a label to text.
 
     Text and bytes stay as they are, None becomes "", an exception gets the name of its type, and anything else becomes
     JSON if possible. This never fails, because a job must not run again just because its result cannot be converted.

@@ -134,6 +134,8 @@ class AsyncJobClaim(AsyncClaimBase):
 
         Args:
             result: The result, which is stored as text: bytes are decoded, and other values become JSON.
+                Arrays and tensors become lists. Dates and paths become text, without quotes if they are the whole
+                result. If JSON cannot hold a value, or an array is too large, `str(result)` is stored with a warning.
 
         Returns:
             The job after the report.

@@ -33,6 +33,7 @@ from raftkv.client.recipes.jobs.worker.batching import Batcher
 from raftkv.client.recipes.jobs.worker.claim_state import Report
 from raftkv.client.recipes.jobs.worker.read_ahead import is_plain
 from raftkv.client.recipes.jobs.worker.registry import WorkerTable
+from raftkv.client.recipes.jobs.worker.result_text import TOO_LARGE, display_text, result_text
 from raftkv.client.recipes.jobs.worker.starting import JobStarter
 from raftkv.client.sansio.txn import Delete, Operation, Put, exists
 from raftkv.common.units import Revision
@@ -91,7 +92,7 @@ class Reporter:
         self, job_id: str, token: Revision, result: object, known: Known = _UNKNOWN, *, frees_slot: bool = False
     ) -> Report:
         """`frees_slot` says that the job's handler has returned, so that the same request can claim the next job."""
-        text = as_text(result)
+        text, is_converted = result_text(job_id, result)
 
         def succeeded(attempt: Attempt, who: str) -> Job:
             return attempt.job.partly_completed(text) if attempt.unfinished > 1 else attempt.job.succeeded(who, text)
@@ -102,6 +103,11 @@ class Reporter:
             try:
                 job = await end()
             except InvalidRequest as error:  # also ValueTooLarge: the cluster can have a lower limit
+                if is_converted:  # only the write shows whether the values of an array fit beside the payload
+                    shown = display_text(job_id, result, TOO_LARGE)
+                    return await self.send(
+                        job_id, token, self.success(job_id, token, shown, Known(None, known.batcher))
+                    )
                 await self.send(
                     job_id, token, self.failure(job_id, token, error.message, False, Known(None, known.batcher))
                 )
