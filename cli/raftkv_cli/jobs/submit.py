@@ -42,6 +42,14 @@ DURATIONS = ("--run-limit", "--progress-limit", "--every", "--keep", "--keep-fai
 PATH_BYTES_MAX = 4096
 HERE_VARIABLES = ("PATH", "VIRTUAL_ENV", "CONDA_PREFIX")
 """All that --here copies. Other variables can hold secrets, and everybody who may read the queue would see them."""
+OPTION_OF_ARGUMENT = {
+    "payload": "the command",
+    "labels": "--label",
+    "priority_class": "--class",
+    "needs_labels": "--needs-label",
+    "follows_labels": "--follows-label",
+}
+"""The arguments of `Jobs.submit` whose options have another name."""
 
 
 def variable(text: str) -> tuple[str, str]:
@@ -173,18 +181,38 @@ def submit_or_explain(call: Call, jobs: Jobs, new: Sequence[NewJob]) -> Sequence
         if call.output != "json":  # a script has to know which lines need not be submitted again
             for submitted in error.details.get("submitted", ()):
                 write_line(submitted)
-        if call.text("--sweep") and (existing := error.details.get("existing")):
-            advice = "use the same options or another name for the sweep, or cancel and remove its jobs first"
-            if other := somebody_else(call, jobs.show(existing)):
-                advice = f"it is a job of {other}, so use another name for your sweep"
-            line = next(job.payload for job in new if job.job_id == existing)
+        if "differing" in error.details:
+            existing = jobs.show(error.details["existing"])
             raise InvalidRequest(
-                f"the line {shortened(line)!r} is in the sweep with other options, as job {existing}: {advice}"
+                why_refused(call, existing, error.details["differing"]), details=error.details
             ) from None
         has_generated_ids = not (call.text("--id") or call.text("--sweep"))
         if error.may_have_happened and has_generated_ids and len(new) > 1:
             write_message("job", "further lines may have been submitted; with --id, a repetition doubles none")
         raise
+
+
+def why_refused(call: Call, existing: Job, differing: Sequence[str]) -> str:
+    """The error for a job that exists with other arguments. `differing` has their names in Python, as "env PATH"."""
+    options = ", ".join(
+        OPTION_OF_ARGUMENT.get(name, "--" + name.replace("_", "-")) + blank + key
+        for name, blank, key in (each.partition(" ") for each in differing)
+    )
+    if call.text("--sweep"):
+        line = shortened(existing.payload)
+        problem = f"the line {line!r} is in the sweep with other options ({options}), as job {existing.id}"
+        if other := somebody_else(call, existing):
+            return f"{problem}: it is a job of {other}, so use another name for your sweep"
+        advice = "use the same options, or submit only the new lines; to run all again, use another name for the sweep"
+    else:
+        problem = f"job {existing.id!r} already exists with other arguments ({options})"
+        advice = "use the same ones, or submit this one with another id"
+    copied = [name for name in HERE_VARIABLES if f"env {name}" in differing]
+    if "directory" in differing:
+        copied.append("the directory")
+    if copied and call.flag("--here"):
+        advice += f". --here takes {' and '.join(copied)} from this shell: compare with `raftkv job show ID -o json`"
+    return f"{problem}: {advice}"
 
 
 def warn_of_shared_sweep(call: Call, jobs: Jobs, submitted: Sequence[Job]) -> None:
@@ -308,9 +336,9 @@ SUBMIT = Action(
     ),
     OPTIONS,
     "In place of PAYLOAD, the words of COMMAND are quoted for the shell. A warning on standard error says if no known "
-    "worker could run the job.",
+    "worker could run the job, or if it exceeds a quota of the workers' pool.",
     examples=(
-        ("raftkv job submit --here --id run-7 -- python train.py", "runs as if you had typed it here"),
+        ("raftkv job submit --here --id run-7 -- python train.py", "in this directory, under the worker's account"),
         ("raftkv job submit --here --resources gpu=1,gpu_model=a100 -- python train.py", "on one A100"),
         ("raftkv job submit --here --sweep lr commands.txt --max-failures 10", "a job for each line"),
         ("raftkv job submit --here --needs run-7 -- ./merge.sh", "runs when run-7 has succeeded"),

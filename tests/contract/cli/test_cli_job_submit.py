@@ -117,3 +117,27 @@ def test_a_table_is_refused_with_a_command_that_makes_lines_of_it(cli, cluster, 
 def test_commands_may_be_in_a_csv_file(cli, cluster, tmp_path, content):
     (tmp_path / "runs.csv").write_text(content)
     assert cli("job", "submit", "--sweep", "lr", str(tmp_path / "runs.csv")).code == 0
+
+
+@pytest.mark.parametrize("words", [("--sweep", "lr"), ("--id", "a", "-")])
+def test_a_repeat_from_another_shell_names_the_variable_and_not_its_value(cli, cluster, monkeypatch, words):
+    for path, code in (("/secret/one", 0), ("/secret/one", 0), ("/secret/two", 1)):
+        monkeypatch.setenv("PATH", path)
+        said = cli("job", "submit", "--here", *words, stdin=b"train\n")
+        assert said[0] == code
+    assert "(--env PATH)" in said.stderr and "--here takes PATH" in said.stderr and "secret" not in said.stderr
+
+
+@pytest.mark.parametrize(
+    "option",
+    [
+        *("--attempts 1", "--retry-delay 5", "--priority 1", "--class high", "--tenant t", "--directory /", "--keep 5"),
+        *("--needs b", "--follows-label a=b", "--label a=b", "--env KEY=secret", "--resources gpu=1", "--run-limit 5"),
+    ],
+)
+def test_a_refused_repeat_names_only_the_option_that_differs(cli, cluster, option):
+    cli("job", "submit", "x", "--id", "a")
+    cluster.kv.jobs("jobs").prioritize("a", 9)
+    name, value = option.split()
+    named = option.partition("=")[0] if name in ("--label", "--env", "--resources") else name
+    assert f"({named})" in cli("job", "submit", "x", "--id", "a", name, value).stderr

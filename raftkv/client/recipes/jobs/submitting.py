@@ -22,6 +22,7 @@ from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import pages
 from raftkv.client.recipes.jobs.model.document import as_json, encode
 from raftkv.client.recipes.jobs.model.job import (
+    ARGUMENTS,
     NAME_BYTES_MAX,
     QUEUED,
     SUBMITTED,
@@ -33,7 +34,7 @@ from raftkv.client.recipes.jobs.model.job import (
     time_in,
 )
 from raftkv.client.recipes.jobs.model.label_entries import is_label_entry, labels_of
-from raftkv.client.recipes.jobs.model.options import NewJob, Payload, plain_job, text_if_plain
+from raftkv.client.recipes.jobs.model.options import NewJob, Payload, plain_job, text_if_plain, user_resources
 from raftkv.client.recipes.jobs.older_clients.marks import marked
 from raftkv.client.recipes.jobs.queries.summary import no_job_has
 from raftkv.client.recipes.jobs.storage import label_waits
@@ -149,7 +150,10 @@ class Submitter:
             if job.id in stored:
                 _check_same(stored[job.id], job)
             elif (first := new.setdefault(job.id, job)) is not job and not first.is_same(job):
-                raise InvalidRequest(f"two different jobs of this call have the id {job.id!r}: nothing was submitted")
+                raise InvalidRequest(
+                    f"two different jobs of this call have the id {job.id!r}: nothing was submitted; "
+                    f"they differ in {', '.join(_differences(first, job))}"
+                )
         await _check_tenants(self._table.kv, (job.tenant for job in new.values()))
         return list(new.values())
 
@@ -451,10 +455,29 @@ def _build_jobs(given: Sequence[NewJob | str]) -> tuple[list[Job], list[str], se
 def _check_same(existing: Job, job: Job) -> None:
     """Raise InvalidRequest unless both jobs were submitted with the same arguments."""
     if not existing.is_same(job):
+        differing = _differences(existing, job)
         raise InvalidRequest(
-            f"job {job.id!r} already exists with other arguments: submit this one with another id",
-            details={"existing": job.id},
+            f"job {job.id!r} already exists with other arguments ({', '.join(differing)}): "
+            "use the same ones, or submit this one with another id",
+            details={"existing": job.id, "differing": differing},
         )
+
+
+def _differences(one: Job, other: Job) -> list[str]:
+    """The arguments of `submit` in which two jobs differ, such as "attempts" or "env PATH".
+
+    Values are left out, because errors end up in logs, and a variable can hold a secret.
+    """
+    found = []
+    for name, own, others in zip(("priority", "labels", *ARGUMENTS), one._arguments(), other._arguments(), strict=True):
+        if isinstance(own, dict):
+            keys = user_resources(own | others) if name == "resources" else own | others
+            found += [f"{name} {key}" for key in sorted(keys) if own.get(key) != others.get(key)]
+        elif name in ("needs", "follows"):
+            found += sorted({f"{name}_labels" if is_label_entry(each) else name for each in {*own} ^ {*others}})
+        elif own != others:
+            found.append({"attempts_max": "attempts", "pause": "retry_delay"}.get(name, name))
+    return found or ["resources"]  # only the resource that `user_resources` leaves out
 
 
 async def _check_tenants(kv: ClientOperations, tenants: Iterable[str]) -> None:
