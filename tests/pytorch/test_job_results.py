@@ -2,8 +2,6 @@
 
 import json
 
-import pytest
-
 from raftkv.client.recipes.jobs.worker.result_text import result_text
 
 

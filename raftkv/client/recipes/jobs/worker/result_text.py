@@ -73,7 +73,9 @@ class _Conversion:
             return items
         if isinstance(value, self._times):
             return value.isoformat()
-        if isinstance(value, (os.PathLike, *self._texts)):
+        if isinstance(value, self._texts):
+            return str(value)
+        if isinstance(value, os.PathLike):
             # The `fspath` of a path in cloud storage can download its file.
             return os.fsdecode(value) if type(value).__str__ is object.__str__ else str(value)
         # `tolist` would drop the keys of a pandas Series.
