@@ -89,7 +89,8 @@ def test_the_locks_page_shows_holders_and_waiters(cluster, kv, open_page):
 def test_why_a_job_waits_and_its_end(cluster, kv, open_page):
     """The only queue opens by itself. A cancelled job stays, and can run again."""
     page = open_page(cluster.nodes[0], "#/queues")
-    expect(row(page, "first")).to_contain_text("running")
+    expect(row(page, "prepare the data")).to_contain_text("running")
+    expect(row(page, "second")).to_contain_text("needs first")
     page.get_by_role("link", name="second").click()
     expect(detail(page)).to_contain_text("It waits until first has succeeded")
     expect(detail(page).get_by_role("link", name="first")).to_be_visible()

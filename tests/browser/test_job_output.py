@@ -1,13 +1,16 @@
-"""The output of a job's command on the job's page."""
+"""The jobs of `raftkv job work` in the console: their output, and why they wait."""
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 from playwright.sync_api import expect
 
 import raftkv
 from raftkv.client.recipes.jobs.fleet.logs import store_log
+from raftkv.client.recipes.jobs.storage.keys import FleetKeys
+from raftkv_jepsen.machines.waiting import wait_until
 from tests.contract.processes.job_site import Site
 from tests.integration.harness.console import to_id
 
@@ -49,3 +52,22 @@ def test_the_output_comes_from_the_worker_as_text(cluster, open_page, tmp_path):
     finally:
         site.close()
         kv.close()
+
+
+def test_a_pool_leads_to_its_waiting_jobs_and_those_to_their_sweep(cluster, open_page, tmp_path):
+    with raftkv.Client(cluster.endpoints) as kv, closing(Site(cluster, kv, tmp_path)) as site:
+        kv.pool("gpus").create({"gpu": 2}, quotas={"speech": {"gpu": 1}})
+        site.worker("--pool", "gpus")
+        for sweep in ("<b>lr&?", "other"):
+            site.submit("true", resources={"gpu": 2}, tenant="speech", labels={"sweep": sweep})
+        wait_until(lambda: kv.count(FleetKeys(f"{site.queue}/".encode()).refusals), "the refusal", deadline_s=60)
+        page = open_page(cluster.nodes[0], f"#/pools/{to_id('gpus')}")
+        expect(page.get_by_role("table", name="Quotas")).to_contain_text("0 of 1")
+        page.get_by_role("link", name="2 queued").click()
+        page.get_by_role("link", name="sweep <b>lr&?").click()
+        rows = page.locator("tbody tr")
+        expect(rows).to_have_count(1)
+        expect(rows).to_contain_text("no grant: tenant 'speech' may have 1")
+        expect(rows.get_by_text("gpu=2", exact=True)).to_be_visible()
+        page.get_by_title("Show the jobs of all sweeps").click()
+        expect(rows).to_have_count(2)

@@ -11,7 +11,7 @@ from raftkv.client.recipes.jobs import tooling
 from raftkv.client.recipes.jobs.model.job import QUEUED, RUNNING, SUBMITTED, Job, State, machine_of
 from raftkv.client.recipes.jobs.model.options import user_resources
 from raftkv.client.recipes.jobs.queries.machine_search import machines_by_queue
-from raftkv.client.recipes.jobs.upkeep.cron import next_run_text
+from raftkv.client.recipes.jobs.queries.short_reasons import why_not_queued
 from raftkv.errors import PermissionDenied
 from raftkv_cli.call import Call
 from raftkv_cli.jobs import sweep
@@ -145,13 +145,7 @@ def situation(job: Job) -> str:
     """A short text for tables: the progress that a job has reported, or what a submitted job waits for."""
     if job.state != "submitted":
         return " ".join(filter(None, (job.progress, job.link)))
-    if job.waits_for:
-        return f"{'needs' if {*job.waits_for} <= {*job.needs} else 'waits for'} {shortened(', '.join(job.waits_for))}"
-    if job.cron:
-        return f"repeats {next_run_text(job) or job.cron}"
-    if not job.starts:
-        return "on hold"
-    return f"{'repeats' if job.every else 'starts'} {clock(job.starts)}"
+    return why_not_queued(job, clock, shortened)
 
 
 @at_once()

@@ -7,6 +7,7 @@ the same routes.
 import asyncio
 import time
 from codecs import getincrementaldecoder
+from contextlib import suppress
 from functools import partial
 from math import inf
 from typing import Final, Sequence
@@ -26,10 +27,14 @@ from raftkv.client.recipes.jobs.model.job import (
     SUBMITTED,
     SUCCEEDED,
     Job,
+    replaced,
+    shortened,
     unpack_job,
 )
+from raftkv.client.recipes.jobs.model.tenants import tenant_of
 from raftkv.client.recipes.jobs.older_clients.indexes import Snapshot
 from raftkv.client.recipes.jobs.queries.explain import reason
+from raftkv.client.recipes.jobs.queries.short_reasons import short_reasons, why_not_queued
 from raftkv.client.recipes.jobs.storage.entries import INDEXED_STATES
 from raftkv.client.recipes.jobs.storage.keys import (
     CLAIM_TABLE,
@@ -44,7 +49,7 @@ from raftkv.client.recipes.jobs.submitting import QUEUED_JOBS_MAX
 from raftkv.client.recipes.jobs.upkeep.cron import next_run_text
 from raftkv.client.results import KeyValue, RangeResult, range_result
 from raftkv.client.sansio.txn import Range
-from raftkv.errors import InvalidRequest, JobNotFound, KeyNotFound
+from raftkv.errors import InvalidRequest, JobNotFound, KeyNotFound, PermissionDenied
 from raftkv.server.console import queue_items
 from raftkv.server.console.call import (
     COUNT_TIMEOUT_S,
@@ -63,6 +68,7 @@ from raftkv.wire.commands import Command, prefix_range_end
 
 DOCUMENTS_READ: Final = 200
 ORDER_TIMEOUT_S: Final = 0.3
+REASONS_TIMEOUT_S: Final = 2.0
 BY_ORDER: Final = b"order "  # A page cursor with this prefix holds a job's submission number, not a revision.
 PAYLOAD_LISTED: Final = 120
 # While the browser follows a job's log, one answer has at most this much new output. The browser polls every two
@@ -178,7 +184,7 @@ async def list_(call: RouteCall, queue_id: str) -> Json:
         raise InvalidRequest(f"state must be one of {', '.join(STATES)}, not {state!r}")
     prefix = name + b"/"
     table = {QUEUED: QUEUED_TABLE, RUNNING: RUNNING_TABLE, None: DOCUMENT_TABLE}.get(state)
-    found = _Page(call.limit, state, call.query.get("search", "").casefold())
+    found = _Page(call.limit, state, call.query.get("search", "").casefold(), call.query.get("sweep", ""))
     is_complete = True
     if state in (QUEUED, RUNNING):
         following = await _indexed(call, prefix, found, state)
@@ -195,19 +201,41 @@ async def list_(call: RouteCall, queue_id: str) -> Json:
             for known in (RUNNING, QUEUED) if state is None else ():
                 await _indexed(call, prefix, found, known)
     total = None
-    if table is not None and not found.search:
+    if table is not None and not (found.search or found.sweep):
         total = await call.count((prefix + table, prefix_range_end(prefix + table)))
-    return page(found.rows, following, total) | {"complete": is_complete}
+    reasons = await _short_reasons(call, prefix, found.waiting)
+    rows = (row | {"why": reasons.get(row["id"])} for row in found.rows)
+    return page(rows, following, total) | {"complete": is_complete}
+
+
+async def _short_reasons(call: RouteCall, prefix: bytes, jobs: Sequence[Job]) -> dict[str, str]:
+    """Why these jobs wait, in the words of `raftkv job list --active`, by the ids of their rows."""
+    cut = partial(shortened, bytes_max=PAYLOAD_LISTED)
+    reasons = {job.id: why_not_queued(job, _in_utc, cut) for job in jobs if job.state == SUBMITTED}
+    # The jobs are listed even if their reasons take too long, or if the user may not read the keys of the workers.
+    with suppress(TimeoutError, PermissionDenied):
+        async with asyncio.timeout(REASONS_TIMEOUT_S):
+            reasons |= await short_reasons(JobTable(call.kv, prefix), [job for job in jobs if job.state == QUEUED])
+    return {to_id(job_id.encode()): why for job_id, why in reasons.items()}
+
+
+def _in_utc(seconds: float) -> str:
+    try:
+        return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(seconds))
+    except (OverflowError, OSError):  # one job with a delay beyond the calendar must not break the list
+        return "never"
 
 
 class _Page:
     """Collects one page of jobs. The page is full when it has `limit` jobs, or when PAGE_S seconds have passed."""
 
-    def __init__(self, limit: int, state: str | None, search: str) -> None:
+    def __init__(self, limit: int, state: str | None, search: str, sweep: str) -> None:
         self.limit = limit
         self.state = state
         self.search = search
+        self.sweep = sweep
         self.rows: list[Json] = []
+        self.waiting: list[Job] = []
         self._deadline = 0.0  # The page's time limit starts when the first job is examined.
 
     @property
@@ -215,19 +243,23 @@ class _Page:
         return len(self.rows) >= self.limit or time.monotonic() > self._deadline > 0
 
     def add(self, document: KeyValue) -> None:
-        """Add the job stored in this key-value if it matches the state filter and the search."""
+        """Add the job stored in this key-value if it matches the state, the sweep and the search."""
         # An encoded job contains the name of its state. Searching the bytes for that name avoids decoding most jobs.
         may_be_wanted = self.state is None or self.state.encode() in document.value
         self.add_job(_unpack(document) if may_be_wanted else None)
 
     def add_job(self, job: Job | None) -> None:
-        """Add the job if it matches the state filter and the search."""
+        """Add the job if it matches the state, the sweep and the search."""
         self._deadline = self._deadline or time.monotonic() + PAGE_S
         if job is None or (self.state is not None and job.state != self.state):
             return
+        if self.sweep and job.labels.get("sweep") != self.sweep:
+            return
         texts = (job.id, job.owner, job.payload, job.error, job.progress, job.result, *job.owners, *job.labels.values())
-        if not self.search or any(self.search in text.casefold() for text in texts):
+        if not self.search or any(self.search in text.casefold() for text in (*texts, tenant_of(job))):
             self.rows.append(_row(job))
+            if job.state in (SUBMITTED, QUEUED):
+                self.waiting.append(replaced(job, payload=""))  # a page of payloads could take a gigabyte
 
 
 def _unpack(document: KeyValue) -> Job | None:
@@ -347,6 +379,10 @@ def _row(job: Job) -> Json:
         "id": to_id(job.id.encode()),
         "state": job.state,
         "owner": job.owner or None,
+        "tenant": tenant_of(job) or None,
+        "sweep": job.labels.get("sweep"),
+        "workers": job.workers,
+        "resources": job.resources,
         "submitted": job.history[0]["when"] if job.history else None,
         "started": started[-1]["when"] if started else None,
         "ended": job.history[-1]["when"] if job.has_ended and job.history else None,
@@ -378,8 +414,6 @@ async def show(call: RouteCall, queue_id: str, job_id: str) -> Json:
         "labels": job.labels,
         "priority_class": job.priority_class or None,
         "run_limit_s": job.run_limit or None,
-        "workers": job.workers,
-        "resources": job.resources,
         "directory": job.directory,
         "logs": job.logs,
         "why": await _why(call, name + b"/", job),

@@ -1,10 +1,13 @@
-"""Console routes for resource pools: their capacity, their usage, and the waiting requests in grant order."""
+"""Console routes for resource pools: their capacity, quotas and usage, and the requests and jobs that wait."""
 
 import asyncio
-from collections import defaultdict
+import time
+from collections import Counter, defaultdict
 from contextlib import suppress
 from typing import Final
 
+from raftkv.client.recipes.jobs.queries.pool_of_queue import pool_of_queue
+from raftkv.client.recipes.jobs.storage.keys import QUEUED_TABLE
 from raftkv.client.recipes.pool import (
     AsyncPool,
     PoolInfo,
@@ -17,11 +20,15 @@ from raftkv.client.recipes.pool import (
     pool_rows,
 )
 from raftkv.errors import PoolNotFound, PoolRequestNotFound
-from raftkv.server.console.call import Json, RouteCall, from_id, page, to_id
+from raftkv.server.console.call import Json, RouteCall, from_id, may_read, page, readable, to_id
+from raftkv.server.console.catalog import JOBS
+from raftkv.wire.commands import prefix_range_end
+from raftkv.wire.pool_tenants import ANY_TENANT, quota_of
 from raftkv.wire.pools import BEHIND, BELOW_THRESHOLD, HEAD, OVER_QUOTA, TOO_LARGE, request_key
 
 WAITING_SHOWN_MAX: Final = 200
 EXPLAINED_MAX: Final = 10
+QUEUES_TIMEOUT_S: Final = 2.0
 
 
 async def list_(call: RouteCall) -> Json:
@@ -35,7 +42,7 @@ async def list_(call: RouteCall) -> Json:
 
 
 async def show(call: RouteCall, pool_id: str) -> Json:
-    """One resource pool, with its granted requests and the first of its waiting requests."""
+    """One resource pool, with its quotas, its grants, the first of its waiting requests, and its job queues."""
     name = from_id(pool_id).decode(errors="replace")
     found = next((row for row in await pool_rows(call.kv) if row["name"] == name), None)
     if found is None:
@@ -51,13 +58,51 @@ async def show(call: RouteCall, pool_id: str) -> Json:
         _row(request, name, None if kv is None else call.time_of(kv.create_revision))
         for request, kv in zip(waiting, keys, strict=True)
     ]
+    job_queues, is_complete = await _job_queues(call, name)
     return {
         **_pool(pool),
         "settings": pool.settings,
         "machines": [machine._asdict() for machine in machines],
         "holders": [_row(request, name, call.time_of(request.token)) for request in requests if request.token],
         "queue": [{"position": position, **row} for position, row in enumerate(rows, 1)],
+        "quotas": _quotas(pool, requests),
+        "job_queues": job_queues,
+        "complete": is_complete,
     }
+
+
+def _quotas(pool: PoolInfo, requests: list[PoolRequest]) -> list[Json]:
+    """Each quota with its use. The quota `*` limits each tenant separately, so each of its holders gets a row."""
+    quotas = pool.settings["quotas"]
+    held: defaultdict[str, Counter[str]] = defaultdict(Counter)
+    for request in requests:
+        if request.token:
+            held[request.tenant].update(request.demand[pool.name])
+    return [
+        {"tenant": tenant, "quota": quota, "used": dict(held[tenant])}
+        for tenant in sorted({*quotas, *held}, key=lambda tenant: (tenant == ANY_TENANT, tenant))
+        if (quota := quota_of(quotas, tenant)) or tenant in quotas
+    ]
+
+
+async def _job_queues(call: RouteCall, pool: str) -> tuple[list[Json], bool]:
+    """The queues whose workers use the pool and that the user may read, and whether the search has found all.
+
+    A job asks the pool only when a machine has room for it, so the pool itself knows few of the waiting jobs.
+    """
+    catalog, found = call.console.catalog, list[Json]()
+    is_complete = await catalog.open(JOBS)
+    deadline = time.monotonic() + QUEUES_TIMEOUT_S
+    for queue in catalog.queues_of_machines():
+        await asyncio.sleep(0)  # A check of rights does not yield to other requests.
+        if time.monotonic() > deadline:
+            return found, False
+        is_readable = may_read(call.console.api.service, call.caller, queue.prefix, prefix_range_end(queue.prefix))
+        if is_readable and await pool_of_queue(call.kv, queue.prefix) == pool:
+            index = queue.prefix + QUEUED_TABLE
+            queued = await call.count((index, prefix_range_end(index)))
+            found.append({"name": readable(queue.name), "id": to_id(b"jobs:" + queue.name), "queued": queued})
+    return found, is_complete
 
 
 async def _add_explanations(pool: AsyncPool, waiting: list[PoolRequest]) -> None:

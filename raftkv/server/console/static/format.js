@@ -42,6 +42,10 @@ export const date = (time) => dates.format(time * 1000);
 export const amounts = (resources) =>
   Object.entries(resources ?? {}).map(([name, amount]) => `${count(amount)} ${name}`).join(", ") || UNKNOWN;
 
+/** The resources of a job or a machine, without the one by which raftkv marks those of `job work`. */
+export const userResources = (resources) =>
+  Object.fromEntries(Object.entries(resources ?? {}).filter(([name]) => name !== "raftkv.runs"));
+
 // Keys and names are bytes; their id is URL-safe base64 without padding.
 
 export const idOfBytes = (bytes) =>

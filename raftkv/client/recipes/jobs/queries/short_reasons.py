@@ -1,13 +1,15 @@
-"""Says in a few words why queued jobs wait, for lists. It reads once for all jobs, unlike explain.py."""
+"""Says in a few words why jobs wait, for lists. It reads once for all jobs, unlike explain.py."""
 
-from typing import Mapping, NamedTuple, Sequence
+from typing import Callable, Mapping, NamedTuple, Sequence
 
+from raftkv.client.recipes.base.adapter import runtime_of
 from raftkv.client.recipes.jobs.model.job import Job
 from raftkv.client.recipes.jobs.model.resources import has_all
 from raftkv.client.recipes.jobs.placement.avoidance import failed_attempts, listed_machines
 from raftkv.client.recipes.jobs.placement.records import Kind, is_silent, kind_of, read_machines, read_offers
 from raftkv.client.recipes.jobs.storage.keys import FleetKeys
 from raftkv.client.recipes.jobs.storage.table import JobTable
+from raftkv.client.recipes.jobs.upkeep.cron import next_run_text
 from raftkv.client.recipes.jobs.worker.drain import read_drained
 from raftkv.client.recipes.jobs.worker.registry import Worker, WorkerTable, avoided_among
 
@@ -34,15 +36,30 @@ async def short_reasons(table: JobTable, queued: Sequence[Job]) -> dict[str, str
     return {job.id: f"{failed_attempts(job)}; {reasons[job.id]}" if job.attempt else reasons[job.id] for job in queued}
 
 
+def why_not_queued(job: Job, clock: Callable[[float], str], shortened: Callable[[str], str]) -> str:
+    """What a job in the state "submitted" waits for. `clock` formats a Unix time, and `shortened` a list of ids."""
+    if job.waits_for:
+        return f"{'needs' if {*job.waits_for} <= {*job.needs} else 'waits for'} {shortened(', '.join(job.waits_for))}"
+    if job.cron:
+        return f"repeats {next_run_text(job) or job.cron}"
+    if not job.starts:
+        return "on hold"
+    return f"{'repeats' if job.every else 'starts'} {clock(job.starts)}"
+
+
 async def _reasons(table: JobTable, queued: Sequence[Job]) -> dict[str, str]:
     if await table.kv.get_kv(table.paused_key) is not None:
         return {job.id: "the queue is paused" for job in queued}
     registry = WorkerTable(table, {})
     state = await _read_state(table, registry)
     kinds = {job.id: kind_of(job) for job in queued}
-    obstacles = {kind: _obstacle(kind, state) for kind in {*kinds.values()}}
+    obstacles = {}
+    for kind in {*kinds.values()}:
+        obstacles[kind] = _obstacle(kind, state)
+        # Each kind is compared with all workers, and the console runs this in the event loop of a member.
+        await runtime_of(table.kv).let_tasks_run()
     failed = {kinds[job.id]: job for job in queued if job.attempt}
-    avoids = await _avoidance(registry, failed, state.usable) if failed else {}
+    avoids = await _avoidance(table, registry, failed, state.usable) if failed else {}
 
     reasons = {}
     for job_id, kind in kinds.items():
@@ -89,10 +106,13 @@ def _obstacle(kind: Kind, state: _QueueState) -> str:
     return "waits for a grant of the pool" if keys.requests_of(kind.id) in state.asking else ""
 
 
-async def _avoidance(registry: WorkerTable, failed: Mapping[Kind, Job], usable: Sequence[Worker]) -> dict[Kind, str]:
+async def _avoidance(
+    table: JobTable, registry: WorkerTable, failed: Mapping[Kind, Job], usable: Sequence[Worker]
+) -> dict[Kind, str]:
     """The first words of the reason, for each kind that avoids machines. `failed` has one retried job of each kind."""
     failures, avoids = await registry.failures.read(), {}
     for kind, job in failed.items():
+        await runtime_of(table.kv).let_tasks_run()
         able = [one for one in usable if has_all(one.resources, job.resources)]
         awaited = await registry.awaited(able, job, failures.suspects)
         if avoided := sorted(avoided_among(awaited, job, failures)):

@@ -1,7 +1,7 @@
-// Pools: how much of each resource is in use, who has it, and why each request waits.
+// Pools: how much of each resource is in use, who has it under which quota, and which jobs and requests wait.
 
 import { html } from "../vendor/htm-preact.js";
-import { useChanges } from "../api.js";
+import { shared, useChanges } from "../api.js";
 import { amounts, count } from "../format.js";
 import { Ago, Detail, Empty, List, Meter, Split, State, Table, raftkv } from "../parts.js";
 import { link } from "../router.js";
@@ -14,7 +14,7 @@ const COLUMNS = [
   { title: "Pool", long: true, cell: (row) => row.name },
   { title: "In use", cell: (row) => html`<${Use} pool=${row} />` },
   { title: "Grants", number: true, cell: (row) => count(row.grants) },
-  { title: "Waiting", number: true, cell: (row) => (row.waiting ? html`<${State} name="waiting">${count(row.waiting)}<//>` : "0") },
+  { title: "Waiting requests", number: true, cell: (row) => (row.waiting ? html`<${State} name="waiting">${count(row.waiting)}<//>` : "0") },
 ];
 
 const HOLDERS = [
@@ -28,6 +28,18 @@ const MACHINES = [
   { title: "Machine", long: true, cell: (row) => row.name },
   { title: "In use", cell: (row) => html`<${Use} pool=${row} />` },
   { title: "Held by", long: true, cell: (row) => row.requests.join(", ") },
+];
+
+const QUOTAS = [
+  { title: "Tenant", long: true, cell: (row) => (row.tenant === "*" ? "each other tenant" : row.tenant || "(none)") },
+  { title: "Quota", cell: (row) => (Object.keys(row.quota).length === 0 ? "no limit"
+    : row.tenant === "*" ? `up to ${amounts(row.quota)}` : html`<${Use} pool=${{ capacity: row.quota, used: row.used }} />`) },
+];
+
+const JOB_QUEUES = [
+  { title: "Queue", long: true, cell: (row) => row.name },
+  { title: "Jobs", number: true, cell: (row) => html`<a href=${link(["queues", row.id], { state: "queued" })}>
+    ${row.queued == null ? "counting …" : `${count(row.queued)} queued`}</a>` },
 ];
 
 export function Pools({ parts: [selected] }) {
@@ -46,9 +58,15 @@ export function Pools({ parts: [selected] }) {
 
 const Pool = ({ data }) =>
   html`<${Use} pool=${data} />
-    <h3>Queue</h3>
+    ${data.quotas?.length > 0 && html`<h3>Quotas</h3>
+      <${Table} label="Quotas" columns=${QUOTAS} rows=${data.quotas} id=${(row) => row.tenant} />`}
+    ${(data.job_queues?.length > 0 || data.complete === false) && html`<h3>Waiting jobs</h3>
+      <${Table} label="Waiting jobs" columns=${JOB_QUEUES} rows=${data.job_queues} />
+      ${!data.complete && html`<p class="quiet">The member has not searched all queues yet.</p>`}
+      ${shared.session?.user && html`<p class="quiet">You see only the queues that your roles may read.</p>`}`}
+    <h3>Waiting requests</h3>
     ${data.queue.length === 0
-      ? html`<p class="quiet">Nobody waits.</p>`
+      ? html`<p class="quiet">No request waits. A job makes its request only when a machine has room for it.</p>`
       : html`<ol class="requests">${data.queue.map((row) => html`<${Request} key=${row.position} row=${row} />`)}</ol>`}
     ${data.queue.length > 0 && data.waiting > data.queue.length &&
       html`<p class="quiet">These are the first ${count(data.queue.length)} of ${count(data.waiting)} waiting requests.</p>`}

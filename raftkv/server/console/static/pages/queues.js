@@ -2,8 +2,8 @@
 
 import { html, useEffect, useState } from "../vendor/htm-preact.js";
 import { change, useChanges, useData } from "../api.js";
-import { count, date, duration, idOfText, textOfId } from "../format.js";
-import { Ago, ChangeButton, Command, Detail, Empty, Facts, List, Message, Search, Split, State, quoted, raftkv } from "../parts.js";
+import { count, date, duration, idOfText, textOfId, userResources } from "../format.js";
+import { Ago, ChangeButton, Command, Detail, Empty, Facts, Icon, List, Message, Search, Split, State, quoted, raftkv } from "../parts.js";
 import { link, replace } from "../router.js";
 
 const wordsOf = (state) => (state === "other" ? "submitted or ended" : state.replaceAll("_", " "));
@@ -28,16 +28,33 @@ const STATES = {
 };
 const WAITING = ["submitted", "queued", "waiting"];
 
-const JOBS = [
+const pairs = (values) => Object.entries(values ?? {}).map(([name, value]) => `${name}=${value}`).join(", ");
+
+/** The resources of a job, and on how many machines it needs them. */
+function needsOf({ resources, workers = 1 }) {
+  const each = pairs(userResources(resources));
+  return workers === 1 ? each : each ? `${workers}\u00a0×\u00a0${each}` : `${workers} workers`;
+}
+
+/** Why a job waits, and what its last attempt has reported. */
+const Situation = ({ row }) =>
+  html`<div>${row.why}<${Cut} text=${row.error || (!row.why && row.progress)} /></div>`;
+
+/** `toSweep(name)`: the link that narrows the list to a sweep; null if it is narrowed already. */
+const columnsOf = (kind, toSweep) => [
   { title: "Job", long: true, cell: (row) => html`<code>${row.job}</code>` },
-  { title: "Payload", long: true, cell: (row) => html`<${Cut} text=${row.summary} />` },
+  { title: "Payload", long: true, cell: (row) => html`<div><${Cut} text=${row.summary} />
+    ${row.sweep && toSweep && html`<a class="sweep" href=${toSweep(row.sweep)}>sweep ${row.sweep}</a>`}</div>` },
   { title: "State", cell: (row) => html`<${State} name=${row.state} />` },
-  { title: "Owner", long: true, extra: true, cell: (row) => row.owner ?? "" },
-  { title: "Worker", long: true, extra: true, cell: (row) => row.worker ?? "" },
-  { title: "Progress", long: true, extra: true, cell: (row) => html`<${Cut} text=${row.error || row.progress || (row.next_run && `next run: ${row.next_run}`)} />` },
+  { title: "Owner", extra: true, cell: (row) => html`<span class="word">${row.owner}</span>
+    ${row.tenant !== row.owner && html`<small class="word">${row.tenant}</small>`}` },
+  kind === "jobs" && { title: "Resources", extra: true, cell: (row) => html`<span class="word">${needsOf(row)}</span>` },
+  { title: "Worker", extra: true, cell: (row) => html`<span class="word">${row.worker}</span>` },
+  { title: kind === "jobs" ? "Reason or progress" : "Progress", long: true,
+    cell: (row) => (row.why || row.error || row.progress) && html`<${Situation} row=${row} />` },
   { title: "Attempts", number: true, extra: true, cell: (row) => count(row.attempts) },
-  { title: "Submitted", number: true, cell: (row) => html`<${Ago} time=${row.submitted} />` },
-];
+  { title: "Submitted", number: true, extra: true, cell: (row) => html`<${Ago} time=${row.submitted} />` },
+].filter(Boolean);
 
 const ACTIONS = {
   __proto__: null,
@@ -70,13 +87,15 @@ function All({ query: { search = "" } }) {
         version=${(row) => JSON.stringify(row.counts)} href=${(row) => link(["queues", row.id])} /></div>`;
 }
 
-function Queue({ queue, job, query: { state = "", search = "" } }) {
+function Queue({ queue, job, query: { state = "", search = "", sweep = "" } }) {
   const [kind, name] = textOfId(queue).split(/:(.*)/s);
   const { data: found } = useData(`queues/${queue}`);
-  const view = { state, search };
-  const find = (text) => replace(link(["queues", queue], { state, search: text }));
-  const empty = state || search
-    ? html`<${Empty} title="Nothing found.">No job has this state and text.<//>`
+  const view = { state, search, sweep };
+  const linkWith = (changes) => link(["queues", queue], { ...view, ...changes });
+  const columns = columnsOf(kind, sweep ? null : (one) => linkWith({ sweep: one }));
+  const find = (text) => replace(linkWith({ search: text }));
+  const empty = state || search || sweep
+    ? html`<${Empty} title="Nothing found.">No job ${sweep && "of this sweep "}has this state and text.<//>`
     : html`<${Empty} title="This queue is empty.">New jobs appear here at once.<//>`;
   const detail = job && html`<${Detail} key=${job} path=${`queues/${queue}/jobs/${job}`} back=${link(["queues", queue], view)}
     title=${(data) => data.job} kind=${() => (kind === "queue" ? "Item" : "Job")} show=${Job} />`;
@@ -90,20 +109,20 @@ function Queue({ queue, job, query: { state = "", search = "" } }) {
     <${Split} detail=${detail}>
       <div class="tools">
         <${Search} label="Search jobs" value=${search} onChange=${find} />
+        ${sweep && html`<a class="filter" href=${linkWith({ sweep: "" })} title="Show the jobs of all sweeps">
+          sweep ${sweep}<${Icon} name="cross" /></a>`}
         <nav class="tabs" aria-label="States">
-          <a href=${link(["queues", queue], { search })} aria-current=${state ? null : "true"}>all</a>
+          <a href=${linkWith({ state: "" })} aria-current=${state ? null : "true"}>all</a>
           ${(STATES[kind] ?? []).map((one) => html`
-            <a href=${link(["queues", queue], { state: one, search })} aria-current=${one === state ? "true" : null}>
-              ${wordsOf(one)} ${found?.counts?.[one] > 0 && html`<b>${count(found.counts[one])}</b>`}</a>`)}
+            <a href=${linkWith({ state: one })} aria-current=${one === state ? "true" : null}>
+              ${wordsOf(one)} ${!sweep && found?.counts?.[one] > 0 && html`<b>${count(found.counts[one])}</b>`}</a>`)}
         </nav>
       </div>
       <${List} path=${`queues/${queue}/jobs`} query=${view} empty=${empty} noun=${kind === "queue" ? "item" : "job"}
-        label="Jobs" columns=${JOBS} selected=${job}
+        label="Jobs" columns=${columns} selected=${job}
         version=${(row) => `${row.state} ${row.attempts}`} href=${(row) => link(["queues", queue, row.id], view)} />
     <//>`;
 }
-
-const pairs = (values) => Object.entries(values ?? {}).map(([name, value]) => `${name}=${value}`).join(", ");
 
 const When = ({ time }) => html`${date(time)} (<${Ago} time=${time} />)`;
 
@@ -128,13 +147,14 @@ const Job = ({ data, path }) =>
       ["Next run", data.next_run],
       ["Progress", data.progress],
       ["Owner", data.owner],
+      ["Tenant", data.tenant !== data.owner && data.tenant],
       ["Class", data.priority_class],
       ["Worker", data.worker],
       ["Log", data.link && html`<${Address} text=${data.link} />`],
       ["Attempts", data.attempts_max ? `${count(data.attempts)} of ${count(data.attempts_max)}` : count(data.attempts)],
       ["Priority", data.priority ? count(data.priority) : null],
       ["Labels", pairs(data.labels)],
-      ["Resources", pairs(data.resources)],
+      ["Resources", pairs(userResources(data.resources))],
       ["Directory", data.directory],
       ["Workers needed", data.workers > 1 && count(data.workers)],
       ["Time limit", data.run_limit_s && duration(data.run_limit_s)],

@@ -2,13 +2,13 @@
 
 import { html } from "../vendor/htm-preact.js";
 import { useChanges } from "../api.js";
-import { count } from "../format.js";
+import { count, userResources } from "../format.js";
 import { Ago, ChangeButton, Detail, Empty, Facts, List, Message, Meter, Search, Split, State, Table, raftkv } from "../parts.js";
 import { link, replace } from "../router.js";
 
 /** A bar for each amount that is counted, and the other resources as text. */
 function Resources({ machine: { resources, used } }) {
-  const others = Object.entries(resources).filter(([name]) => !Object.hasOwn(used, name));
+  const others = Object.entries(userResources(resources)).filter(([name]) => !Object.hasOwn(used, name));
   return html`<div class="meters">${Object.entries(used).map(([name, amount]) =>
     html`<${Meter} key=${name} name=${name} used=${amount} capacity=${resources[name]} />`)}</div>${pairs(others)}`;
 }
