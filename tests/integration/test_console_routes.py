@@ -237,6 +237,57 @@ async def test_a_user_of_one_queue_learns_that_a_machine_works_for_another(guard
             await running
 
 
+def test_the_list_of_a_sweep_has_the_reasons_of_the_command_line(healthy, kv, browser):
+    jobs, sweep = kv.jobs("console/sweeps"), {"sweep": "lr"}
+    jobs.submit("x", job_id="a", labels=sweep, resources={"gpu": 2}, workers=3)
+    jobs.submit("lr", job_id="other", labels={"sweep": "lr2"})
+    jobs.submit("x", job_id="b", labels=sweep, needs=["a"])
+    jobs.submit("x", job_id="c", labels=sweep, hold=True)
+    path = f"queues/{to_id('console/sweeps')}/jobs?sweep=lr&limit=2"
+    rows = wait_until(lambda: len(found := browser.items(path)) == 3 and found, "the jobs of the sweep")
+    words = ("job", "list", "--active", "--queue", "console/sweeps", "--sweep", "lr", "-o", "json")
+    listed = json.loads(run_raftkv(*words, environment={"RAFTKV_ENDPOINTS": healthy.endpoints}).stdout)
+    expected = {"a": "the queue has no worker", "b": "needs a", "c": "on hold"}
+    assert {row["job"]: row["why"] for row in rows} == {job["id"]: job["why"] for job in listed} == expected
+    (queued,) = browser.items(f"{path}&state=queued")
+    assert (queued["resources"], queued["workers"], browser.get(path)["total"]) == ({"gpu": 2}, 3, None)
+
+
+async def test_a_user_learns_the_quota_of_the_team_and_only_its_own_queues_of_a_pool(guarded):
+    def as_ann():
+        login = {"RAFTKV_ENDPOINTS": guarded.endpoints, "RAFTKV_USER": ":".join(ANN)}
+        browser, path = Browser(guarded.leader()), f"pools/{to_id('teams')}"
+        browser.get("session")
+        assert browser.ask("/api/v1/login", {"user": ANN[0], "password": ANN[1]})[0] == 200
+        wait_until(lambda: browser.get(path)["job_queues"], "the queue of the machine")
+        ran = run_raftkv("job", "submit", "x", "--queue", "a/pooled", "--resources", "gpu=5", environment=login)
+        assert ran.returncode == 0 and b"the quota of tenant 'a' in pool 'teams' is gpu=4" in ran.stderr
+        queues = [{"name": "a/pooled", "id": to_id("jobs:a/pooled"), "queued": 1}]
+        wait_until(lambda: (shown := browser.get(path))["complete"] and shown["job_queues"] == queues, "only her queue")
+        quotas = [(row["tenant"], row["quota"]["gpu"], row["used"]) for row in browser.get(path)["quotas"]]
+        assert quotas == [("a", 4, {}), ("root", 2, {"gpu": 1}), ("*", 2, {})]
+        assert browser.ask(f"/api/v1/queues/{to_id('b/pooled')}/jobs?sweep=lr")[0] == 403
+        ran = run_raftkv("job", "submit", "x", environment=login)
+        assert ran.returncode == 1 and b"--queue" in ran.stderr
+
+    async with raftkv.AsyncClient(guarded.endpoints, user=ROOT[0], password=ROOT[1]) as own, asyncio.timeout(60):
+        await own.pool("teams").create({"gpu": 8}, quotas={"a": {"gpu": 4}, "*": {"gpu": 2}})
+        await own.role_grant_permission("a", "read", "raftkv.pools/p/teams")
+        grant = await own.pool("teams").acquire({"gpu": 1}, tenant="root")
+        machine = Machine(own, ["a/pooled", "b/pooled"], name="pooled:1", resources={"gpu": 8}, pool="teams")
+        running = asyncio.create_task(machine.run(lambda _: asyncio.sleep(0)))
+        try:
+            await asyncio.to_thread(as_ann)
+        finally:
+            machine.stop()
+            await running
+            await grant.release()
+            await own.pool("teams").delete()
+            for prefix in ("a/pooled/", "b/pooled/"):
+                await own.delete_prefix(prefix)
+            await own.role_revoke_permission("a", "raftkv.pools/p/teams")
+
+
 def test_a_job_has_the_logs_of_its_attempts(healthy, kv, browser):
     job = kv.jobs("console/logs").submit("train", directory="/work")
 

@@ -11,6 +11,7 @@ from raftkv.client.recipes.base.names import prefix_of
 from raftkv.client.recipes.base.reports import warn
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.jobs.model.job import NAME_BYTES_MAX, RUNNING, Job, machine_of, shortened
+from raftkv.client.recipes.jobs.model.options import user_resources
 from raftkv.client.recipes.jobs.placement.amounts import numbers_of, without
 from raftkv.client.recipes.jobs.placement.records import MachineRecord, is_silent, read_machines
 from raftkv.client.recipes.jobs.queries.machine_search import QueueMachines, machines_by_queue, machines_of
@@ -167,7 +168,7 @@ class WorkerStatus(NamedTuple):
             "state": self.state,
             "failures": worker.failures,
             "jobs": ",".join(worker.jobs),
-            "resources": ",".join(f"{name}={value}" for name, value in worker.resources.items()),
+            "resources": ",".join(f"{name}={value}" for name, value in user_resources(worker.resources).items()),
             "used": ",".join(f"{name}={amount:g}/{worker.resources.get(name)}" for name, amount in used.items()),
             "note": ", ".join(filter(None, [*notes, self.problem])),
         }

@@ -11,9 +11,10 @@ from raftkv import Client
 from raftkv.client.blocking.jobs import Jobs
 from raftkv.client.options import variable
 from raftkv.client.recipes.jobs.model.job import NAME_BYTES_MAX, Job
+from raftkv.errors import PermissionDenied
 from raftkv_cli.call import Call
 from raftkv_cli.holds.holding import TTL_SECONDS
-from raftkv_cli.spec import Argument, Failed, OneOf, Option, UsageError, in_seconds, integer_at_least
+from raftkv_cli.spec import Action, Argument, Failed, OneOf, Option, UsageError, in_seconds, integer_at_least
 
 PRIORITY = integer_at_least(-(10**9), 10**9)
 STATES = ("submitted", "queued", "running", "succeeded", "failed", "cancelled", "timed_out")
@@ -52,6 +53,22 @@ def default_queue(call: Call) -> str:
 def queue_of(call: Call) -> bytes:
     """The name of the call's queue. Raises UsageError."""
     return call.key("--queue", "" if "--queue" in call.options else default_queue(call))
+
+
+def with_queue_advice(action: Action) -> Action:
+    """The action, with advice for a user who has named no queue and is refused in the default one."""
+
+    def run(call: Call) -> int | None:
+        assert action.run is not None, "every action has a function"
+        try:
+            return action.run(call)
+        except PermissionDenied as error:
+            if "--queue" in call.options or default_queue(call) != "jobs":
+                raise
+            advice = "the default queue is 'jobs', and --queue or RAFTKV_QUEUE names another"
+            raise PermissionDenied(f"{error.message}; {advice}", may_have_happened=error.may_have_happened) from None
+
+    return action._replace(run=run) if QUEUE in action.options else action
 
 
 def jobs_of(call: Call, lease: BareLease | None = None) -> Jobs:

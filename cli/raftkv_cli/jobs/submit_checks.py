@@ -1,4 +1,4 @@
-"""The warning of `raftkv job submit` that no known worker could run a job, with the nearest thing that exists."""
+"""The warnings of `raftkv job submit`: no known worker could run a job, or the workers' pool will refuse it."""
 
 import re
 from contextlib import suppress
@@ -10,10 +10,15 @@ from raftkv.client.recipes.base.names import prefix_of
 from raftkv.client.recipes.jobs.model.job import Job
 from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS, user_resources
 from raftkv.client.recipes.jobs.model.resources import GPU_MODEL, has_all
+from raftkv.client.recipes.jobs.model.tenants import expected_tenant
+from raftkv.client.recipes.jobs.placement.pool_order import demand_of
+from raftkv.client.recipes.jobs.placement.records import kind_of
+from raftkv.client.recipes.jobs.queries.pool_of_queue import pool_of_queue
 from raftkv.client.recipes.jobs.storage.keys import WORKER_TABLE
 from raftkv.client.recipes.jobs.worker.registry import Worker
 from raftkv.client.recipes.queue_search import find_prefixes
-from raftkv.errors import PermissionDenied, RaftKVError
+from raftkv.errors import PermissionDenied, RaftKVError, UserNotFound
+from raftkv.wire.pool_tenants import exceeded_resource, quota_of
 from raftkv_cli.call import Call
 from raftkv_cli.jobs.options import jobs_of, pairs, queue_of
 from raftkv_cli.output import is_terminal, readable, write_message
@@ -32,6 +37,41 @@ def warn_if_unrunnable(call: Call, job: Job) -> None:
         workers = jobs_of(call).workers()
         if problem := why_no_worker_can(job, workers) if workers else why_queue_is_doubtful(call):
             write_message("job", f"warning: {problem}")
+        if workers and (problem := why_pool_refuses(call, job)):
+            write_message("job", f"warning: {problem}")
+
+
+def why_pool_refuses(call: Call, job: Job) -> str:
+    """Returns "" if the job needs no grant, or could get one once other grants have ended.
+
+    Raises RaftKVError, also if the user may not see the pool.
+    """
+    if not (name := run(pool_of_queue(blocking(call.client), prefix_of(queue_of(call))))):
+        return ""
+    pool = call.client.pool(name).info()
+    if not (demand := demand_of(kind_of(job), pool)):
+        return ""
+    classes = pool.settings["classes"]
+    if job.priority_class and job.priority_class not in classes:
+        meant = closest(job.priority_class, classes)
+        advice = f"; did you mean --class {meant}?" if meant in classes else ""
+        return f"pool {name!r} has no class {job.priority_class!r}, so the job cannot start{advice}"
+    roles: list[str] = []
+    if job.submitter and not job.tenant:
+        with suppress(UserNotFound):  # a certificate gives a name also in a cluster without users
+            roles = call.client.user_get(job.submitter)
+    tenant = expected_tenant(job.tenant, job.submitter, roles, pool.settings)
+    whose = f"tenant {tenant!r}" if tenant else "jobs without a tenant"
+    for what, limits in (
+        (f"the quota of {whose} in pool {name!r}", quota_of(pool.settings["quotas"], tenant)),
+        (f"the capacity of pool {name!r}", pool.capacity),
+    ):
+        if resource := exceeded_resource(limits, demand):
+            return (
+                f"the job needs {resource}={demand[resource]}, and {what} is {resource}={limits[resource]}, "
+                "so the job waits until that is raised"
+            )
+    return ""
 
 
 def why_queue_is_doubtful(call: Call) -> str:

@@ -15,6 +15,7 @@ def test_a_machine_whose_presence_has_ended_is_not_answering(cli, cluster):
         assert b"not answering" in cli("job", "workers").stdout
         lease = cluster.kv.lease_grant(10).id
         cluster.kv.put(FleetKeys(b"jobs/").machine(lease), pack(MachineRecord("gpu-1:7", {}, {}, [], "")), lease=lease)
+        assert b"raftkv.runs" not in cli("job", "workers").stdout
         assert b"busy" in cli("job", "workers").stdout
 
 

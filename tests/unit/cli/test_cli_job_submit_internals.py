@@ -5,6 +5,8 @@ import pytest
 
 from raftkv.client.recipes.jobs.model.job import Job
 from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
+from raftkv.client.recipes.jobs.placement.records import MachineRecord, pack
+from raftkv.client.recipes.jobs.storage.keys import FleetKeys
 from raftkv_cli.job_work.causes import advice_on_missing_file
 from raftkv_cli.job_work.supervisor import Ending
 from tests.contract.cli.workers import with_workers  # noqa: F401
@@ -55,3 +57,26 @@ def test_a_job_that_no_worker_can_run_is_submitted_with_a_warning(cli, with_work
     code, stdout, stderr = cli("job", "submit", "x", "--id", "a", *options.split())
     assert (code, stdout) == (0, b"a\n")
     assert (advice in stderr and stderr.count("\n") == 1) if advice else stderr == ""
+
+
+@pytest.mark.parametrize(
+    ("options", "warning"),
+    [
+        ("gpu=4 --tenant speech --class urgent", ""),
+        ("cpu=8 --class unknown", ""),
+        ("gpu=3 --workers 2 --tenant speech", "gpu=6, and the quota of tenant 'speech' in pool 'gpus' is gpu=4"),
+        ("gpu=3 --tenant other --every 1h", "tenant 'other' in pool 'gpus' is gpu=2"),
+        ("gpu=3", "the quota of jobs without a tenant"),
+        ("gpu=8 --tenant large", "the capacity of pool 'gpus' is gpu=7"),
+        ("gpu=1 --class urgnet", "did you mean --class urgent?"),
+    ],
+)
+def test_a_job_that_the_pool_will_refuse_is_submitted_with_a_warning(cli, cluster, with_workers, options, warning):
+    with_workers(A100, T4)
+    kv, quotas = cluster.kv, {"speech": {"gpu": 4}, "large": {"gpu": 9}, "*": {"gpu": 2}}
+    kv.pool("gpus").create({"gpu": 7}, quotas=quotas, classes={"urgent": 5})
+    lease = kv.lease_grant(60).id
+    kv.put(FleetKeys(b"jobs/").machine(lease), pack(MachineRecord("m0:1", {}, {}, [], "gpus")), lease=lease)
+    code, stdout, stderr = cli("job", "submit", "x", "--id", "a", "--resources", *options.split())
+    assert (code, stdout) == (0, b"a\n")
+    assert (warning in stderr and stderr.count("\n") == 1) if warning else stderr == ""
