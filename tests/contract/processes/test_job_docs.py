@@ -81,5 +81,7 @@ def test_teams(make_cluster, shell):
     shell(cluster, "".join(commands("teams")), ROOT_PASSWORD=ROOT[1], ANN_PASSWORD=ANN[1])
     with raftkv.Client(cluster.endpoints, user=ANN[0], password=ANN[1]) as kv:
         kv.jobs("speech").submit("train")
+        for key in ("rdzv/speech_run-7.nodes/round", "rdzv-state/speech_run-7", "rdzv-state/speech/run-7"):
+            kv.put(key, "1")
         with kv.pool("gpus").acquire({"gpu": 8}, timeout=10):
             assert [request.tenant for request in kv.pool("gpus").queue()] == ["speech"]
