@@ -11,6 +11,8 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import Callable, Final, Protocol, Sequence, TypeAlias
 
+from raftkv.errors import RaftKVError
+
 # The next three are the shares of the TTL that are left when a lease is renewed, and when it becomes at risk.
 RENEW_BEFORE_END_MIN: Final = 0.62
 RENEW_BEFORE_END_MAX: Final = 0.72
@@ -53,6 +55,7 @@ class Renewal:
         "_draw",
         "_was_over",
         "at_risk",
+        "error",
         "in_flight",
         "lease_id",
         "lost",
@@ -82,6 +85,8 @@ class Renewal:
         self.in_flight = False
         self.at_risk = False
         self.lost = False
+        self.error: RaftKVError | None = None
+        """Why the renewals since the last successful one have failed."""
         self.on_change = on_change
         self.shared_times: SharedTimes | None = None
         self._draw = draw
@@ -263,7 +268,7 @@ class RenewalSchedule:
     def on_answer(self, due: Sequence[Renewal], sent_at: float, now: float, ttls_ms: Sequence[int]) -> None:
         """Record the answer to a renewal request: the TTL of each lease, or 0 for a lease that does not exist."""
         for renewal, ttl_ms in zip(due, ttls_ms, strict=True):
-            renewal.in_flight = False
+            renewal.in_flight, renewal.error = False, None
             if ttl_ms:
                 renewal.update(now)  # an answer after the lease's end is too late
                 renewal.renewed(sent_at, ttl_ms / 1000)
@@ -274,10 +279,13 @@ class RenewalSchedule:
             else:
                 self._plan_renewed(renewal)
 
-    def on_failure(self, due: Sequence[Renewal], now: float) -> None:
+    def on_failure(self, due: Sequence[Renewal], now: float, error: RaftKVError | None = None) -> None:
         """The request failed or was not answered."""
         for renewal in due:
             renewal.in_flight = False
+            # The last attempts have so little time that they may time out. That must not hide an earlier refusal.
+            if renewal.error is None or renewal.error.retryable:
+                renewal.error = error
             renewal.failed(now)
             self._plan(renewal)
 

@@ -316,17 +316,20 @@ class LeaseRenewer:
     def _renew(self, due: list[Renewal], timeout_s: float) -> None:
         sent_at = _now()
         ttls_ms: list[int] | None = None
+        failure: RaftKVError | None = None
         self._learn_members()
         # After any error the renewal is retried while there is time. After that the lease is reported as lost.
-        with suppress(RaftKVError):
+        try:
             command = requests.keep_alive([renewal.lease_id for renewal in due])
             ttls_ms = self._dispatcher.call(command, LEADER_READ, timeout_s)[2]
+        except RaftKVError as error:
+            failure = error.with_traceback(None)  # its frames would keep the other leases in memory
         with self._lock:
             now = _now()
             self._stalls.on_running(now)
             lost = self._schedule.update(now)
             if ttls_ms is None:
-                self._schedule.on_failure(due, now)
+                self._schedule.on_failure(due, now, failure)
             else:
                 self._schedule.on_answer(due, sent_at, now, ttls_ms)
         self._log_cause_of_loss(lost)
