@@ -7,6 +7,7 @@
   group is about to start.
 - The handler learns nothing of SIGTERM, and before the first round that signal ends the agent on the spot.
 - Workers outlive an agent that is killed.
+- A run id with a slash names a folder for logs that nobody creates.
 - A spare that was never needed ends with an AttributeError (pytorch#194710).
 
 So some methods of the agent's class are wrapped. With a handler of another backend, they behave as before.
@@ -17,6 +18,7 @@ import signal
 import threading
 from contextlib import contextmanager
 from functools import wraps
+from pathlib import Path
 from typing import Any, Callable, Final, Iterator
 
 import torch
@@ -25,12 +27,11 @@ from torch.distributed.elastic.multiprocessing.api import SignalException
 from torch.distributed.elastic.rendezvous.api import RendezvousStateError
 
 from raftkv.client.process.private_names import lacking
+from raftkv.client.recipes.rendezvous.torchrun.records import STOP_S_MIN
 from raftkv.torch import rank_signals
-from raftkv.torch.handler import NAME, RaftKVRendezvousHandler
+from raftkv.torch.handler import NAME, RaftKVRendezvousHandler, without_traceback
 
 TORCH_VERSIONS: Final = "2.13 and 2.14"
-STOP_S_MIN: Final = 30
-"""The time that torch gives workers when it stops them for a new round."""
 _MARK: Final = "_is_wrapped_by_raftkv"
 _USED: Final = (
     "_start_workers _stop_workers _shutdown ._worker_group ._shutdown_timeout ._exit_barrier_timeout ._in_exit_barrier"
@@ -40,6 +41,7 @@ _USED: Final = (
 def _run(handler: RaftKVRendezvousHandler, agent: Any, run: Callable[[], Any]) -> Any:
     handler.is_restartable = agent._worker_group.spec.max_restarts > 0
     handler.stop_s = max(STOP_S_MIN, agent._shutdown_timeout)
+    _make_log_folder(agent, handler.get_run_id())
     start_workers = type(agent)._start_workers  # only subclasses have its code, so it is wrapped for this agent
     agent._start_workers = lambda group: handler.watch_workers(lambda: start_workers(agent, group))
     try:
@@ -47,7 +49,8 @@ def _run(handler: RaftKVRendezvousHandler, agent: Any, run: Callable[[], Any]) -
             result = run()
         if result is not None and result.is_failed():
             handler.give_up()
-    except SignalException:
+    except SignalException as error:
+        without_traceback(error)
         raise  # the node was told to leave, and has not failed
     except Exception:
         handler.give_up()
@@ -56,6 +59,14 @@ def _run(handler: RaftKVRendezvousHandler, agent: Any, run: Callable[[], Any]) -
         handler.leave()  # the workers have been stopped by now
     # The result is None for a spare that was never needed.
     return RunResult(WorkerState.SUCCEEDED) if result is None else result
+
+
+def _make_log_folder(agent: Any, run_id: str) -> None:
+    """Create the folder `speech` for the id `speech/run-7`. torch begins the path of its logs with the id."""
+    root = getattr(getattr(agent, "_logs_specs", None), "root_log_dir", "")  # only torchrun's own agent has it
+    folder = Path(os.path.dirname(run_id))
+    if os.path.isdir(root) and not folder.is_absolute() and ".." not in folder.parts:
+        Path(root, folder).mkdir(parents=True, exist_ok=True)
 
 
 @contextmanager
@@ -111,7 +122,8 @@ def _restart_workers(handler: RaftKVRendezvousHandler, agent: Any, restart_worke
     if handler.must_stop_now:
         agent._shutdown(signal.SIGKILL)
     else:
-        agent._shutdown(signal.SIGTERM, handler.stop_s)
+        with handler.stopping_workers():
+            agent._shutdown(signal.SIGTERM, handler.stop_s)
     restart_workers()
 
 

@@ -30,14 +30,16 @@ from torch.distributed.elastic.utils.logging import get_logger
 
 from raftkv.client.blocking.rendezvous import Store
 from raftkv.client.client import AsyncClient
+from raftkv.client.process import fork
 from raftkv.client.recipes.base.adapter import blocking, run
 from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary
 from raftkv.client.recipes.base.waiting import Deadline
-from raftkv.client.recipes.rendezvous.torchrun.agent import Agent, NoRound, NotNeeded, RunEnded
+from raftkv.client.recipes.rendezvous.torchrun.agent import Agent, NoRound, NotNeeded, RunEnded, Unconfirmed
 from raftkv.client.recipes.rendezvous.torchrun.record_copy import Refused
+from raftkv.client.recipes.rendezvous.torchrun.records import STOP_S_MIN, RunKeys
 from raftkv.client.recipes.rendezvous.torchrun.view import close_torchrun
 from raftkv.client.threads_client import Client
-from raftkv.errors import LockLost, RaftKVError
+from raftkv.errors import LockLost, PermissionDenied, RaftKVError
 from raftkv.torch.listener import LOOPBACK, Listener, bind_address, why_unreachable
 from raftkv.torch.rdzv_conf import Conf
 from raftkv.torch.store import RaftKVStore, translated
@@ -183,6 +185,31 @@ class RaftKVRendezvousHandler(RendezvousHandler):
             self._watchdog.watch(pid for pid in ids.values() if isinstance(pid, int))
         return ids
 
+    @contextmanager
+    def stopping_workers(self) -> Iterator[None]:
+        """While the block waits for the workers to stop, kill them after STOP_S_MIN if a node has vanished.
+
+        They then hang in a collective, where no signal handler runs. The loss may become known only during the block.
+        """
+        have_stopped = threading.Event()
+
+        def kill_if_vanished() -> None:
+            have_stopped.wait(STOP_S_MIN)
+            while not have_stopped.is_set() and self._watchdog is not None:
+                if self._agent.has_vanished_nodes:
+                    log(f"run {self.get_run_id()!r}: a node has vanished, so the workers that still run are killed")
+                    self._watchdog.close()
+                    self._watchdog = None
+                have_stopped.wait(PAUSE_S)
+
+        thread = fork.new_thread("raftkv-stop", kill_if_vanished)
+        thread.start()
+        try:
+            yield
+        finally:
+            have_stopped.set()
+            thread.join()
+
     def num_nodes_waiting(self) -> int:
         """Return 1 if the workers have to stop for a new round, otherwise 0. This sends no request.
 
@@ -213,7 +240,7 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         """Report that the workers have succeeded, and wait up to `timeout` seconds for the workers of the other nodes.
 
         Returns False if the workers have to start again with the other nodes. Raises RendezvousClosedError if the run
-        has ended without them.
+        has ended without them, and RendezvousConnectionError if the cluster cannot say whether the job is finished.
         """
         self._has_workers = False
         if self._watchdog is not None:
@@ -250,7 +277,7 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         """Leave the run. An agent other than torch's own reports no outcome, so its workers count as finished."""
         try:
             if not self._has_left and self._agent.round is not None:
-                self._call(lambda: self._agent.finish(PAUSE_S))
+                self._call(lambda: self._agent.finish(PAUSE_S, must_confirm=False))
         except RunEnded as error:
             log(str(error))
         finally:
@@ -288,10 +315,15 @@ class RaftKVRendezvousHandler(RendezvousHandler):
             raise without_traceback(RendezvousClosedError(str(error))) from None
         except NoRound as error:
             raise without_traceback(RendezvousTimeoutError(str(error))) from None
+        except Unconfirmed as error:
+            raise without_traceback(RendezvousConnectionError(str(error))) from None
         except Refused as error:
             raise without_traceback(RendezvousStateError(f"run {self.get_run_id()!r} {error}")) from None
         except RaftKVError as error:
             text = f"run {self.get_run_id()!r}: {explained(error)}"
+            if isinstance(error, PermissionDenied):
+                keys = RunKeys(self.get_run_id())
+                text += f" (torchrun needs readwrite on {keys.record.decode()} and the prefix {keys.prefix.decode()})"
             raise without_traceback(RendezvousConnectionError(text)) from error
 
 

@@ -86,7 +86,9 @@ class _MeetingStore(RaftKVStore):
     """
 
     def __init__(self, target: RendezvousTarget, rank: int, world_size: int, timeout: timedelta) -> None:
-        super().__init__(target.endpoints, target.run_id, target.round, ttl=target.ttl_s, **target.client)
+        client: dict[str, Any] = {"tls": None, **target.client}  # the URL may have turned the variables off
+        super().__init__(target.endpoints, target.run_id, target.round, ttl=target.ttl_s, **client)
+        self._has_read = self._has_entered = True  # the meeting waits for the cluster
         self._target = target
         self.set_timeout(timeout)
         self._meeting_timeout_s = timeout.total_seconds()

@@ -4,6 +4,7 @@ This file has the thread and the listener of a lighthouse. Its part in the job i
 """
 
 import asyncio
+import os
 import threading
 from concurrent.futures import Future
 from contextlib import suppress
@@ -15,6 +16,7 @@ from raftkv.client.recipes.rendezvous.torchft_quorum import (
     Options,
 )
 from raftkv.errors import InvalidRequest, MissingExtra
+from raftkv.torch.url import with_variables
 
 try:
     from raftkv.torch.lighthouse_calls import ClientConnection
@@ -43,6 +45,8 @@ class Lighthouse:
             milliseconds. For a host it is at least 2 seconds.
         port: The port to listen on. 0 chooses a free port.
         **client: Further arguments of `raftkv.Client`.
+            Without `user` or `tls`, the login or the TLS files come from RAFTKV_USER, RAFTKV_PASSWORD,
+            RAFTKV_CACERT and the related variables.
 
     Attributes:
         lost: A `threading.Event` that is set when the lighthouse has stopped. It stops by itself when the job has
@@ -52,7 +56,7 @@ class Lighthouse:
     Raises:
         InvalidRequest: An option is not a positive integer, or other hosts of the job have different options.
         OSError: The port cannot be opened.
-        RaftKVError: The cluster is unavailable, or has refused the call.
+        RaftKVError: The cluster was unavailable for ten minutes, or has refused the call.
 
     Examples:
         ```python
@@ -80,6 +84,7 @@ class Lighthouse:
         for name, value in self._options._asdict().items():
             if type(value) is not int or not 0 < value < 1 << 31:
                 raise InvalidRequest(f"{name} must be a whole number above 0, not {value!r}")
+        client = with_variables(client, os.environ)
         self._host = JobHost(job, self._options)
         self._port = port
         self._is_stopping = False

@@ -20,8 +20,10 @@ from raftkv.client.client import AsyncClient
 from raftkv.client.kept_lease import AsyncKeptLease
 from raftkv.client.options import LanTimeout
 from raftkv.client.recipes.base.operations import WriteOperations
-from raftkv.client.recipes.base.outages import Expiring, raise_if_replaced, while_valid
+from raftkv.client.recipes.base.outages import Expiring, is_temporary, raise_if_replaced, while_valid
 from raftkv.client.recipes.base.owners import process_name
+from raftkv.client.recipes.base.waiting import Deadline
+from raftkv.client.recipes.rendezvous.contact import START_S, when_available, why_lost
 from raftkv.client.recipes.rendezvous.round import Round, RoundIncarnation
 from raftkv.client.recipes.rendezvous.store import OPERATIONS_PER_TXN
 from raftkv.client.recipes.rendezvous.torchft_generation import ENDED, OWNER_PREFIX, Generation
@@ -87,13 +89,15 @@ class JobHost:
         """Take part in the job until the task is cancelled.
 
         Raises LockLost when the job has ended, InvalidRequest if it has different options, and ClusterMismatch if
-        another cluster has replaced its own. Until `on_started` is called, any other error is raised, too.
+        another cluster has replaced its own. Until `on_started` is called, any other refusal is raised, too, and
+        so is the error of an outage that lasts for START_S.
         """
         self._kv, self._generation = kv, Generation(kv, self._job)
         self._round = Round(kv, self._job + SUFFIX, 0, JOB_TTL_S)
-        await self._generation.begin()
+        start, title = Deadline(START_S), f"job {self._job!r}"
+        await when_available(kv, start, title, self._generation.key, self._generation.begin, logger.warning)
         try:
-            await _until_one_ends(self._serve(on_started), self._find_silent())
+            await _until_one_ends(self._serve(on_started, start), self._find_silent())
         except asyncio.CancelledError:
             with suppress(RaftKVError):  # if this fails, the record of the job expires by itself
                 patience = Expiring(JOB_TTL_S if self.has_succeeded else 0)
@@ -104,13 +108,15 @@ class JobHost:
                 report.cancel()
             await self._round.leave()
 
-    async def _serve(self, on_started: Callable[[], None]) -> None:
+    async def _serve(self, on_started: Callable[[], None], start: Deadline) -> None:
         """Take part in the job, and rejoin it after each outage."""
-        kv = self._kv
+        kv, is_refusal_logged = self._kv, False
         while True:
             try:
                 if self._has_started:
                     await self._return()
+                else:
+                    await self._round.leave()  # the round of a failed attempt may have expired
                 current = await self._round.incarnation()
                 await self._revoke_ended(kv)
                 async with kv.lease(max(LEASE_S_MIN, self._options.heartbeat_timeout_ms / 1000)) as lease:
@@ -134,12 +140,15 @@ class JobHost:
                         _lost(lease),
                     )
             except RaftKVError as error:
-                if isinstance(error, InvalidRequest) or error.details.get(ENDED) or not self._has_started:
+                may_retry = self._has_started or (is_temporary(error) and not start.has_passed)
+                if isinstance(error, InvalidRequest) or error.details.get(ENDED) or not may_retry:
                     raise
                 await raise_if_replaced(kv, error)
-                if self._outage_began_s is None:
-                    self._outage_began_s = _now_s()
-                    logger.warning("job %r: this lighthouse joins again: %s", self._job, error.message)
+                # A refusal after an outage gets a line of its own, because it does not pass by itself.
+                is_refusal = not (is_temporary(error) or isinstance(error, (LockLost, LeaseNotFound)))
+                if self._outage_began_s is None or (is_refusal and not is_refusal_logged):
+                    self._outage_began_s, is_refusal_logged = self._outage_began_s or _now_s(), is_refusal
+                    logger.warning("job %r: this lighthouse joins again: %s: %s", self._job, error.code, error.message)
                 await asyncio.sleep(RETRY_S)
 
     async def _return(self) -> None:
@@ -478,7 +487,7 @@ async def _until_one_ends(*parts: Coroutine[Any, Any, None]) -> None:
 
 async def _lost(lease: AsyncKeptLease) -> None:
     await lease.lost.wait()
-    raise LockLost("the cluster did not answer in time")
+    raise why_lost(lease)
 
 
 def _place() -> str:

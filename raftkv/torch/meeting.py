@@ -18,8 +18,9 @@ from typing import Callable, Final
 
 from raftkv.client.blocking.rendezvous import Store
 from raftkv.client.process import clock, fork
-from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary
+from raftkv.client.recipes.base import adapter
 from raftkv.client.recipes.base.waiting import Deadline
+from raftkv.client.recipes.rendezvous.contact import when_available
 from raftkv.client.recipes.rendezvous.round import alive_prefix, round_prefix
 from raftkv.client.recipes.rendezvous.store import MISSING_S, NAMES_MAX
 from raftkv.client.threads_client import Client
@@ -60,7 +61,9 @@ def meet(
         with kv.rendezvous(f"{run_id}.{name}", round_, ttl=ttl_s):
             return name
 
-    with _entered(kv.rendezvous(run_id, round_, ttl=ttl_s), deadline, where) as run:
+    run = kv.rendezvous(run_id, round_, ttl=ttl_s)
+    wait_for_cluster(kv, run_id, round_, deadline, run)
+    with run:
         attempt = run.compare_set(_ATTEMPT, "", _draw_name()).decode()
         is_first = True
         while True:
@@ -88,22 +91,15 @@ def meet(
             is_first = False
 
 
-def _entered(store: Store, deadline: Deadline, where: str) -> Store:
-    """Enter the store, and wait until the deadline for a cluster that is unavailable or full.
+def wait_for_cluster(kv: Client, run_id: str, round_: int, deadline: Deadline, store: Store | None) -> None:
+    """Wait until the cluster is available, and enter the store if one is given. Raises RaftKVError."""
 
-    Unlike a recipe, a rank also waits for a cluster that it has never reached, as it would for torch's own store.
-    """
-    report = Deadline(0)
-    while True:
-        try:
-            return store.__enter__()
-        except RaftKVError as error:
-            if not is_temporary(error) or deadline.has_passed:
-                raise
-            if report.has_passed:
-                logger.warning("%s: waiting for the cluster for up to %.0f s: %s", where, deadline.remaining_s, error)
-                report = Deadline(REPORT_S)
-        clock.sleep(min(PAUSE_S, deadline.remaining_s))
+    async def enter() -> None:
+        if store is not None:
+            store.__enter__()
+
+    title, key = f"run {run_id!r}, round {round_}", round_prefix(run_id, round_)
+    adapter.run(when_available(adapter.blocking(kv), deadline, title, key, enter, logger.warning))
 
 
 def report_alive(kv: Client, run_id: str, round_: int, rank: int, ttl_s: float) -> None:

@@ -14,9 +14,14 @@ from typing import Any, Callable, Final, TypeVar
 import torch.distributed as dist
 
 from raftkv.client.blocking.rendezvous import Store
+from raftkv.client.recipes.base.outages import is_temporary
+from raftkv.client.recipes.base.waiting import CONFIRM_S, Deadline
+from raftkv.client.recipes.rendezvous.round import round_prefix
+from raftkv.client.sansio.requests import check_list
 from raftkv.client.threads_client import Client
 from raftkv.errors import DeadlineExceeded, QueueEmpty, RaftKVError
-from raftkv.torch.url import CALL_TIMEOUT_S, explained
+from raftkv.torch.meeting import wait_for_cluster
+from raftkv.torch.url import CALL_TIMEOUT_S, explained, with_variables
 
 T = TypeVar("T")
 
@@ -30,7 +35,7 @@ class RaftKVStore(dist.Store):
     The methods are those of TCPStore. Calls that wait for other ranks raise DistStoreError after the store's timeout,
     which is 300 seconds until `set_timeout` changes it. `queue_pop` without blocking raises torch's QueueEmptyError on
     an empty queue. Other errors of the cluster, and the end of the round, are raised as DistNetworkError. The store is
-    not garbage-collected until `close` is called.
+    not garbage-collected until `close` is called. Its first call waits for the cluster, up to the store's timeout.
 
     Args:
         endpoints: The members of the cluster, as `HOST:PORT,HOST:PORT`.
@@ -41,9 +46,12 @@ class RaftKVStore(dist.Store):
             `ttl` and the client's arguments are ignored. None opens a new client.
         **client: Further arguments of `raftkv.Client`. A `timeout` in seconds (here 30 by default) applies to calls
             that do not wait for other ranks. A `timeout` that is a timedelta sets the store's timeout instead.
+            Without `user` or `tls`, the login or the TLS files come from RAFTKV_USER, RAFTKV_PASSWORD,
+            RAFTKV_CACERT and the related variables.
 
     Raises:
         InvalidRequest: The run id, the round or the TTL is invalid.
+        ConfigError: An argument of the client or a variable is invalid.
 
     Examples:
         ```python
@@ -65,9 +73,11 @@ class RaftKVStore(dist.Store):
         super().__init__()
         if isinstance(client.get("timeout"), timedelta):
             self.set_timeout(client.pop("timeout"))
-        self._client = None if store is not None else Client(endpoints, **{"timeout": CALL_TIMEOUT_S, **client})
+        self._client: Client | None = None
+        self._run = run_id, round_
+        self._has_read = self._has_entered = False
         if store is None:
-            assert self._client is not None, "no store is given"
+            self._client = Client(endpoints, **with_variables({"timeout": CALL_TIMEOUT_S, **client}, os.environ))
             store = self._client.rendezvous(run_id, round_, ttl=ttl)
         self._opened = store
         self._clones: list[RaftKVStore] = []
@@ -80,44 +90,46 @@ class RaftKVStore(dist.Store):
     def _store(self) -> Store:
         return self._opened
 
-    # The methods that torch requires.
+    # The methods that torch requires. Lists are checked here, so that a TypeError does not wait for the cluster.
 
     def set(self, key: str | bytes, value: str | bytes) -> None:
         """Write a value, and wake the ranks that wait for the key."""
-        translated(lambda: self._store.set(key, value))
+        self._call(lambda: self._store.set(key, value), writes=True)
 
     def get(self, key: str | bytes) -> bytes:
         """Wait until the key exists, for at most the store's timeout, and return its value."""
-        return translated(lambda: self._store.get(key, self._seconds()))
+        return self._call(lambda: self._store.get(key, self._seconds()), wait_s=self._seconds())
 
     def add(self, key: str | bytes, amount: int) -> int:
         """Add to a number atomically, and return the new number. A missing key counts as 0."""
         amount = index(amount)  # TCPStore refuses a float, too
-        return translated(lambda: self._store.add(key, amount))
+        return self._call(lambda: self._store.add(key, amount), writes=True)
 
     def compare_set(self, key: str | bytes, expected: str | bytes, desired: str | bytes) -> bytes:
         """Write `desired` if the value is `expected`, where an empty value also matches a missing key.
 
         Returns the value after the call, or `expected` if the key is still missing.
         """
-        return translated(lambda: self._store.compare_set(key, expected, desired))
+        return self._call(lambda: self._store.compare_set(key, expected, desired), writes=True)
 
     def check(self, keys: list[str]) -> bool:
         """Return whether all keys exist, without waiting for them."""
-        return translated(lambda: self._store.check(keys))
+        check_list(keys, "keys")
+        return self._call(lambda: self._store.check(keys))
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
         """Wait until all keys exist, for at most `timeout`. None means the store's timeout."""
         seconds = self._seconds(timeout)
-        translated(lambda: self._store.wait(keys, seconds))
+        check_list(keys, "keys")
+        self._call(lambda: self._store.wait(keys, seconds), wait_s=seconds)
 
     def delete_key(self, key: str | bytes) -> bool:
         """Delete a key, and return whether it existed."""
-        return translated(lambda: self._store.delete_key(key))
+        return self._call(lambda: self._store.delete_key(key), writes=True)
 
     def num_keys(self) -> int:
         """Return the number of keys in the round, without queues and barriers."""
-        return translated(lambda: self._store.num_keys())
+        return self._call(lambda: self._store.num_keys())
 
     def clone(self) -> "RaftKVStore":
         """Return another object for the same store, on the same connections. It starts with the same timeout."""
@@ -139,34 +151,36 @@ class RaftKVStore(dist.Store):
 
     def append(self, key: str | bytes, value: str | bytes) -> None:
         """Append to a value atomically. A missing key counts as empty."""
-        translated(lambda: self._store.append(key, value))
+        self._call(lambda: self._store.append(key, value), writes=True)
 
     def multi_get(self, keys: list[str]) -> list[bytes]:
         """Wait until all keys exist, for at most the store's timeout, and return their values in order."""
-        return translated(lambda: self._store.multi_get(keys, self._seconds()))
+        check_list(keys, "keys")
+        return self._call(lambda: self._store.multi_get(keys, self._seconds()), wait_s=self._seconds())
 
     def multi_set(self, keys: list[str], values: list[str | bytes]) -> None:
         """Write several values. Up to 64 keys with a total of 1 MiB are written atomically."""
-        translated(lambda: self._store.multi_set(keys, values))
+        check_list(keys, "keys")
+        self._call(lambda: self._store.multi_set(keys, values), writes=True)
 
     multiGet = multi_get
     multiSet = multi_set
 
     def queue_push(self, key: str, value: str | bytes) -> None:
         """Append an item to a first-in, first-out queue."""
-        translated(lambda: self._store.queue_push(key, value))
+        self._call(lambda: self._store.queue_push(key, value), writes=True)
 
     def queue_pop(self, key: str, block: bool = True) -> bytes:
         """Remove and return the first item of a queue. With `block`, wait for an item up to the store's timeout."""
-        return translated(lambda: self._store.queue_pop(key, block, self._seconds()))
+        return self._call(lambda: self._store.queue_pop(key, block, self._seconds()))
 
     def queue_len(self, key: str) -> int:
         """Return the number of items in a queue."""
-        return translated(lambda: self._store.queue_len(key))
+        return self._call(lambda: self._store.queue_len(key))
 
     def list_keys(self) -> list[str]:
         """Return the keys of the store, without queues and barriers."""
-        return [key.decode() for key in translated(lambda: self._store.list_keys())]
+        return [key.decode() for key in self._call(lambda: self._store.list_keys())]
 
     def barrier(self, key: str, world_size: int, timeout: timedelta | None = None) -> None:
         """Wait until `world_size` ranks have called this with the same key. Use a new key for each barrier.
@@ -174,7 +188,7 @@ class RaftKVStore(dist.Store):
         `timeout` limits the wait. None means the store's timeout.
         """
         seconds = self._seconds(timeout)
-        translated(lambda: self._store.barrier(key, world_size, seconds))
+        self._call(lambda: self._store.barrier(key, world_size, seconds), writes=True, wait_s=seconds)
 
     def close(self) -> None:
         """Stop keeping the round alive, and close the connections. Closing a clone does neither."""
@@ -183,6 +197,36 @@ class RaftKVStore(dist.Store):
         if self._client is not None:
             translated(self._opened.close)
             self._client.close()
+
+    def _call(self, call: Callable[[], T], *, writes: bool = False, wait_s: float | None = None) -> T:
+        """Make a call of the store. `wait_s` is its timeout if it waits for other ranks."""
+        return translated(lambda: self._call_when_available(call, writes, wait_s))
+
+    def _call_when_available(self, call: Callable[[], T], writes: bool, wait_s: float | None) -> T:
+        kv = self._client
+        if kv is None:
+            return call()
+        if not (self._has_entered if writes else self._has_read):
+            deadline = Deadline(max(self._seconds(), kv._timeout_s) if wait_s is None else wait_s)
+            if deadline.is_short:  # such a wait reads at least once, with the client's timeout
+                deadline = Deadline(kv._timeout_s)
+            try:
+                wait_for_cluster(kv, *self._run, deadline, self._opened if writes else None)
+            except RaftKVError as error:
+                if wait_s is None or not is_temporary(error):
+                    raise
+                raise DeadlineExceeded(f"timeout: timed out waiting for the cluster: {explained(error)}") from error
+            self._has_read, self._has_entered = True, self._has_entered or writes
+        try:
+            return call()
+        except DeadlineExceeded as timeout:
+            # The error names a key, although the cluster may be at fault. A short wait has just read from it.
+            if wait_s is not None and not Deadline(wait_s).is_short:
+                try:
+                    kv.get_kv(round_prefix(*self._run), timeout=CONFIRM_S)
+                except RaftKVError as error:
+                    raise DeadlineExceeded(f"{timeout.message}; {explained(error)}") from error
+            raise
 
     def _seconds(self, timeout: object = None) -> float:
         """A call's timeout, or for None the store's. Raises TypeError, as TCPStore does."""
@@ -204,6 +248,9 @@ class _Clone(RaftKVStore):
     @property
     def _store(self) -> Store:
         return self._original._store
+
+    def _call_when_available(self, call: Callable[[], T], writes: bool, wait_s: float | None) -> T:
+        return self._original._call_when_available(call, writes, wait_s)
 
     def close(self) -> None:
         if self in self._clones:

@@ -105,19 +105,39 @@ def client_arguments(
             raise ConfigError(f"{url}: client_timeout must be below {CALL_TIMEOUT_S_MAX:g} seconds")
     if "cluster_name" in query:
         found["cluster_name"] = query["cluster_name"]
+    if user:
+        found["user"] = unquote(user)
     try:
-        found_user, found_password = login_of({"--user": unquote(user)} if user else {}, environment)
-        found_tls = tls_of({}, environment)
-    except ValueError as error:
-        raise ConfigError(f"{url}: {error}") from None
-    if user or found_user:
-        found["user"], found["password"] = unquote(user) or found_user, unquote(password) or found_password or ""
+        found = with_variables(found | ({"password": unquote(password)} if password else {}), environment)
+    except ConfigError as error:
+        raise ConfigError(f"{url}: {error.message}") from None
+    if "user" not in found:
+        found.pop("password", None)
+    found_tls = found.pop("tls", None)
     files = [name for name in _TLS_FILES if name in query]
     if read_flag("tls", query["tls"], url) if "tls" in query else files or found_tls:
         given = Tls(query.get("ca_file"), query.get("cert_file"), query.get("key_file"))
         found["tls"] = given if files else found_tls or given
     elif files:
         raise ConfigError(f"{url}: tls={query['tls']} contradicts {', '.join(files)}: leave out one of them")
+    return found
+
+
+def with_variables(client: Mapping[str, Any], environment: Mapping[str, str]) -> dict[str, Any]:
+    """Add the login and the TLS files of the variables to the arguments of a client. Raises ConfigError.
+
+    An argument that is given wins, so `user=None` and `tls=None` turn the variables off.
+    """
+    found = dict(client)
+    try:
+        if found.get("user", True):
+            user, password = login_of({"--user": found["user"]} if "user" in found else {}, environment)
+            if user:
+                found = {"user": user, "password": password or "", **found}
+        if "tls" not in found and (tls := tls_of({}, environment)):
+            found["tls"] = tls
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
     return found
 
 

@@ -43,7 +43,25 @@ def test_a_node_is_leaving_until_the_script_below_a_shell_has_saved(shell, share
     node.terminate()
     wait_until(lambda: states(shared_cluster, "saves") == ["leaving"], "the state", seen=lambda: output_of(node))
     (tmp_path / "saved").touch()
-    assert "\nhas saved" in fails(node)
+    said = fails(node)
+    assert "\nhas saved" in said and "Traceback" not in said
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("how", ["kill", "terminate"])
+def test_ranks_have_30_s_after_a_vanished_node_and_their_whole_time_after_a_preempted_one(fork, shared_cluster, how):
+    def node(line):
+        return fork(
+            *("torchrun", "--rdzv-backend=raftkv", f"--rdzv-endpoint={shared_cluster.endpoints}", f"--rdzv-id={how}"),
+            *("--nnodes=2", "--shutdown-timeout=110", "--rdzv-conf=spares=1,keep_alive_interval=2"),
+            *("--local-addr=127.0.0.1", "--no-python", "sh", "-c", f"{line}; echo training; sleep 600 & wait"),
+        )
+
+    stays, lost = node("trap 'sleep 38; echo has saved; exit' TERM"), node("true")
+    wait_for(stays, "\ntraining"), wait_for(lost, "\ntraining")
+    getattr(lost, how)()
+    wait_for(node("true"), "\ntraining")
+    assert ("\nhas saved" in output_of(stays)) == (how == "terminate")
 
 
 def test_sigterm_before_the_first_round_leaves_at_once(agent, end, shared_cluster):
@@ -55,7 +73,8 @@ def test_sigterm_before_the_first_round_leaves_at_once(agent, end, shared_cluste
 
 
 def test_a_wrong_port_gives_one_line_and_no_password(start, ports):
-    place = f"--rdzv-endpoint=127.0.0.1:{ports.take()}", "--rdzv-conf=client_timeout=1,user=ann,password=hunter2"
+    conf = "join_timeout=1,client_timeout=1,user=ann,password=hunter2"
+    place = f"--rdzv-endpoint=127.0.0.1:{ports.take()}", f"--rdzv-conf={conf}"
     node = start(
         sys.executable, "-m", "torch.distributed.run", "--rdzv-backend=raftkv", *place, "x.py", LOGLEVEL="INFO"
     )

@@ -41,7 +41,10 @@ async def serve(call: Call, host: str, port: int, run_id: str, arguments: dict[s
     """Serves until SIGINT or SIGTERM. Raises ClusterMismatch if another cluster replaces its own."""
     import raftkv
     from raftkv.client.recipes.base.outages import raise_if_replaced
+    from raftkv.client.recipes.base.waiting import Deadline
     from raftkv.client.recipes.jobs.fleet.loops import side_by_side
+    from raftkv.client.recipes.rendezvous.contact import START_S, when_available
+    from raftkv.client.recipes.rendezvous.round import round_prefix
 
     # The proxy does not need torch. Block the import, which raftkv.torch would attempt in order to register its init
     # method, and which takes seconds.
@@ -62,13 +65,17 @@ async def serve(call: Call, host: str, port: int, run_id: str, arguments: dict[s
             except RaftKVError as error:
                 await raise_if_replaced(kv, error)
 
-    async with (
-        raftkv.connect(**arguments) as kv,
-        kv.rendezvous(run_id, call.number("--round"), ttl=call.seconds("--ttl", 30.0)) as store,
-        Proxy(store, host, port) as proxy,
-    ):
-        print(f"ready: MASTER_ADDR={host} MASTER_PORT={proxy.port}", flush=True)
-        await side_by_side(end.wait(), check_cluster())
+    async def start_and_serve() -> None:
+        round_ = call.number("--round")
+        store = kv.rendezvous(run_id, round_, ttl=call.seconds("--ttl", 30.0))
+        title = f"run {run_id!r}, round {round_}"
+        await when_available(kv, Deadline(START_S), title, round_prefix(run_id, round_), store.__aenter__)
+        async with store, Proxy(store, host, port) as proxy:
+            print(f"ready: MASTER_ADDR={host} MASTER_PORT={proxy.port}", flush=True)
+            await check_cluster()
+
+    async with raftkv.connect(**arguments) as kv:
+        await side_by_side(end.wait(), start_and_serve())
 
 
 VERB = Verb(

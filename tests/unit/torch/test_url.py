@@ -3,7 +3,7 @@
 import pytest
 
 from raftkv.errors import ConfigError
-from raftkv.torch.url import read_url
+from raftkv.torch.url import read_url, with_variables
 
 
 def test_a_url_names_cluster_run_and_login():
@@ -76,3 +76,8 @@ def test_the_variables_give_what_the_url_leaves_out():
     assert client("raftkv://a:1/run") == ("ann", "se%41cret", True)
     assert client("raftkv://bob@a:1/run?tls=0") == ("bob", "se%41cret", False)
     assert client("raftkv://bob:own@a:1/run") == ("bob", "own", True)
+
+
+@pytest.mark.parametrize("given", [{"user": None, "tls": None}, {"user": "bob", "password": "his", "tls": None}])
+def test_arguments_win_over_variables(given):
+    assert with_variables(given, {"RAFTKV_USER": "ann:hers", "RAFTKV_CACERT": "ca.pem"}) == given

@@ -62,6 +62,8 @@ class Round(PickledByArguments):
         self.kv = kv
         self.prefix = round_prefix(run_id, round_)
         self.lease_id = shared_lease_id(self.prefix)
+        self.is_of_one_start = False
+        """Whether a launcher has made this round for one start of its ranks, so that it has no keys of another."""
         self._ttl = ttl
         # By process id, because a forked child is a participant of its own
         self._incarnation: dict[int, RoundIncarnation] = {}

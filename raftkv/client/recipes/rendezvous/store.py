@@ -174,6 +174,8 @@ class AsyncStore(PickledByArguments):
         return not done
 
     def _warn_of_earlier_start(self, found: str) -> None:
+        if self._round.is_of_one_start:
+            return  # the same ranks use the key again, as in a second `init_process_group`
         run_id, round_ = printable(self._round.prefix).split("/")[1:3]
         warn(
             "round %s of run %r %s from an earlier start. Ranks that have read old keys may hang or go on too early: "

@@ -84,6 +84,8 @@ class World:
         self.requests = 0
         self.ends_at = None
         """When the fault is over. None: it has not begun."""
+        self.refusals = {}
+        """The class of the error with which all requests of a client fail, by client."""
         self.target = None
         self.victim = None
         self._operator = self.connect()
@@ -105,6 +107,8 @@ class World:
 
     async def _send(self, kv, command, timeout):
         kind, line, ends_at = "", kv._kv_engine._bound(), self.now + timeout
+        if kv in self.refusals:
+            raise self.refusals[kv]
         if kv is self.victim:
             self.requests += 1
             if self.requests == self._at:

@@ -7,8 +7,9 @@ from typing import Awaitable, Callable, Final, TypeVar
 
 from raftkv.client.process.clock import monotonic
 from raftkv.client.recipes.base.operations import ClientOperations
-from raftkv.client.recipes.base.outages import is_temporary, through_outages
+from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.base.waiting import Deadline
+from raftkv.client.recipes.rendezvous.contact import when_available
 from raftkv.client.recipes.rendezvous.round import Round, round_ended
 from raftkv.client.recipes.rendezvous.store import AsyncStore
 from raftkv.client.recipes.rendezvous.torchrun.node import TRANSITIONS, Node, State
@@ -60,6 +61,10 @@ class NoRound(Exception):
     """No round has begun in time. The text says who was missing."""
 
 
+class Unconfirmed(Exception):
+    """This node's workers have exited with 0, but the cluster could not confirm that the job needs them no more."""
+
+
 class Agent:
     """One node's agent in a run. It runs in the event loop of an asyncio client.
 
@@ -87,7 +92,7 @@ class Agent:
         self._lapses_before = 0
         self._agents_store: AsyncStore | None = None
         self._serves_workers = False
-        self._is_in_trouble = False
+        self._logged_trouble: RaftKVError | None = None
         self._last_note = Note()
         """What the coordinator's note said at the last report; empty if there was none."""
         self._has_seen_saving = False
@@ -115,6 +120,11 @@ class Agent:
         """Whether `stops_when_cut_off` is set and this node's lease may have expired during this round."""
         return self.settings.stops_when_cut_off and self._presence.lapses > self._lapses_before
 
+    @property
+    def has_vanished_nodes(self) -> bool:
+        """Whether nodes of the last round have disappeared without a signal."""
+        return self._record.run is not None and self._record.run.has_vanished_nodes
+
     def check(self) -> None:
         """Log outages, and raise RunEnded if the run has ended. The thread that monitors the workers calls this."""
         self._presence.check()
@@ -130,7 +140,8 @@ class Agent:
 
         `stop_s` is how long this node's workers may take to stop.
 
-        Raises RunEnded, NoRound or Refused. Raises RaftKVError if the cluster refuses this client or was never reached.
+        Raises RunEnded, NoRound or Refused. Raises RaftKVError if the cluster refuses this client, or is not reached
+        within `join_timeout`.
         """
         self._become(State.WAITING, has_failed=has_failed, is_restartable=is_restartable, stop_s=stop_s)
         await self._quit_round()
@@ -151,7 +162,9 @@ class Agent:
         return run
 
     async def _enter(self, deadline: Deadline) -> None:
-        run = await through_outages(self._kv, deadline, self._title, self._record.enter)
+        run = await when_available(
+            self._kv, deadline, self._title, self._record.keys.record, self._record.enter, self._log
+        )
         self._update_node(round=0)
         self._presence.start()
         if run.previous_state and not run.ids:
@@ -190,7 +203,7 @@ class Agent:
                 if run.state == RUNNING:
                     return run
                 self._update_node(round=run.round)  # that round was over before this node saw it
-            if trouble is not None and not (is_temporary(trouble) or isinstance(trouble, _RECOVERABLE)):
+            if trouble is not None and _is_refusal(trouble):
                 raise trouble
             self._log_trouble("this node waits for the cluster")
             # A round is running without this node, although its key is published. The node waits for a free place:
@@ -287,19 +300,28 @@ class Agent:
 
     def _store(self, number: int, ttl_s: float) -> AsyncStore:
         assert self.round is not None, "it is in a round"
-        return AsyncStore(Round(self._kv, self._record.keys.stores(self.round), number, ttl_s))
+        round_ = Round(self._kv, self._record.keys.stores(self.round), number, ttl_s)
+        round_.is_of_one_start = True
+        return AsyncStore(round_)
 
-    async def finish(self, timeout: float) -> bool:
+    async def finish(self, timeout: float, *, must_confirm: bool = True) -> bool:
         """Report that the workers have succeeded, and wait up to `timeout` seconds for the workers of all nodes.
 
         Returns False if the other nodes have to restart: the job is not done then, and this node joins them. Raises
         RunEnded if the run has failed, was closed, or has ended in a later round.
+
+        Workers may also exit with 0 because another node is preempted. So with `must_confirm`, this node leaves after
+        the timeout only if the cluster shows that the round is intact. It waits up to `join_timeout` longer for that,
+        and then raises Unconfirmed.
         """
         assert self.round is not None, "it is in a round"
         self._become(State.FINISHED)
-        deadline, report_at, run = Deadline(timeout), monotonic() + REPORT_EVERY_S, self.round
-        over_since = float("inf")
-        while self.end is None and not deadline.has_passed:
+        leave_at, report_at, run = monotonic() + timeout, monotonic() + REPORT_EVERY_S, self.round
+        over_since, confirm_at = float("inf"), float("-inf")
+        must_confirm &= len(run.ids) > 1  # the only node of a round knows that all workers have succeeded
+        # No lease expires during an outage, so a node that has left meanwhile keeps its key for this long afterwards.
+        settle_s = run.lost_after_s + EXPIRY_S
+        while self.end is None and (must_confirm or monotonic() < leave_at):
             run = self._record.run or run
             # The round has broken up. The other nodes may still finish before they notice, so this node waits for
             # EXPIRY_S before it restarts.
@@ -316,18 +338,48 @@ class Agent:
                 self._log(f"{self._title}: this node has finished, and waits; {await self._awaited(run)}")
                 # Workers may exit with 0 when another node is preempted. That node's end then begins a new round.
                 if self._last_note.has_leaving_nodes:
-                    deadline = Deadline(timeout)
-            await self._changes.next(min(POLL_EVERY_S, deadline.remaining_s))
+                    leave_at = monotonic() + timeout
+            trouble = self._presence.trouble
+            if trouble is None and monotonic() >= max(leave_at, confirm_at):
+                try:
+                    if await self._is_round_intact(run):
+                        break
+                except RaftKVError as error:
+                    trouble = error
+                confirm_at = monotonic() + SHORT_REQUEST_S
+            if trouble is not None:
+                confirm_at = monotonic() + settle_s
+            patience_s = 0 if trouble and _is_refusal(trouble) else max(self.settings.join_s, 2 * settle_s)
+            if must_confirm and self.end is None and monotonic() >= leave_at + patience_s:
+                cause = f"{trouble.code}: {trouble.message}" if trouble else await self._awaited(run)
+                raise Unconfirmed(
+                    f"{self._title}: the workers of this node have exited with 0, but whether the job is finished is "
+                    f"unknown, so start this node again: {cause}"
+                )
+            await self._changes.next(POLL_EVERY_S)
         if self.end is None:
             self._log(f"{self._title}: this node has finished, and leaves; {await self._awaited(run)}")
         elif self._is_replaced() or self.end.state in (FAILED, CLOSED):
             raise self._ended(self.end)
         elif self.end.state != ENDED:  # the outcome is unknown: the record of a finished run expires soon
-            # If this node never tried to report its success, the run cannot have counted it.
-            if self._presence.attempted != self._node:
+            if not self._has_missed_success(self.end):
                 raise self._ended(self.end)
             self._log(f"the workers of this node have finished; {self._ended(self.end)}")
         return True
+
+    async def _is_round_intact(self, run: Run) -> bool:
+        """Whether the cluster has this node's success, and all other nodes train or have finished."""
+        if self._presence.published != self._node:
+            return False
+        census = await read_census(self._kv, self._record.keys, run)
+        await self._record.refresh()
+        return census.keeps_all_places and not self.is_round_over
+
+    def _has_missed_success(self, end: End) -> bool:
+        """Whether the record has expired so early that the run must have succeeded. Any other stays for `keep_s`."""
+        is_early = self._presence.absent_s + self.settings.lost_after_s < self.settings.keep_s / 2
+        # If this node never tried to report its success, the run cannot have counted it.
+        return end.may_have_expired and is_early and self._presence.attempted == self._node
 
     async def give_up(self, timeout: float) -> None:
         """Report that the workers have failed and will not restart. Waits up to `timeout` seconds for the record."""
@@ -353,6 +405,10 @@ class Agent:
 
     async def leave(self) -> None:
         """Stop, and take this node out of the run, so that the other nodes need not wait for its lease to expire."""
+        if self._node.state == State.LEAVING and self.round is not None:
+            # Without this state in its key, the node would count as vanished, and the others would lose time to save.
+            is_published = self._changes.until(lambda: self._wanted() in (None, self._presence.published))
+            await first_of(is_published, asyncio.sleep(0 if self._presence.trouble else SHORT_REQUEST_S))
         try:
             await self._presence.stop(SHORT_REQUEST_S)
         except RaftKVError as error:
@@ -424,9 +480,16 @@ class Agent:
 
     def _log_trouble(self, meanwhile: str) -> None:
         """Log one line when an outage begins and one when it ends. `meanwhile` says what the node does until then."""
-        trouble, was_in_trouble = self._presence.trouble, self._is_in_trouble
-        self._is_in_trouble = trouble is not None
-        if trouble is not None and not was_in_trouble:
+        trouble, logged = self._presence.trouble, self._logged_trouble
+        # A refusal after an outage gets a line of its own, because it does not pass by itself.
+        if trouble is not None and (logged is None or (_is_refusal(trouble) and not _is_refusal(logged))):
+            self._logged_trouble = trouble
             self._log(f"{self._title}: {meanwhile}: {trouble.code}: {trouble.message}")
-        elif trouble is None and was_in_trouble:
+        elif trouble is None and logged is not None:
+            self._logged_trouble = None
             self._log(f"{self._title}: this node is in touch with the cluster again")
+
+
+def _is_refusal(error: RaftKVError) -> bool:
+    """Whether the error lasts until somebody acts, as a refused login does."""
+    return not (is_temporary(error) or isinstance(error, _RECOVERABLE))

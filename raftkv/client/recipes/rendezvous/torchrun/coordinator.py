@@ -11,16 +11,16 @@ from raftkv.client.process.clock import monotonic
 from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import pages
-from raftkv.client.recipes.rendezvous.torchrun.node import Node, unpack_node
+from raftkv.client.recipes.rendezvous.torchrun.node import Node, State, unpack_node
 from raftkv.client.recipes.rendezvous.torchrun.record_copy import RecordCopy
-from raftkv.client.recipes.rendezvous.torchrun.records import ENDED, RUNNING, WAITING, Run
+from raftkv.client.recipes.rendezvous.torchrun.records import ENDED, RUNNING, STOP_S_MIN, WAITING, Run
 from raftkv.client.recipes.rendezvous.torchrun.rules import Census, awaited, following
 from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
 from raftkv.client.recipes.rendezvous.torchrun.tasks import Changes, first_of
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import CreateRevision, Delete, Get, Operation, Put
 from raftkv.common.units import Revision
-from raftkv.errors import NoSpace, TooManyLeases
+from raftkv.errors import Compacted, NoSpace, TooManyLeases
 from raftkv.wire.commands import prefix_range_end
 
 PAUSE_S: Final = 0.05
@@ -29,6 +29,8 @@ NOTE_EVERY_S: Final = 1.0
 """The shortest interval between two writes of the note, the text that says whom the run waits for."""
 POLL_EVERY_S: Final = 0.25
 """How often the coordinator decides again while the passing of time alone can change the decision."""
+EXAMINED_MAX: Final = 16
+"""Of how many lost nodes the history is read. Each takes up to about 25 requests."""
 
 
 class Coordinator:
@@ -57,6 +59,8 @@ class Coordinator:
         self._nodes: dict[bytes, Node] = {}
         self._enough_since: float | None = None
         self._has_decided = False
+        self._patient_in = ""
+        """The name of the round whose workers were found to keep their whole time to stop."""
         self._note: str | None = None
         self._noted_at = float("-inf")
 
@@ -97,6 +101,10 @@ class Coordinator:
             awaits_lost = bool(census.lost) and monotonic() < self._returned_at() + run.lost_after_s
             is_last_call_over = self._is_last_call_over(run, census)
             later = run if awaits_lost else self._following(run, census, is_last_call_over)
+            if later == run and not awaits_lost and await self._finds_vanished_nodes(run, census):
+                later = run._replace(has_vanished_nodes=True)
+            if self._record.run is not run:
+                continue  # the record has changed while the history was read
             if later != run:
                 try:
                     await self._write(run, later)
@@ -111,6 +119,46 @@ class Coordinator:
                     is_timed = awaits_lost or not is_noted or not (self._enough_since is None or is_last_call_over)
                     await self._changes.next(POLL_EVERY_S if is_timed else self._settings.keep_s)
             await asyncio.sleep(PAUSE_S)
+
+    async def _finds_vanished_nodes(self, run: Run, census: Census) -> bool:
+        """Whether the record should now say that the lost nodes have disappeared without a signal.
+
+        The other workers then probably hang in a collective. After a signal they may be saving a checkpoint, so any
+        doubt leaves them their whole time.
+        """
+        is_decided = run.has_vanished_nodes or self._patient_in == run.round_name
+        if is_decided or run.stop_s <= STOP_S_MIN or not (census.lost and census.training) or census.leaving:
+            return False
+        for node_id in list(census.lost)[:EXAMINED_MAX]:
+            node = await self._last_value(self._record.keys.nodes(run.generation) + node_id.encode())
+            # Version 0.4 reports neither its size nor that it is leaving.
+            if node is None or not node.size or node.state not in (State.WAITING, State.TRAINING):
+                self._patient_in = run.round_name
+                return False
+        return True
+
+    async def _last_value(self, key: bytes) -> Node | None:
+        """Find the last value of a lost node's key by bisecting the history of the round. None if it is compacted.
+
+        This agent may never have seen that value, because the lost node may have been the coordinator.
+        """
+        began = await self._kv.range(self._record.keys.last_round)
+        if not began.kvs:
+            return None
+        # A node can be lost just before its round is written, and then has no value in this range.
+        low, high, value = began.kvs[0].mod_revision, began.revision, b""
+        while low <= high:
+            middle = (low + high) // 2
+            try:
+                found = (await self._kv.range(key, revision=middle)).kvs
+            except Compacted:
+                low, value = middle + 1, b""
+                continue
+            if found:
+                low, value = middle + 1, found[0].value
+            else:
+                high = middle - 1
+        return unpack_node(value)
 
     def _is_last_call_over(self, run: Run, census: Census) -> bool:
         """Whether the run has had enough ready nodes for `last_call_s`, so that a round need not wait for more."""

@@ -9,6 +9,7 @@ from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.outages import PAUSE_S
 from raftkv.client.recipes.base.paging import ranges_of, read
+from raftkv.client.recipes.rendezvous.contact import why_lost
 from raftkv.client.recipes.rendezvous.torchrun.coordinator import Coordinator
 from raftkv.client.recipes.rendezvous.torchrun.node import Node, State, unpack_node
 from raftkv.client.recipes.rendezvous.torchrun.record_copy import RecordCopy
@@ -18,7 +19,7 @@ from raftkv.client.results import KeyValue
 from raftkv.client.sansio.requests import draw_lease_id
 from raftkv.client.sansio.txn import Get, Put, missing
 from raftkv.common.units import Revision
-from raftkv.errors import ClusterMismatch, LeaseNotFound, RaftKVError, Unreachable, WatchCompacted
+from raftkv.errors import ClusterMismatch, LeaseNotFound, RaftKVError, WatchCompacted
 
 if TYPE_CHECKING:
     from raftkv.client.kept_lease import AsyncKeptLease
@@ -59,6 +60,12 @@ class Presence:
         self._error: RaftKVError | None = None
         self._error_at = float("-inf")
         self._is_in_touch = True
+        self._trouble_began_at = 0.0
+
+    @property
+    def absent_s(self) -> float:
+        """How long this node has known that it is out of contact with its run; 0 while it is in contact."""
+        return 0.0 if self._is_in_touch else monotonic() - self._trouble_began_at
 
     @property
     def trouble(self) -> RaftKVError | None:
@@ -104,6 +111,8 @@ class Presence:
                 self._changes.notify()
 
     def _on_trouble(self, error: RaftKVError) -> None:
+        if self._is_in_touch:
+            self._trouble_began_at = monotonic()
         self._error, self._error_at, self._is_in_touch = error, monotonic(), False
         if isinstance(error, ClusterMismatch):
             self._record.on_other_cluster()
@@ -120,7 +129,7 @@ class Presence:
             finally:
                 self.published = self._lead = None
         self.lapses += 1
-        self._on_trouble(Unreachable(f"no heartbeat has reached the cluster for {ttl_s:g} s"))
+        self._on_trouble(why_lost(lease))
 
     async def _keep_keys(self, lease: "AsyncKeptLease") -> None:
         """Make sure that the node's key is current and that a coordinator exists, then wait until that may change."""

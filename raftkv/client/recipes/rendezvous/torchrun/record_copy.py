@@ -33,6 +33,8 @@ class End(NamedTuple):
     state: str
     """One of the final states, or empty if the state can no longer be read."""
     cause: str
+    may_have_expired: bool = False
+    """Whether the record has disappeared while this agent was not watching, so that it may have missed a success."""
 
 
 class RecordCopy:
@@ -131,7 +133,7 @@ class RecordCopy:
                 async with self._kv.watch(self.keys.record, start_revision=revision + 1) as watch:
                     async for event in watch:
                         if event.revision > self._seen_at:
-                            self._update(event.kv if event.type == "put" else None, event.revision)
+                            self._update(event.kv if event.type == "put" else None, event.revision, is_watched=True)
 
     async def refresh(self) -> Revision:
         """Read the record. Returns the revision of the read."""
@@ -182,19 +184,20 @@ class RecordCopy:
         if revision > self._seen_at or self._updates == updates_before:
             self._update(entries[0] if entries else None, revision)
 
-    def _update(self, entry: KeyValue | None, revision: Revision) -> None:
+    def _update(self, entry: KeyValue | None, revision: Revision, *, is_watched: bool = False) -> None:
         self._updates += 1
         self._seen_at = revision
         if self.run is None or self.end is not None or (entry and entry.mod_revision == self._mod_revision):
             return
         run = None if entry is None else unpack_run(entry.value)
         if entry is None:
-            self.end = End("", "its record has expired, or was deleted")
+            self.end = End("", "its record has expired, or was deleted", may_have_expired=not is_watched)
         elif run is not None and run.generation == self.run.generation:
             self.run, self._mod_revision = run, entry.mod_revision
             self.end = End(run.state, run.cause) if run.has_ended else None
         elif run is not None and run.previous == self.run.generation:
             self.end = End(run.previous_state, run.previous_cause)
         else:
-            self.end = End("", "another run with this id has begun")
+            found_no_record = run is not None and not run.previous_state
+            self.end = End("", "another run with this id has begun", may_have_expired=found_no_record)
         self._changes.notify()

@@ -6,6 +6,8 @@
   used.
 - `rdzv/RUN.nodes/gGENERATION/coordinator` is on the lease of the coordinator. Its value says whom the run waits for.
 - `rdzv/RUN.NAME/0/` is the store of the workers in the round with this name, and `rdzv/RUN.NAME/1/` that of the agents.
+
+Below `rdzv/`, each slash in RUN is written as an underscore.
 """
 
 import json
@@ -18,6 +20,8 @@ from raftkv.common.printable import printable
 
 STATE_PREFIX: Final = b"rdzv-state/"
 NAMES_MAX: Final = 10  # in one line of a log
+STOP_S_MIN: Final = 30
+"""The time that torch gives workers when it stops them for a new round."""
 WORKERS_STORE: Final = 0
 AGENTS_STORE: Final = 1
 _MARK: Final = b"\nraftkv-run "
@@ -65,6 +69,8 @@ class Run(NamedTuple):
     previous_cause: str = ""
     stop_s: float = 0.0
     """The longest time that the workers of a node of the last round may take to stop."""
+    has_vanished_nodes: bool = False
+    """Whether the lost nodes of the last round are known to have had no signal. Workers then have only STOP_S_MIN."""
 
     @property
     def has_ended(self) -> bool:
@@ -106,6 +112,8 @@ class RunKeys:
     def __init__(self, run_id: str) -> None:
         self.record = STATE_PREFIX + run_id.encode()
         self._name = run_id.replace("/", "_")
+        self.prefix = PREFIX + self._name.encode()
+        """The start of all keys but the record."""
         self.of_all_generations = PREFIX + f"{self._name}.nodes/g".encode()
         self.last_round = PREFIX + f"{self._name}.nodes/round".encode()
 

@@ -123,6 +123,7 @@ def _next_round(run: Run, census: Census) -> Run:
         stop_s=max(node.stop_s for node in nodes),
         failed_on="",
         gave_up=(),
+        has_vanished_nodes=False,
         has_lost_nodes=run.has_lost_nodes or bool(census.lost),
     )
 

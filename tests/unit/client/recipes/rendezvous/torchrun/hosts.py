@@ -3,10 +3,10 @@
 import asyncio
 
 from raftkv.client.recipes.rendezvous.runs import show_run
-from raftkv.client.recipes.rendezvous.torchrun.agent import Agent, NoRound, NotNeeded, RunEnded
+from raftkv.client.recipes.rendezvous.torchrun.agent import Agent, NoRound, NotNeeded, RunEnded, Unconfirmed
 from raftkv.client.recipes.rendezvous.torchrun.record_copy import Refused
 from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
-from raftkv.errors import RaftKVError
+from raftkv.errors import AuthFailed, RaftKVError
 
 LOOK_S = 0.25
 NOTICE_S = 4.0
@@ -69,6 +69,13 @@ class Host:
         if seconds < float("inf"):
             asyncio.get_running_loop().call_later(seconds, cluster.reconnect, self.kv)
 
+    def refuse_login(self, seconds):
+        """Its requests are refused, and its watches and renewals stop."""
+        self.cut_off(seconds)
+        refusals = self._job.world.refusals
+        refusals[self.kv] = AuthFailed
+        asyncio.get_running_loop().call_later(seconds, refusals.pop, self.kv)
+
     def preempt(self, saves_s):
         """Send it SIGTERM."""
         self.saves_s = saves_s
@@ -90,7 +97,7 @@ class Host:
             self.result = "preempted"
         except NotNeeded:
             self.result = "not needed"
-        except (RunEnded, NoRound, Refused, RaftKVError) as error:
+        except (RunEnded, Unconfirmed, NoRound, Refused, RaftKVError) as error:
             self.result = error
         finally:
             self.group = None

@@ -17,7 +17,7 @@ LEFT_OUT = ["not needed", "error: run 'job' has ended without this node: all nod
 
 async def start_two(world, job, is_first):
     """The first one to come is the coordinator."""
-    await world.victim.get("any")  # a cluster that was never reached is not waited for
+    await world.victim.get("any")  # the fault begins after the first contact
     kvs = (world.victim, None) if is_first else (None, world.victim)
     first = job.start("a", kv=kvs[0])
     await asyncio.sleep(0.5)

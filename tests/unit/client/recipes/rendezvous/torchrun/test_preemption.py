@@ -89,6 +89,70 @@ def test_version_0_4_takes_a_leaving_node_for_one_that_works():
     assert json.loads(Node("1", "a", 1, 15, state=State.LEAVING).pack())["state"] == "working"
 
 
+@pytest.mark.parametrize("lost", [0, 1], ids=["coordinator", "other"])
+@pytest.mark.parametrize("how", ["vanishes", "vanishes, compacted", "leaves at once", "saves", "has version 0.4"])
+@scenario
+async def test_workers_lose_their_time_to_save_only_if_a_node_has_vanished(world, lost, how):
+    job, hosts = Job(world, (2, 2)), []
+    job.stop_s = 110
+    for address in "ab":
+        hosts.append(job.start(address))
+        if how == "has version 0.4":
+            hosts[-1].agent._update_node(size=())
+        await asyncio.sleep(1)
+    await job.group_of(*hosts)
+    old, stays = hosts[lost], hosts[1 - lost]
+    stays.stops_in_s = 30
+    for _ in range(20):
+        written = await job.kv.put("other", "")
+    if "compacted" in how:
+        await job.kv.compact(written.revision)
+    if how in ("leaves at once", "saves"):
+        old.preempt(5 * (how == "saves"))
+    else:
+        old.kill()
+    await asyncio.sleep(20)
+    assert stays.agent.has_vanished_nodes == how.startswith("vanishes")
+    await job.group_of(stays, job.start("c"))
+    assert not stays.agent.has_vanished_nodes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("addresses", "outage_s"), [("a", 5000), ("ab", 400)])
+@scenario
+async def test_a_job_that_finishes_in_a_long_outage_succeeds(world, addresses, outage_s):
+    job, *hosts = await running(world, (len(addresses), 2), addresses)
+    for host in hosts:
+        host.cut_off(outage_s)
+        host.exit_code = 0
+    assert set(await job.ends(*hosts, seconds=430)) == {"success"}
+
+
+@pytest.mark.parametrize("record", ["deleted", "expired"])
+@scenario
+async def test_a_missing_record_is_no_success(world, record):
+    job, a, b = await running(world, (2, 2), "ab", keep_s=40)
+    a.exit_code = 0
+    await asyncio.sleep(2)
+    if record == "deleted":
+        await job.kv.delete("rdzv-state/job")
+    else:
+        a.cut_off(60), b.kill()
+        await asyncio.sleep(50)
+        await job.kv.compact((await job.kv.put("other", "")).revision)
+    assert "its record has expired, or was deleted" in (await job.ends(a))[0]
+
+
+@scenario
+async def test_a_refused_login_after_an_outage_is_logged(world):
+    _, a = await running(world, (1, 1), "a")
+    a.cut_off()
+    await asyncio.sleep(20)
+    a.refuse_login(60)
+    await asyncio.sleep(20)
+    assert [line.split(": ")[2] for line in a.lines[1:]] == ["unreachable", "auth_failed"]
+
+
 class Operator:
     """Disturbs a job at random, and keeps `size` hosts in it as a Kubernetes Job does."""
 
@@ -127,12 +191,39 @@ class Operator:
             self.end(host)
         self.fill()
 
+    async def preempt_without_contact(self):
+        """One host is preempted while none can ask the cluster, and the ranks of the others exit with 0."""
+        cluster, hosts, self.wanted = self.job.world.cluster, self.wanted, []
+        fault = self.chance.choice(("outage", "cut off", "refused login"))
+        seconds = self.chance.choice((20, 297, 320, 500))  # around the 300 s for which a finished node waits
+        if fault == "outage":
+            cluster.disconnect()
+            asyncio.get_running_loop().call_later(seconds, cluster.reconnect)
+        else:
+            for host in hosts:
+                (host.cut_off if fault == "cut off" else host.refuse_login)(seconds)
+        hosts.pop(self.chance.randrange(len(hosts))).preempt(1)
+        for host in hosts:
+            host.exit_code, host.stops_in_s = 0, 0
+        await asyncio.sleep(seconds + 1)
+        self.check_no_false_success()
+        for host in hosts:
+            if host.result is None:
+                self.wanted.append(host)
+            else:
+                assert seconds > 300 and ("auth_failed" in str(host.result)) == (fault == "refused login")
+        self.fill()
+
+    def check_no_false_success(self):
+        succeeded = [str(host) for host in self.job.hosts if host.result in ("success", "not needed")]
+        assert self.job.is_done or not succeeded, "an unfinished job exits with 0"
+
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "in_virtual_time", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 100))], indirect=True
 )
-def test_no_refused_replacement_no_two_groups_and_no_falling_round(in_virtual_time, request):
+def test_no_refused_replacement_no_two_groups_no_falling_round_and_no_false_success(in_virtual_time, request):
     chance = Random(request.node.callspec.params["in_virtual_time"])
 
     async def run(world):
@@ -140,6 +231,7 @@ def test_no_refused_replacement_no_two_groups_and_no_falling_round(in_virtual_ti
         job = operator.job
 
         def check():
+            operator.check_no_false_success()
             # Unlike `check_one_group`, this makes no exception for a host that has just been cut off.
             groups = {host.group.round_name: host.group.round for host in job.hosts if host.group}
             assert len(groups) <= 1, "two groups train"
@@ -149,7 +241,11 @@ def test_no_refused_replacement_no_two_groups_and_no_falling_round(in_virtual_ti
             assert [host.result for host in operator.wanted if host.task.done()] == []
 
         job.check_one_group = check
-        for _ in range(12):
+        without_contact_at = chance.sample(range(12), 2)
+        for step in range(12):
+            if step in without_contact_at:
+                await job.until(lambda: all(host.trains for host in operator.wanted), 300)
+                await operator.preempt_without_contact()
             await asyncio.sleep(chance.choice((0.001, 0.05, 0.3, 2, 10, 30)))  # meets the last change at any step
             check()
             operator.disturb()
@@ -157,6 +253,10 @@ def test_no_refused_replacement_no_two_groups_and_no_falling_round(in_virtual_ti
                 await job.group_of(*operator.wanted, seconds=300)
         await job.group_of(*operator.wanted, seconds=300)
         check()
+        hosts, operator.wanted, job.is_done = operator.wanted, [], True
+        for host in hosts:
+            host.exit_code = 0
+        assert set(await job.ends(*hosts, seconds=600)) == {"success"}
         for host in job.hosts:
             host.kill()
 

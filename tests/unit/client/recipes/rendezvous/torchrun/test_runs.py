@@ -343,6 +343,29 @@ async def test_an_id_is_used_again_with_another_size_after_all_agents_were_kille
 
 
 @scenario
+async def test_a_second_process_group_is_not_taken_for_a_second_start(world, caplog):
+    _, a = await running(world, (1, 1), "a")
+    async with a.agent.workers_store() as store:
+        for rank in (0, 1, 0):
+            await store.set(f"/0//cpu//0/{rank}", "address")
+        assert not await store.check(["/0//cpu//0/1"])
+    assert not caplog.messages
+
+
+@scenario
+async def test_a_node_that_starts_in_an_outage_waits_for_its_join_timeout(world):
+    job = Job(world, (1, 1))
+    world.cluster.disconnect()
+    patient, impatient = job.start("a"), job.start("b", join_s=20)
+    for host in job.hosts:
+        host.kv._kv_engine.cluster_view.was_reached = False
+    assert "no member answered" in (await job.ends(impatient, seconds=25))[0]
+    await asyncio.sleep(120)
+    world.cluster.reconnect()
+    assert await job.group_of(patient) == 1
+
+
+@scenario
 async def test_rank_0_can_be_chosen(world):
     job = Job(world, (2, 3))
     hosts = [job.start(address, wants_rank_0=address == "b") for address in "abc"]
