@@ -14,7 +14,7 @@ EPOCHS = int(os.environ.get("EPOCHS", "50"))
 
 
 def main():
-    dist.init_process_group("gloo")  # "nccl" with GPUs
+    dist.init_process_group("gloo")  # "cpu:gloo,cuda:nccl" with GPUs
     model, first = torch.nn.Linear(8, 1), 0
     if os.path.exists(CHECKPOINT):  # continue where the last group of ranks stopped
         saved = torch.load(CHECKPOINT)
