@@ -89,6 +89,16 @@ def two_priorities(first, second, **settings):
     return scenario
 
 
+async def room_for_all_and_quota_for_one(world):
+    await world.create_pool(4, classes={}, quotas={"vision": {"gpu": 1}})
+    await boot(world, "a")
+    await world.drain(world.hosts["a"])
+    for person in PEOPLE:
+        await world.submit(Spec(f"own{person}", 100, {"gpu": 1}, person=person, priority=person, names_team=False))
+    await world.loop.sleep(10)
+    await world.reinstate(world.hosts["a"])
+
+
 async def broken_machine(world):
     await boot(world, "a", "b")
     world.set_broken(world.hosts["a"], True)
@@ -170,6 +180,10 @@ def a_turn_stays_with_its_job(patch):
     patch(PoolOrder, "_outranking", lambda *_: iter(()))
 
 
+def all_priorities_ask_together(patch):
+    patch(PoolOrder, "_ask_by_priority", lambda *_: None)
+
+
 def only_quotas_make_teams(patch):
     patch(grants, "binds_users", lambda pool: bool(pool.settings["quotas"]))
 
@@ -231,6 +245,7 @@ PLANTED = [
     (PRIORITY, two_priorities({}, {"priority": 100}, **QUOTA), a_turn_stays_with_its_job),
     (PRIORITY, two_priorities({}, {"priority": 100, "model": "a100"}, **WEIGHT), a_turn_stays_with_its_job),
     (PRIORITY, two_priorities({"model": "a100"}, {"priority": 100}, **WEIGHT), only_quotas_make_teams),
+    (PRIORITY, room_for_all_and_quota_for_one, all_priorities_ask_together),
     (ROOM, two_models, jobs_ask_the_pool_without_room),
     (PROGRESS, two_models, jobs_ask_the_pool_without_room),
     (PROGRESS, merge_during_a_sweep, jobs_without_a_grant_come_last),

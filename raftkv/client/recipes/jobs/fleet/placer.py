@@ -210,6 +210,8 @@ class _Placer:
                 key = (one.offer.job_id, *one.machines)
                 room_since[key] = since = self._room_since.get(key, now)
                 is_asked = wanted[one.kind] + asking[one.kind] < len(present.get(one.kind.id, ()))
+                if not is_asked and one.offer.job_id in order.asking_later:
+                    continue  # the pool's answer brings the next plan
                 if (
                     is_asked
                     or now >= since + ROOM_HELD_S

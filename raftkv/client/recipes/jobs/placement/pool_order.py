@@ -18,6 +18,7 @@ compete for room in the order in which the pool would grant them:
      job of the same tenant and class.
 4. A kept precedence holds against other tenants, not against the tenant's own priorities. A job loses it to a job of
    its tenant and class that has a higher priority and needs its machines. Within a line, that job takes it over.
+   If both have room, the one with the higher priority asks first, because the pool may grant only one of them.
 5. While the pool lets a job wait, the later jobs of its line get no offer. A job that a quota stops, or that the pool
    passes over for another reason, takes no room either, unless it keeps its precedence.
 """
@@ -161,6 +162,10 @@ class PoolOrder(JobOrder):
         """False once a job is about to ask or start. A later job must not take its room by keeping its precedence."""
         self.asking_without_room: set[Kind] = set()
         """The kinds that keep one request even if they have no room: see AnswerState."""
+        self._unanswered: defaultdict[tuple[str, str], dict[Kind, int]] = defaultdict(dict)
+        """By tenant and class: the kinds that have room and no answer yet, each with its highest priority."""
+        self.asking_later: set[str] = set()
+        """The ids of the jobs that have room, but ask only after the pool has answered a higher priority."""
         self.notes: dict[str, str] = {}
         """Why a kind has neither an offer nor a request, by its id."""
 
@@ -303,6 +308,8 @@ class PoolOrder(JobOrder):
             self._held[answer.tenant].update(demand)
         if placement.fits_now:
             self._asking[line] += offer.awaits_grant
+            if offer.awaits_grant and not answer.waits:
+                self._ask_by_priority(kind, offer)
             if self._asking[line] >= (1 if answer.state is AnswerState.DELAYED else ASKING_MAX):
                 self._closed.setdefault(line, kind)
             keeps_precedence = answer.waits
@@ -318,6 +325,13 @@ class PoolOrder(JobOrder):
         if not placement.fits_now and not is_kept(offer.precedence):
             self._reserved_unkept[self._tenant_of(kind), kind.priority_class].update(placement.machines)
         return placement
+
+    def _ask_by_priority(self, kind: Kind, offer: Offer) -> None:
+        """Requests that are sent together arrive in any order. Only within a kind does the first job get the grant."""
+        unanswered, own = self._unanswered[self._tenant_of(kind), kind.priority_class], _priority(offer.precedence)
+        if any(priority > own and other != kind for other, priority in unanswered.items()):
+            self.asking_later.add(offer.job_id)
+        unanswered.setdefault(kind, own)
 
     def _keeps_precedence(self, placement: Placement, demand: Mapping[str, int]) -> bool:
         """Rule 3, for the first job of a line."""
