@@ -22,7 +22,6 @@ from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import pages
 from raftkv.client.recipes.jobs.model.document import as_json, encode
 from raftkv.client.recipes.jobs.model.job import (
-    ARGUMENTS,
     NAME_BYTES_MAX,
     QUEUED,
     SUBMITTED,
@@ -468,8 +467,9 @@ def _differences(one: Job, other: Job) -> list[str]:
 
     Values are left out, because errors end up in logs, and a variable can hold a secret.
     """
-    found = []
-    for name, own, others in zip(("priority", "labels", *ARGUMENTS), one._arguments(), other._arguments(), strict=True):
+    found, of_other = [], other._arguments()
+    for name, own in one._arguments().items():
+        others = of_other[name]
         if isinstance(own, dict):
             keys = user_resources(own | others) if name == "resources" else own | others
             found += [f"{name} {key}" for key in sorted(keys) if own.get(key) != others.get(key)]

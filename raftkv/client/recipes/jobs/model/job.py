@@ -309,10 +309,10 @@ class Job:
         """Whether both jobs were submitted with the same arguments."""
         return self._arguments() == other._arguments()
 
-    def _arguments(self) -> Sequence[Any]:
+    def _arguments(self) -> dict[str, Any]:
         priority = self.priority if self.priority_before is None else self.priority_before
         labels = {label: text for label, text in self.labels.items() if label not in TRACE}
-        return [priority, labels, *(getattr(self, name) for name in ARGUMENTS)]
+        return {"priority": priority, "labels": labels} | {name: getattr(self, name) for name in ARGUMENTS}
 
     def moved(self, state: State, who: str, note: str = "", **changes: Any) -> "Job":
         """Return the job in another state, with a new entry in its history.
