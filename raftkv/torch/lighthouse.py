@@ -84,7 +84,7 @@ class Lighthouse:
         for name, value in self._options._asdict().items():
             if type(value) is not int or not 0 < value < 1 << 31:
                 raise InvalidRequest(f"{name} must be a whole number above 0, not {value!r}")
-        client = with_variables(client, os.environ)
+        client = with_variables(client, os.environ, endpoints)
         self._host = JobHost(job, self._options)
         self._port = port
         self._is_stopping = False

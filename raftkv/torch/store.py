@@ -77,7 +77,9 @@ class RaftKVStore(dist.Store):
         self._run = run_id, round_
         self._has_read = self._has_entered = False
         if store is None:
-            self._client = Client(endpoints, **with_variables({"timeout": CALL_TIMEOUT_S, **client}, os.environ))
+            self._client = Client(
+                endpoints, **with_variables({"timeout": CALL_TIMEOUT_S, **client}, os.environ, endpoints)
+            )
             store = self._client.rendezvous(run_id, round_, ttl=ttl)
         self._opened = store
         self._clones: list[RaftKVStore] = []

@@ -5,10 +5,11 @@ module does not need torch.
 """
 
 import re
-from typing import Any, Final, Mapping, NamedTuple
+from typing import Any, Final, Mapping, NamedTuple, Sequence
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from raftkv.client.options import login_of, tls_of
+from raftkv.client.sansio.endpoints import split_endpoints
 from raftkv.client.tls import Tls
 from raftkv.common.input_text import without_login
 from raftkv.errors import ConfigError, RaftKVError, UserEmpty
@@ -123,18 +124,21 @@ def client_arguments(
     return found
 
 
-def with_variables(client: Mapping[str, Any], environment: Mapping[str, str]) -> dict[str, Any]:
+def with_variables(
+    client: Mapping[str, Any], environment: Mapping[str, str], endpoints: str | Sequence[str] = ""
+) -> dict[str, Any]:
     """Add the login and the TLS files of the variables to the arguments of a client. Raises ConfigError.
 
-    An argument that is given wins, so `user=None` and `tls=None` turn the variables off.
+    An argument that is given wins, so `user=None` and `tls=None` turn the variables off. So does http:// for TLS.
     """
     found = dict(client)
+    is_plain = any(each.strip().lower().startswith("http://") for each in split_endpoints(endpoints))
     try:
         if found.get("user", True):
             user, password = login_of({"--user": found["user"]} if "user" in found else {}, environment)
             if user:
                 found = {"user": user, "password": password or "", **found}
-        if "tls" not in found and (tls := tls_of({}, environment)):
+        if "tls" not in found and not is_plain and (tls := tls_of({}, environment)):
             found["tls"] = tls
     except ValueError as error:
         raise ConfigError(str(error)) from None

@@ -81,3 +81,7 @@ def test_the_variables_give_what_the_url_leaves_out():
 @pytest.mark.parametrize("given", [{"user": None, "tls": None}, {"user": "bob", "password": "his", "tls": None}])
 def test_arguments_win_over_variables(given):
     assert with_variables(given, {"RAFTKV_USER": "ann:hers", "RAFTKV_CACERT": "ca.pem"}) == given
+
+
+def test_plain_endpoints_do_not_take_tls_from_the_variables():
+    assert with_variables({}, {"RAFTKV_CACERT": "ca.pem"}, "http://127.0.0.1:1") == {}
