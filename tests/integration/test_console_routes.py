@@ -266,6 +266,9 @@ async def test_a_user_learns_the_quota_of_the_team_and_only_its_own_queues_of_a_
         wait_until(lambda: (shown := browser.get(path))["complete"] and shown["job_queues"] == queues, "only her queue")
         quotas = [(row["tenant"], row["quota"]["gpu"], row["used"]) for row in browser.get(path)["quotas"]]
         assert quotas == [("a", 4, {}), ("root", 2, {"gpu": 1}), ("*", 2, {})]
+        listed = f"queues/{to_id('a/pooled')}/jobs"
+        (waiting,) = browser.items(f"{listed}?state=queued")
+        assert waiting["tenant"] == browser.get(f"{listed}/{waiting['id']}")["tenant"] == "a"
         assert browser.ask(f"/api/v1/queues/{to_id('b/pooled')}/jobs?sweep=lr")[0] == 403
         ran = run_raftkv("job", "submit", "x", environment=login)
         assert ran.returncode == 1 and b"--queue" in ran.stderr

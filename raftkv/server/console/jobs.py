@@ -31,9 +31,12 @@ from raftkv.client.recipes.jobs.model.job import (
     shortened,
     unpack_job,
 )
-from raftkv.client.recipes.jobs.model.tenants import tenant_of
+from raftkv.client.recipes.jobs.model.tenants import expected_tenant, tenant_of
 from raftkv.client.recipes.jobs.older_clients.indexes import Snapshot
+from raftkv.client.recipes.jobs.placement.pool_order import demand_of
+from raftkv.client.recipes.jobs.placement.records import kind_of
 from raftkv.client.recipes.jobs.queries.explain import reason
+from raftkv.client.recipes.jobs.queries.pool_of_queue import pool_of_queue
 from raftkv.client.recipes.jobs.queries.short_reasons import short_reasons, why_not_queued
 from raftkv.client.recipes.jobs.storage.entries import INDEXED_STATES
 from raftkv.client.recipes.jobs.storage.keys import (
@@ -47,9 +50,10 @@ from raftkv.client.recipes.jobs.storage.listing import Listing, order_of
 from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.recipes.jobs.submitting import QUEUED_JOBS_MAX
 from raftkv.client.recipes.jobs.upkeep.cron import next_run_text
+from raftkv.client.recipes.pool import AsyncPool
 from raftkv.client.results import KeyValue, RangeResult, range_result
 from raftkv.client.sansio.txn import Range
-from raftkv.errors import InvalidRequest, JobNotFound, KeyNotFound, PermissionDenied
+from raftkv.errors import InvalidRequest, JobNotFound, KeyNotFound, PermissionDenied, PoolNotFound
 from raftkv.server.console import queue_items
 from raftkv.server.console.call import (
     COUNT_TIMEOUT_S,
@@ -204,8 +208,25 @@ async def list_(call: RouteCall, queue_id: str) -> Json:
     if table is not None and not (found.search or found.sweep):
         total = await call.count((prefix + table, prefix_range_end(prefix + table)))
     reasons = await _short_reasons(call, prefix, found.waiting)
-    rows = (row | {"why": reasons.get(row["id"])} for row in found.rows)
+    tenants = await _expected_tenants(call, prefix, found.waiting)
+    rows = (row | {"why": reasons.get(row["id"])} | tenants.get(row["id"], {}) for row in found.rows)
     return page(rows, following, total) | {"complete": is_complete}
+
+
+async def _expected_tenants(call: RouteCall, prefix: bytes, jobs: Sequence[Job]) -> dict[str, Json]:
+    """The field `tenant` of the waiting jobs for which the queue's pool will choose it, by the ids of their rows."""
+    waiting = [job for job in jobs if job.state in (SUBMITTED, QUEUED) and job.submitter and not job.tenant]
+    with suppress(PoolNotFound, PermissionDenied):
+        if waiting and (name := await pool_of_queue(call.kv, prefix)):
+            pool, roles_of = await AsyncPool(call.kv, name).info(), call.console.api.service.access.roles_of
+            return {
+                to_id(job.id.encode()): {
+                    "tenant": expected_tenant("", job.submitter, roles_of(job.submitter), pool.settings)
+                }
+                for job in waiting
+                if demand_of(kind_of(job), pool)
+            }
+    return {}
 
 
 async def _short_reasons(call: RouteCall, prefix: bytes, jobs: Sequence[Job]) -> dict[str, str]:
@@ -407,8 +428,10 @@ async def show(call: RouteCall, queue_id: str, job_id: str) -> Json:
     job = None if document is None else _unpack(document)
     if job is None:
         raise JobNotFound(f"there is no job {readable(from_id(job_id))!r}")
+    row, tenants = _row(job), await _expected_tenants(call, name + b"/", [job])
     return {
-        **_row(job),
+        **row,
+        **tenants.get(row["id"], {}),
         "payload": job.payload,
         "result": job.result,
         "labels": job.labels,

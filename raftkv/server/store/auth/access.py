@@ -182,6 +182,11 @@ class Access:
         grants = self._auth.grants_of(user, auth_revision)
         return [(key, range_end)] if grants.is_root else grants.read.parts(key, range_end)
 
+    def roles_of(self, user: str) -> Sequence[str]:
+        """The roles that count for a user: none if the user is unknown, or authentication is off."""
+        known = self._auth.users.get(user)
+        return list(known.roles) if known is not None and self.is_on else ()
+
     def check_caller(self, user: str | None, auth_revision: int) -> None:
         """Check only the user, not a command. Raises the same errors as `check`."""
         if self._auth.enabled:
