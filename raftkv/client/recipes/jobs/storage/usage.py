@@ -133,7 +133,8 @@ def record_of(prefix: bytes, old: Job, new: Job) -> tuple[Sequence[Operation], b
     # The revision is unique for one job, but the jobs of a batch share it, so the key also needs the job's id. The
     # first hex digit of the hash selects the one record in 16 that starts a fold.
     name = _hash(f"{old.revision}/{old.id}")
-    return [Put(prefix + USAGE_RECORD_TABLE + b"%d-%s" % (old.revision, name), record.pack())], name.startswith(b"0")
+    is_due = name.startswith(b"0") or owner != tenant  # older clients see such a record only in the sums (`_names`)
+    return [Put(prefix + USAGE_RECORD_TABLE + b"%d-%s" % (old.revision, name), record.pack())], is_due
 
 
 async def fold(kv: ClientOperations, prefix: bytes) -> None:
