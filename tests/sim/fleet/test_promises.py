@@ -267,3 +267,21 @@ def test_a_planted_fault_is_caught(monkeypatch, promise, scenario, plant):
     plant(monkeypatch.setattr)
     with pytest.raises(Broken, match=f"the promise '{promise}' is broken"):
         simulate(scenario, promises=[promise])
+
+
+def test_a_user_who_changes_teams_does_not_wait_behind_the_old_one():
+    async def scenario(world):
+        await world.create_pool(8, classes={}, quotas={"speech": {"gpu": 4}, "vision": {"gpu": 4}}, share=True)
+        await boot(world, "a", "b")
+        for name, person, seconds, gpus in (("first", 2, 5, 1), ("long", 1, HOUR_S, 4), ("waiting", 1, 60, 1)):
+            await world.submit(Spec(name, seconds, {"gpu": gpus}, team="speech", person=person, names_team=False))
+            await world.loop.sleep(10)
+        await world.kv.user_grant_role("speech2", "vision")
+        await world.kv.user_revoke_role("speech2", "speech")
+        await world.submit(moved := Spec("moved", 5, {"gpu": 1}, team="speech", person=2, names_team=False))
+        await world.loop.sleep(HOUR_S / 2)
+        states.append((await world.kv.jobs(moved.queue).show(moved.id)).state)
+
+    states = []
+    simulate(scenario, promises=[])  # the oracle knows only fixed teams
+    assert states == ["succeeded"]

@@ -13,7 +13,7 @@ import json
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Awaitable, Callable, Final, Iterable, Mapping, NamedTuple, Sequence, TypeVar
+from typing import Any, Awaitable, Callable, Collection, Final, Iterable, Mapping, NamedTuple, Sequence, TypeVar
 
 from raftkv.client.process.clock import monotonic
 from raftkv.client.recipes.base.adapter import LeaseHandle
@@ -43,6 +43,8 @@ from raftkv.errors import (
 )
 from raftkv.wire.pools import PASSED_OVER, grant_key
 
+TENANT_S: Final = 60.0
+"""How long the pool's choice of a tenant may keep a job from free room, before the pool is asked again."""
 REFUSED_S: Final = 10.0
 """How long the placer waits after a refusal until it asks again for that kind."""
 EXPLAIN_S: Final = 10.0
@@ -133,6 +135,11 @@ class _Refusal(NamedTuple):
     at: float
 
 
+class _Choice(NamedTuple):
+    tenant: str = ""
+    at: float = float("inf")
+
+
 class Requests:
     """The requests of one placer, whose presence lease is `presence`.
 
@@ -155,7 +162,7 @@ class Requests:
         """The leases of the withdrawn requests whose keys the mirror may still have."""
         self._refusals: dict[str, _Refusal] = {}
         """The kinds whose last request was refused, by id."""
-        self._chosen: dict[tuple[str, str], str] = {}
+        self._chosen: dict[tuple[str, str], _Choice] = {}
         """The tenant that the pool has last chosen, by the tenant that a job names and its submitter."""
         self._delayed: set[str] = set()
         """The tenants whose last request had to wait."""
@@ -180,11 +187,15 @@ class Requests:
                 state = AnswerState.PASSED_OVER if reasons[kind_id] in PASSED_OVER else AnswerState.WAITING
             else:
                 state = AnswerState.DELAYED if tenant in self._delayed else AnswerState.OPEN
-            answers[kind] = Answer(state, tenant)
+            is_old = not kind.tenant and monotonic() >= self._choice_for(kind).at + TENANT_S
+            answers[kind] = Answer(state, tenant, is_old)
         return answers
 
+    def _choice_for(self, kind: Kind) -> _Choice:
+        return self._chosen.get((kind.tenant, kind.submitter), _Choice())
+
     def _tenant_of(self, kind: Kind) -> str:
-        return tenant_from(kind.tenant, self._chosen.get((kind.tenant, kind.submitter), ""), kind.submitter)
+        return tenant_from(kind.tenant, self._choice_for(kind).tenant, kind.submitter)
 
     def _is_tenant_unknown(self, kind: Kind, pool: PoolInfo) -> bool:
         """Whether the pool has yet to choose the tenant of this kind, or to accept the one that it names."""
@@ -225,7 +236,13 @@ class Requests:
         self._refusals[request.kind_id] = _Refusal(reason, monotonic())
 
     async def adjust(
-        self, wanted: Mapping[Kind, int], avoid: Mapping[Kind, Sequence[str]], pool: PoolInfo, *, withdraws: bool
+        self,
+        wanted: Mapping[Kind, int],
+        avoid: Mapping[Kind, Sequence[str]],
+        pool: PoolInfo,
+        *,
+        withdraws: bool,
+        probing: Collection[Kind] = (),
     ) -> None:
         """Make requests until each kind has as many as wanted. With `withdraws`, also withdraw the surplus requests."""
         present, ids = self.by_kind(), {kind: kind.id for kind, count in wanted.items() if count}
@@ -241,7 +258,8 @@ class Requests:
                     # After a refusal, only one request probes whether the cause is gone.
                     if kind_id in self._refusals and (own or monotonic() < self._refusals[kind_id].at + REFUSED_S):
                         continue
-                    own.append(Request(kind_id, draw_lease_id(), is_probe=self._is_tenant_unknown(kind, pool)))
+                    is_probe = kind in probing or self._is_tenant_unknown(kind, pool)
+                    own.append(Request(kind_id, draw_lease_id(), is_probe=is_probe))
                     self._requests[own[-1].lease] = own[-1]
                 self._ask(own[number], kind, avoid.get(kind, ()), pool)
         if withdraws:
@@ -342,7 +360,7 @@ class Requests:
             try:
                 await self._repeated(what, partial(revoke, self._kv, request.lease))
             finally:  # the placer cancels this task if it sees the end of the request first
-                self._chosen[kind.tenant, kind.submitter] = found.tenant
+                self._chosen[kind.tenant, kind.submitter] = _Choice(found.tenant, monotonic())
         request.is_over = True
 
     async def _repeated(self, what: str, step: Callable[[], Awaitable[T]]) -> T:
@@ -359,9 +377,9 @@ class Requests:
         while True:
             with suppress(RaftKVError):  # `_hold` notices if the request has ended
                 found = await self._pool.explain(request_id(request.lease))
-                if self._chosen.get((kind.tenant, kind.submitter)) != found.tenant:
-                    self._chosen[kind.tenant, kind.submitter] = found.tenant
+                if self._choice_for(kind).tenant != found.tenant:
                     self._changed.set()
+                self._chosen[kind.tenant, kind.submitter] = _Choice(found.tenant, monotonic())
                 if found.token:
                     return
                 if request.reason != found.reason:

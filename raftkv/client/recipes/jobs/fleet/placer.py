@@ -161,7 +161,7 @@ class _Placer:
             avoid = {kind: _avoided(fleet, kind, pool) for kind in wanted}
             planned_s = monotonic() - began_s
             await self._write(placements, order.notes | requests.refusals)
-            await requests.adjust(wanted, avoid, pool, withdraws=mirror.is_complete)
+            await requests.adjust(wanted, avoid, pool, withdraws=mirror.is_complete, probing=order.probing.values())
         await asyncio.sleep(IDLE_FACTOR * planned_s)
 
     async def _finds_suspects(self) -> bool:

@@ -102,6 +102,8 @@ class Answer(NamedTuple):
 
     state: AnswerState
     tenant: str
+    is_tenant_old: bool = False
+    """Whether the pool has chosen the tenant a while ago. The user may have changed teams since."""
 
     @property
     def waits(self) -> bool:
@@ -162,6 +164,8 @@ class PoolOrder(JobOrder):
         """False once a job is about to ask or start. A later job must not take its room by keeping its precedence."""
         self.asking_without_room: set[Kind] = set()
         """The kinds that keep one request even if they have no room: see AnswerState."""
+        self.probing: dict[str, Kind] = {}
+        """By owner: one of those kinds, which asks only to learn whether it still has its tenant."""
         self._unanswered: defaultdict[tuple[str, str], dict[Kind, int]] = defaultdict(dict)
         """By tenant and class: the kinds that have room and no answer yet, each with its highest priority."""
         self.asking_later: set[str] = set()
@@ -249,6 +253,8 @@ class PoolOrder(JobOrder):
             # reason.py finds the earlier jobs of the same owner, but cannot know which users are one tenant.
             if first.owner != kind.owner and (self._answers[first].waits or first.id in self.notes):
                 self.notes[kind.id] = "it waits behind another job of its tenant"
+                if answer.is_tenant_old and self._has_room(kind):
+                    self.asking_without_room.add(self.probing.setdefault(kind.owner, kind))
             return False
         match answer.state:
             case AnswerState.TENANT_UNKNOWN:
@@ -280,10 +286,11 @@ class PoolOrder(JobOrder):
 
     def _is_stopped_by_quota(self, kind: Kind) -> bool:
         """Whether a job is over its quota and has no room. With room it asks, and the pool has the last word."""
-        if not self._is_over_quota(kind):
-            return False
+        return self._is_over_quota(kind) and not self._has_room(kind)
+
+    def _has_room(self, kind: Kind) -> bool:
         amounts = used_by(dict(kind.resources))
-        return sum(fits(amounts, self._fleet.machines[lease].free) for lease in self._fleet.able(kind)) < kind.workers
+        return sum(fits(amounts, self._fleet.machines[lease].free) for lease in self._fleet.able(kind)) >= kind.workers
 
     def _is_over_quota(self, kind: Kind) -> bool:
         left = quota_left(self._quota_of(kind), self._granted[self._tenant_of(kind)])
