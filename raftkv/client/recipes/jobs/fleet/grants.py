@@ -45,6 +45,8 @@ from raftkv.wire.pools import PASSED_OVER, grant_key
 
 TENANT_S: Final = 60.0
 """How long the pool's choice of a tenant may keep a job from free room, before the pool is asked again."""
+TENANT_S_MAX: Final = 3600.0
+"""That time grows up to this, because a team can be at its quota for days, and each question is several writes."""
 REFUSED_S: Final = 10.0
 """How long the placer waits after a refusal until it asks again for that kind."""
 EXPLAIN_S: Final = 10.0
@@ -138,6 +140,7 @@ class _Refusal(NamedTuple):
 class _Choice(NamedTuple):
     tenant: str = ""
     at: float = float("inf")
+    valid_s: float = 0.0
 
 
 class Requests:
@@ -187,7 +190,8 @@ class Requests:
                 state = AnswerState.PASSED_OVER if reasons[kind_id] in PASSED_OVER else AnswerState.WAITING
             else:
                 state = AnswerState.DELAYED if tenant in self._delayed else AnswerState.OPEN
-            is_old = not kind.tenant and monotonic() >= self._choice_for(kind).at + TENANT_S
+            choice = self._choice_for(kind)
+            is_old = not kind.tenant and monotonic() >= choice.at + choice.valid_s
             answers[kind] = Answer(state, tenant, is_old)
         return answers
 
@@ -360,7 +364,8 @@ class Requests:
             try:
                 await self._repeated(what, partial(revoke, self._kv, request.lease))
             finally:  # the placer cancels this task if it sees the end of the request first
-                self._chosen[kind.tenant, kind.submitter] = _Choice(found.tenant, monotonic())
+                valid_s = min(4 * self._choice_for(kind).valid_s, TENANT_S_MAX) or TENANT_S
+                self._chosen[kind.tenant, kind.submitter] = _Choice(found.tenant, monotonic(), valid_s)
         request.is_over = True
 
     async def _repeated(self, what: str, step: Callable[[], Awaitable[T]]) -> T:
@@ -379,7 +384,7 @@ class Requests:
                 found = await self._pool.explain(request_id(request.lease))
                 if self._choice_for(kind).tenant != found.tenant:
                     self._changed.set()
-                self._chosen[kind.tenant, kind.submitter] = _Choice(found.tenant, monotonic())
+                self._chosen[kind.tenant, kind.submitter] = _Choice(found.tenant, monotonic(), TENANT_S)
                 if found.token:
                     return
                 if request.reason != found.reason:
