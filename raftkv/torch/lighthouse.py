@@ -56,7 +56,7 @@ class Lighthouse:
     Raises:
         InvalidRequest: An option is not a positive integer, or other hosts of the job have different options.
         OSError: The port cannot be opened.
-        RaftKVError: The cluster was unavailable for ten minutes, or has refused the call.
+        RaftKVError: The cluster was unavailable for `timeout` (by default ten minutes), or has refused the call.
 
     Examples:
         ```python

@@ -18,7 +18,7 @@ from typing import Any, Callable, Coroutine, Final, Iterable
 
 from raftkv.client.client import AsyncClient
 from raftkv.client.kept_lease import AsyncKeptLease
-from raftkv.client.options import LanTimeout
+from raftkv.client.options import DefaultTimeout, LanTimeout
 from raftkv.client.recipes.base.operations import WriteOperations
 from raftkv.client.recipes.base.outages import Expiring, is_temporary, raise_if_replaced, while_valid
 from raftkv.client.recipes.base.owners import process_name
@@ -90,11 +90,12 @@ class JobHost:
 
         Raises LockLost when the job has ended, InvalidRequest if it has different options, and ClusterMismatch if
         another cluster has replaced its own. Until `on_started` is called, any other refusal is raised, too, and
-        so is the error of an outage that lasts for START_S.
+        so is the error of an outage that lasts for START_S, or for the timeout that the client was given.
         """
         self._kv, self._generation = kv, Generation(kv, self._job)
         self._round = Round(kv, self._job + SUFFIX, 0, JOB_TTL_S)
-        start, title = Deadline(START_S), f"job {self._job!r}"
+        start_s = START_S if isinstance(kv._timeout_s, DefaultTimeout) else kv._timeout_s
+        start, title = Deadline(start_s), f"job {self._job!r}"
         await when_available(kv, start, title, self._generation.key, self._generation.begin, logger.warning)
         try:
             await _until_one_ends(self._serve(on_started, start), self._find_silent())

@@ -69,7 +69,8 @@ async def serve(call: Call, host: str, port: int, run_id: str, arguments: dict[s
         round_ = call.number("--round")
         store = kv.rendezvous(run_id, round_, ttl=call.seconds("--ttl", 30.0))
         title = f"run {run_id!r}, round {round_}"
-        await when_available(kv, Deadline(START_S), title, round_prefix(run_id, round_), store.__aenter__)
+        start = Deadline(call.seconds("--timeout", START_S))
+        await when_available(kv, start, title, round_prefix(run_id, round_), store.__aenter__)
         async with store, Proxy(store, host, port) as proxy:
             print(f"ready: MASTER_ADDR={host} MASTER_PORT={proxy.port}", flush=True)
             await check_cluster()
