@@ -131,17 +131,17 @@ class Scheduler(beat.Scheduler):
         return True
 
     def _restore(self, entry: Any, state: dict[str, Any]) -> None:
-        """Continue from the recorded run, or for an entry that starts anew, from a later start of this instance."""
+        """Restore the last run. An entry that is reset counts from this instance's start, if that is later."""
         last_run_at = datetime.fromisoformat(state["last_run_at"])
         # Celery 5.6 counts in the zone of the last run, and the recorded offset does not follow summer time.
         if last_run_at.tzinfo and (zone := entry.default_now().tzinfo):
             last_run_at = last_run_at.astimezone(zone)
-        if self._starts_anew(entry.name, state):
+        if self._is_reset(entry.name, state):
             entry.last_run_at = max(entry.last_run_at, last_run_at, key=datetime.timestamp)
         else:
             entry.last_run_at, entry.total_run_count = last_run_at, state["total_run_count"]
 
-    def _starts_anew(self, name: str, state: dict[str, Any]) -> bool:
+    def _is_reset(self, name: str, state: dict[str, Any]) -> bool:
         """Whether Celery's own scheduler would have forgotten the recorded run."""
         is_default = name == "celery.backend_cleanup" and name not in self.app.conf.beat_schedule
         has_other_zone = any(state.get(setting) not in (None, value) for setting, value in self._zone().items())

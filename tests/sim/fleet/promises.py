@@ -13,7 +13,7 @@ A wrong state counts once it has lasted for PATIENCE_S, which covers the electio
 1. ROOM. No job waits while enough healthy machines have room for it. There are these exceptions, and no others:
    - Its tenant's quota or the pool's capacity forbids the start, or is needed by a job ahead that it stops.
    - The room is kept for a queued job that is ahead and can run there. Promise 2 makes that job start in the end.
-     Of the equal jobs of a tenant that is over its quota, only one may keep room, whoever has submitted them.
+     Of the equal jobs of a tenant that is over its quota, only one may keep room, even if their submitters differ.
    - The machine is *suspect*, and the job waits for machines that are not, or that are suspect too. It is suspect if
      it is set aside. For one minute after the job has lost an attempt, it is also suspect if the job or the queue's
      latest attempt has failed on it. That lasts longer only while there is *evidence* against the machine: a job
