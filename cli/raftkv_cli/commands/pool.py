@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any, Iterator, Mapping, Sequence
 
 from raftkv.client.blocking.pool import Grant
+from raftkv.client.process.clock import lease_clock
 from raftkv.client.recipes.base.adapter import blocking, run
 from raftkv.client.recipes.pool import (
     PoolRequest,
@@ -259,6 +260,7 @@ def time_limit(call: Call, grant: Grant) -> TimeLimit:
     A pool without --notice ends its grants without warning. In that case COMMAND gets SIGTERM --grace seconds before
     the end, but not before the last quarter of its run time.
     """
+    granted_at = lease_clock()  # the grant's time also runs while the pools are read and COMMAND starts
     try:
         pools = [call.client.pool(name).info().settings for name in (call.arguments["NAME"], *also(call))]
     except RaftKVError:
@@ -267,7 +269,9 @@ def time_limit(call: Call, grant: Grant) -> TimeLimit:
     if not run_seconds or any(pool["grace"] for pool in pools):
         return TimeLimit(grant.preempted, lambda: with_margin(grant.ends_in or 0.0))
     grace_seconds = min(call.seconds("--grace", GRACE_SECONDS), run_seconds / 4)
-    return TimeLimit(grant.preempted, lambda: with_margin(grace_seconds), run_seconds - grace_seconds)
+    notice_at = granted_at + run_seconds - grace_seconds
+    kill_at = notice_at + with_margin(grace_seconds)
+    return TimeLimit(grant.preempted, lambda: max(0.0, kill_at - lease_clock()), notice_at)
 
 
 def also(call: Call) -> dict[str, dict[str, int]]:

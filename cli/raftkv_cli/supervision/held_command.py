@@ -165,7 +165,7 @@ def terminate_when_lost(rules: Rules, supervisor: Supervisor, ended: threading.E
 
 def enforce_time_limit(limit: TimeLimit, supervisor: Supervisor, ended: threading.Event, lost: threading.Event) -> None:
     """Enforces a time limit, in a thread: SIGTERM at the notice, then SIGKILL for all that have not exited in time."""
-    limit.notice.wait(limit.run_seconds)
+    limit.notice.wait(None if limit.notice_at is None else limit.notice_at - lease_clock())
     if not ended.is_set() and not lost.is_set():
         limit.announced = Sent.now(signal.SIGTERM)
         supervisor.send_to_group(signal.SIGTERM)

@@ -7,8 +7,8 @@ running.
 import signal
 import subprocess
 import threading
-from time import monotonic
 
+from raftkv.client.process.clock import lease_clock
 from raftkv_cli import exit_codes
 from raftkv_cli.supervision.time_limit import TimeLimit
 
@@ -24,7 +24,7 @@ def wait_while_held(
     If `lost` is set or the time limit runs out, the command is killed, and the result is FAILED.
     """
     before = signal.signal(signal.SIGINT, lambda number, _: received.append(number))
-    notice_at = float("inf") if limit is None or limit.run_seconds is None else monotonic() + limit.run_seconds
+    notice_at = float("inf") if limit is None or limit.notice_at is None else limit.notice_at
     ends_at = float("inf")
     try:
         while True:
@@ -33,11 +33,11 @@ def wait_while_held(
                 break
             except subprocess.TimeoutExpired:
                 pass
-            if limit is not None and ends_at == float("inf") and (limit.notice.is_set() or monotonic() >= notice_at):
-                ends_at = monotonic() + limit.seconds_left()
-            if limit is not None and monotonic() >= ends_at:
+            if limit is not None and ends_at == float("inf") and (limit.notice.is_set() or lease_clock() >= notice_at):
+                ends_at = lease_clock() + limit.seconds_left()
+            if limit is not None and lease_clock() >= ends_at:
                 limit.was_exceeded = True
-            if lost.is_set() or monotonic() >= ends_at:
+            if lost.is_set() or lease_clock() >= ends_at:
                 end(child)
                 return exit_codes.FAILED
     finally:

@@ -11,13 +11,13 @@ from raftkv_cli.supervision.leftovers import Sent
 class TimeLimit:
     """A deadline at which the grant passes to another client, whose command may need the same machine.
 
-    The command has to exit before then. It gets SIGTERM when `notice` is set, or after `run_seconds` if no notice has
-    arrived by then. `seconds_left` returns how long it may keep running after that signal.
+    The command has to exit before then. It gets SIGTERM when `notice` is set, or at `notice_at`, a time of
+    `lease_clock`. `seconds_left` returns how long it may still run, once it has got that signal.
     """
 
     notice: threading.Event
     seconds_left: Callable[[], float]
-    run_seconds: float | None = None
+    notice_at: float | None = None
     announced: Sent | None = None
     """The SIGTERM that was sent to the command, or None before the notice."""
     was_exceeded: bool = False
