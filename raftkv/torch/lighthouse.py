@@ -46,7 +46,7 @@ class Lighthouse:
         port: The port to listen on. 0 chooses a free port.
         **client: Further arguments of `raftkv.Client`.
             Without `user` or `tls`, the login or the TLS files come from RAFTKV_USER, RAFTKV_PASSWORD,
-            RAFTKV_CACERT and the related variables.
+            RAFTKV_CACERT and the related variables, unless RAFTKV_ENDPOINTS names only other addresses.
 
     Attributes:
         lost: A `threading.Event` that is set when the lighthouse has stopped. It stops by itself when the job has

@@ -47,7 +47,7 @@ class RaftKVStore(dist.Store):
         **client: Further arguments of `raftkv.Client`. A `timeout` in seconds (here 30 by default) applies to calls
             that do not wait for other ranks. A `timeout` that is a timedelta sets the store's timeout instead.
             Without `user` or `tls`, the login or the TLS files come from RAFTKV_USER, RAFTKV_PASSWORD,
-            RAFTKV_CACERT and the related variables.
+            RAFTKV_CACERT and the related variables, unless RAFTKV_ENDPOINTS names only other addresses.
 
     Raises:
         InvalidRequest: The run id, the round or the TTL is invalid.

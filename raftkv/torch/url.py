@@ -9,7 +9,7 @@ from typing import Any, Final, Mapping, NamedTuple, Sequence
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from raftkv.client.options import login_of, tls_of
-from raftkv.client.sansio.endpoints import split_endpoints
+from raftkv.client.sansio.endpoints import parse_endpoints, split_endpoints
 from raftkv.client.tls import Tls
 from raftkv.common.input_text import without_login
 from raftkv.errors import ConfigError, RaftKVError, UserEmpty
@@ -130,8 +130,11 @@ def with_variables(
     """Add the login and the TLS files of the variables to the arguments of a client. Raises ConfigError.
 
     An argument that is given wins, so `user=None` and `tls=None` turn the variables off. So does http:// for TLS.
+    The variables do not apply to `endpoints` if RAFTKV_ENDPOINTS shows that they are meant for another cluster.
     """
     found = dict(client)
+    if _are_disjoint(endpoints, environment.get("RAFTKV_ENDPOINTS", "")):
+        return found
     is_plain = any(each.strip().lower().startswith("http://") for each in split_endpoints(endpoints))
     try:
         if found.get("user", True):
@@ -145,10 +148,19 @@ def with_variables(
     return found
 
 
+def _are_disjoint(ours: str | Sequence[str], theirs: str) -> bool:
+    try:
+        return set(parse_endpoints(ours)).isdisjoint(parse_endpoints(theirs))
+    except ConfigError:  # one of them is empty, or names no raftkv cluster
+        return False
+
+
 def explained(error: RaftKVError) -> str:
     """Format a store's error for the user of a job. If the round has expired, add advice on the option `ttl`."""
     if isinstance(error, UserEmpty):  # its own advice is for the command line
-        return f"{error.code}: the cluster needs a login: set RAFTKV_USER and RAFTKV_PASSWORD"
+        return (
+            f"{error.code}: the cluster needs a login: give user and password, or set RAFTKV_USER and RAFTKV_PASSWORD"
+        )
     text = f"{error.code}: {error.message}"
     if causes.cause_of(error) == causes.ROUND_EXPIRED:
         text += (

@@ -85,3 +85,11 @@ def test_arguments_win_over_variables(given):
 
 def test_plain_endpoints_do_not_take_tls_from_the_variables():
     assert with_variables({}, {"RAFTKV_CACERT": "ca.pem"}, "http://127.0.0.1:1") == {}
+
+
+@pytest.mark.parametrize(
+    ("named", "apply"), [("", True), ("https://127.0.0.1:1,127.0.0.1:2", True), ("127.0.0.1:2", False)]
+)
+def test_variables_of_another_cluster_do_not_apply(named, apply):
+    variables = {"RAFTKV_ENDPOINTS": named, "RAFTKV_USER": "ann:hers", "RAFTKV_CACERT": "ca.pem"}
+    assert set(with_variables({}, variables, "127.0.0.1:1")) == ({"user", "password", "tls"} if apply else set())
