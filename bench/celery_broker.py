@@ -23,6 +23,7 @@ from typing import Callable, Iterator
 from celery_app import new_app
 from processes import HOST, Cluster, die_with_parent, free_ports, wait_until
 from raftkv_cluster import RaftkvKind
+from ratios import median_text
 
 from raftkv.integrations.celery.sender import flush
 
@@ -119,13 +120,13 @@ class System:
 def compare(measure: Callable[[System], float], systems: list[System], rounds: int) -> str:
     """A row: Redis, and each other system with its ratio.
 
-    That is the median of the rounds, with the lowest and the highest.
+    That is the median of the rounds, with its 90 % interval.
     """
     theirs, *others = zip(*([measure(system) for system in systems] for _ in range(rounds)), strict=True)
     row = f"{median(theirs):8.4g}"
     for ours in others:
         ratios = [value / redis_value for value, redis_value in zip(ours, theirs, strict=True)]
-        row += f"{median(ours):12.4g}{median(ratios):6.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+        row += f"{median(ours):12.4g}  {median_text(ratios)}"
     return row
 
 

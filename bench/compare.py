@@ -1,6 +1,6 @@
 """Compares three durable raftkv members with three durable etcd members on this machine, in turn: A B A B.
 
-    python bench/compare.py                        speed: the table of overview.py, five minutes
+    python bench/compare.py                        speed: the table of overview.py, ten minutes
     python bench/compare.py --resources 1000000    idle CPU; memory, disk and start with so many keys (resources.py)
 
 Prints a table and writes a JSON file with every single measurement. Requests go to the leader. Everything listens on
@@ -29,7 +29,7 @@ RESULTS = Path(__file__).parent / "results"
 
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=3, help="of each line of the table (default 3)")
+    parser.add_argument("--rounds", type=int, default=15, help="of each line of the table (default 15)")
     parser.add_argument("--kills", type=int, default=8, help="of the leader (default 8)")
     parser.add_argument("--old", type=Path, help="source tree of another version, whose CPU time is compared, too")
     parser.add_argument("--resources", type=int, metavar="KEYS", help="measure resources in place of speed")

@@ -4,7 +4,7 @@
 
 raftkv has three members, and PostgreSQL two standbys of which one confirms each commit. The products take turns in each
 round, so that a change of the machine's load meets all of them. A figure is the median of the rounds, and a ratio the
-median of the rounds' ratios. `make bench-jobs` installs the peers and runs this.
+median of the rounds' ratios, each with its 90 % interval. `make bench-jobs` installs the peers and runs this.
 """
 
 import argparse
@@ -13,8 +13,8 @@ import os
 import subprocess
 import sys
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
-from statistics import median
 from typing import Any, NamedTuple
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
@@ -24,12 +24,13 @@ from machine import machine
 from postgresql_cluster import postgresql
 from processes import BenchError, Cluster, die_with_parent
 from raftkv_cluster import RaftkvKind
+from ratios import in_turn, median_text
 
 PEERS = ("pgqueuer", "procrastinate")
 WORKERS = 2
 STEP_SECONDS_MAX = 300
-FULL = {"rounds": 7, "singles": 1_000, "jobs": 2_500, "starts": 100}
-SHORT = {"rounds": 3, "singles": 300, "jobs": 2_500, "starts": 30}
+FULL = {"rounds": 21, "singles": 200, "jobs": 2_500, "starts": 20}
+SHORT = {"rounds": 5, "singles": 200, "jobs": 2_500, "starts": 20}
 
 
 class Product(NamedTuple):
@@ -88,11 +89,11 @@ def table(rounds: dict[str, list[dict[str, float]]], jobs: int) -> str:
     lines = [["jobs that do nothing", *rounds, *(f"ratio to {peer}" for peer in peers)]]
     lines.append(["---"] * len(lines[0]))
     for key, title in rows.items():
-        form = "{:.1f} ms" if key.endswith("_ms") else "{:,.0f}/s"
-        line = [title, *(form.format(median(each[key] for each in figures)) for figures in rounds.values())]
+        form = (".1f", " ms") if key.endswith("_ms") else (",.0f", "/s")
+        line = [title, *(median_text([each[key] for each in figures], *form) for figures in rounds.values())]
         for peer in peers:
             ratios = [ours[key] / theirs[key] for ours, theirs in zip(rounds["raftkv"], rounds[peer], strict=True)]
-            line.append(f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})")
+            line.append(median_text(ratios))
         lines.append(line)
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
@@ -123,12 +124,7 @@ def main() -> None:
         if peers := [peer for peer in PEERS if peer not in given.without]:
             address = stack.enter_context(postgresql())
             products += [Product(peer, given.peers_python, address) for peer in peers]
-        rounds: dict[str, list[dict[str, float]]] = {product.name: [] for product in products}
-        for number in range(1, given.rounds + 1):
-            for product in products:
-                rounds[product.name].append(figures := one_round(product, given))
-                shown = ", ".join(f"{key} {value:,.1f}" for key, value in figures.items())
-                print(f"round {number}, {product.name}: {shown}", file=sys.stderr)
+        rounds = in_turn("jobs", given.rounds, {each.name: partial(one_round, each, given) for each in products})
     print(table(rounds, given.jobs))
     print(f"load average {os.getloadavg()[0]:.1f}")
     if given.output:

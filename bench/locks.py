@@ -1,6 +1,6 @@
 """Locks of raftkv beside etcd's Lock service and ZooKeeper with kazoo: a free lock, and hand-overs among 8 processes.
 
-    python bench/locks.py --peers-python PATH [--rounds 5] [--seconds 2]
+    python bench/locks.py --peers-python PATH [--rounds 15] [--seconds 0.5]
 
 Each product has three durable members. The clients block, talk to the leader, and do nothing while they hold the lock.
 All clusters run all the time, and take turns in each round. `make bench-locks` installs the peers and runs this.
@@ -28,8 +28,8 @@ from zookeeper_cluster import ZooKeeperKind
 
 WORKER = Path(__file__).parent / "drivers" / "lock_worker.py"
 CONTENDERS = 8
-WARM_UP_S = 0.5
-JAVA_WARM_UP_FACTOR = 10  # times the length of a measurement
+WARM_UP_S = 0.2
+JAVA_WARM_UP_FACTOR = 3  # times the length of all rounds
 ANSWER_SECONDS_MAX = 60.0
 PEERS = {"etcd": "etcd's Lock service", "zookeeper": "ZooKeeper with kazoo"}
 
@@ -67,7 +67,7 @@ def run_locks(rounds: int, seconds: float, peers_python: str) -> Iterator[Ratio]
     with ExitStack() as stack:
         zookeeper = stack.enter_context(Cluster(ZooKeeperKind()))
         note("ZooKeeper warms up, because Java compiles what it runs often")
-        per_second(zookeeper, CONTENDERS, JAVA_WARM_UP_FACTOR * seconds, with_kazoo)
+        per_second(zookeeper, CONTENDERS, JAVA_WARM_UP_FACTOR * rounds * seconds, with_kazoo)
         ours = stack.enter_context(Cluster(RaftkvKind()))
         etcd = stack.enter_context(Cluster(EtcdKind()))
         for what, processes in (("a free lock", 1), (f"hand-overs of a lock among {CONTENDERS}", CONTENDERS)):
@@ -85,8 +85,8 @@ def run_locks(rounds: int, seconds: float, peers_python: str) -> Iterator[Ratio]
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--peers-python", default=sys.executable, help="a Python of this version that has kazoo")
-    parser.add_argument("--rounds", type=int, default=5, help="how often each product is measured (default 5)")
-    parser.add_argument("--seconds", type=float, default=2.0, help="the length of one measurement (default 2)")
+    parser.add_argument("--rounds", type=int, default=15, help="how often each product is measured (default 15)")
+    parser.add_argument("--seconds", type=float, default=0.5, help="the length of one measurement (default 0.5)")
     given = parser.parse_args()
     use_optimized_python()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the clusters' data is deleted

@@ -23,8 +23,9 @@ from failover import run_failover
 from generator import Row, measure
 from processes import BenchError, Cluster, die_with_parent
 from raftkv_cluster import RaftkvKind
+from ratios import median_text
 
-SECONDS = 1.5
+SECONDS = 0.5
 KEYS = 10_000
 ETCD_KILLS = 3  # etcd's pause is a whole election timeout, and hardly varies
 
@@ -125,7 +126,7 @@ def check_perf(cluster: Cluster) -> Row:
 
 
 def render_overview(rows: list[Row]) -> str:
-    """The table, as Markdown. Ratios are medians of the rounds, with the lowest and the highest."""
+    """The table, as Markdown. Ratios are medians of the rounds, with their 90 % intervals."""
     lines = ["| | raftkv | etcd | ratio | raftkv again |", "|---|---|---|---|---|"]
     for line in LINES + GO_LINES:
         found = _by_system(rows, line.what)
@@ -175,7 +176,7 @@ def _rate(rows: list[Row]) -> str:
 def _ratios(rows: list[Row], others: list[Row]) -> str:
     pairs = zip(rows, others, strict=False)
     ratios = [row["ops_per_second"] / other["ops_per_second"] for row, other in pairs]
-    return f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+    return median_text(ratios)
 
 
 def _members_us(row: Row) -> float:

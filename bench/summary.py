@@ -3,7 +3,7 @@
     python bench/summary.py --peers-python PATH [--old TREE] [--short] [--only PART ...] [--output FILE]
 
 `make bench-all` compiles raftkv, installs the peers and runs this. A figure is the median of the rounds, and a ratio
-the median of the rounds' ratios, with the lowest and the highest. "Noise" is the ratio of a second measurement of
+the median of the rounds' ratios, each with its 90 % interval. "Noise" is the ratio of a second measurement of
 raftkv to the first. A part that fails is reported, and the other parts still run.
 """
 
@@ -31,11 +31,12 @@ from postgresql_cluster import postgresql
 from processes import Cluster, ClusterKind, raise_open_files
 from raftkv_cluster import RaftkvKind
 from ratios import Ratio, in_turn, note, render
+from single_requests import run_single_requests
 
 import raftkv
 
 TRANSACTIONS = Path(__file__).with_name("transactions.py")
-DEFAULTS = {"rounds": 5, "seconds": 2.0, "check_perf_rounds": 2, "jobs": FULL["jobs"], "keys": large_store.KEYS}
+DEFAULTS = {"rounds": 21, "seconds": 0.5, "check_perf_rounds": 2, "jobs": FULL["jobs"], "keys": large_store.KEYS}
 SHORT = {"rounds": 1, "seconds": 0.5, "check_perf_rounds": 0, "jobs": 300, "keys": 100_000}
 
 
@@ -59,15 +60,21 @@ def transactions(given: argparse.Namespace) -> Iterator[Ratio]:
 
 
 def jobs(given: argparse.Namespace) -> Iterator[Ratio]:
-    def done(product: Product) -> float:
-        product.run("in_one_call", given.jobs)
-        return jobs_done(product, given.jobs)
+    def done(product: Product) -> dict[str, float]:
+        (submitted,) = product.run("in_one_call", given.jobs)
+        return {"jobs done": jobs_done(product, given.jobs), "many submits in one call": submitted}
 
     with postgresql() as address, Cluster(RaftkvKind()) as cluster:
         ours = partial(done, Product("raftkv", sys.executable, cluster.leader().endpoint))
         theirs = partial(done, Product("pgqueuer", sys.executable, address, peers_environment(given.peers_python)))
-        rates = in_turn("jobs done", given.rounds, {"raftkv": ours, "pgqueuer": theirs, "control": ours})
-    yield Ratio("jobs done, to pgqueuer", "/s", *rates.values())
+        found = in_turn("jobs", given.rounds, {"raftkv": ours, "pgqueuer": theirs})
+    for name in found["raftkv"][0]:
+        yield Ratio(f"{name}, to pgqueuer", "/s", *([rates[name] for rates in rounds] for rounds in found.values()))
+
+
+def single_requests(given: argparse.Namespace) -> Iterator[Ratio]:
+    # These rounds start no process, so more and shorter ones take the same time.
+    return run_single_requests(5 * given.rounds, given.seconds / 5, ("put", "busy", "lock"), ())
 
 
 def locks(given: argparse.Namespace) -> Iterator[Ratio]:
@@ -76,17 +83,18 @@ def locks(given: argparse.Namespace) -> Iterator[Ratio]:
 
 def puts(given: argparse.Namespace) -> Iterator[Ratio]:
     with Cluster(RaftkvKind()) as cluster, Cluster(EtcdKind()) as etcd:
-        for in_flight in (1, 128):
-            spec = partial(Spec, endpoints=[], shape="closed", in_flight=in_flight, seconds=given.seconds)
+        for each in (cluster, etcd):  # so that each get finds its key
+            rate(each, Spec(driver="etcd-h2", endpoints=[], shape="count", in_flight=64, count=overview.KEYS))
+        for op in ("put", "get"):
+            spec = partial(Spec, endpoints=[], shape="closed", op=op, in_flight=128, seconds=given.seconds)
             ours = partial(rate, cluster, spec(driver="raftkv", keys=overview.KEYS))
             theirs = partial(rate, etcd, spec(driver="etcd-h2", keys=overview.KEYS))
-            what = f"put, {in_flight} in flight"
-            rates = in_turn(what, given.rounds, {"raftkv": ours, "etcd": theirs, "control": ours})
+            what = f"{op}, 128 in flight"
+            rates = in_turn(what, given.rounds, {"raftkv": ours, "etcd": theirs})
             yield Ratio(f"{what}, to etcd", "/s", *rates.values())
 
 
 def check_perf(given: argparse.Namespace) -> Iterator[Ratio]:
-    """It has no control, because each measurement takes a minute."""
     if not given.check_perf_rounds:
         note("check-perf: left out, because --check-perf-rounds is 0")
         return
@@ -107,14 +115,15 @@ def check_perf(given: argparse.Namespace) -> Iterator[Ratio]:
 
 
 def large(given: argparse.Namespace) -> Iterator[Ratio]:
-    # Twice as long, because a large store is slow in its commits, and a measurement has to contain several.
-    return large_store.run_large_store(given.rounds, 2 * given.seconds, given.keys, given.folder)
+    # These are longer, because a large store is slow in its commits, and a measurement has to contain several.
+    return large_store.run_large_store(given.rounds, 8 * given.seconds, given.keys, given.folder)
 
 
 PARTS: dict[str, Callable[[argparse.Namespace], Iterator[Ratio]]] = {
     "transactions": transactions,
     "jobs": jobs,
     "locks": locks,
+    "single-requests": single_requests,
     "puts": puts,
     "check-perf": check_perf,
     "large-store": large,

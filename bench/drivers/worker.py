@@ -36,7 +36,7 @@ class Spec:
     op: str = "put"
     in_flight: int = 1
     seconds: float = 2.0
-    warmup_seconds: float = 0.5
+    warmup_seconds: float = 0.2
     count: int = 0  # count
     keys: int = 100_000  # operations are spread over so many keys
     key_bytes: int = 16
