@@ -197,6 +197,8 @@ class Batcher:
         was queued.
         """
         ends = [part.end for part in parts if part.end is not None]
+        if (ahead := self._ahead) is not None and not ahead.has_ended:
+            await ahead.read_entries(self._size)
         if self._ahead is not None and (self._ahead.has_ended or self._is_stopped()):
             self.forget()
         if self._ahead is not None:
@@ -250,7 +252,7 @@ class Batcher:
 
             if claims:
                 ahead.on_batch(jobs, begun.values())
-            ahead.on_answers([answer for answer in written.answers if isinstance(answer, RangeResult)])
+            ahead.on_answers([each for each in written.answers if isinstance(each, RangeResult)], written.revision)
             if ahead.has_ended:
                 self.forget()
             return True

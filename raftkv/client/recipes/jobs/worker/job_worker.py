@@ -67,7 +67,9 @@ class JobWorker:
                 if started is not None and not slots.run(started):
                     return await self._give_back(started)
                 # One turn of the event loop starts the task of the job, and the second starts the task of its handler.
-                await runtime_of(self.table.kv).let_tasks_run(iterations=2)
+                # A busy worker does not wait for that, because the next batch would find the caller's slot reserved.
+                if idle.is_counted:
+                    await runtime_of(self.table.kv).let_tasks_run(iterations=2)
                 # The coordinator of the idle workers keeps that role while it has a free slot. This saves the writes
                 # for giving up the role and taking it again.
                 if not idle.is_coordinator or slots.free < 0 or idle.deadline.has_passed:

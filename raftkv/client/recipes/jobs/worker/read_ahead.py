@@ -1,21 +1,22 @@
 """Chooses the jobs that a worker with several slots claims in its next batch (batching.py).
 
 Each request is one step of a pipeline: it claims the jobs whose documents the previous request has read, and reads the
-documents of the next entries. It also reads more entries when the known ones run out or are stale. The pipeline takes
-only jobs of one priority for which `starts_in_batch` holds. It ends at any other job, and after a few seconds. Then
-waiting.py reads the queue and decides again.
+documents of the next entries. More entries are read when the known ones run out or are stale. That is a request of its
+own, because every member executes the reads inside a write. The pipeline takes only jobs of one priority for which
+`starts_in_batch` holds. It ends at any other job, and after a few seconds. Then waiting.py reads the queue and decides
+again.
 
-Competing workers divide the jobs into partitions by order number. A worker that loses much of a batch picks a random
-new partition, so workers soon have different ones. It uses other partitions when its own has too few jobs.
+Competing workers divide the jobs into partitions by order number. A worker that loses much of a batch moves to the
+partition of a job that it has won, or else to a random one, so workers soon have different ones. It uses other
+partitions when its own has too few jobs.
 """
 
-from itertools import filterfalse, islice
 from typing import Collection, Final, Sequence
 
 from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.entry_choice import PRIORITY_BYTES, random_below
 from raftkv.client.recipes.base.idle_workers import UPKEEP_S
-from raftkv.client.recipes.base.paging import PAGE_KEYS, page
+from raftkv.client.recipes.base.paging import PAGE_KEYS, page, ranges_of, read_since
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.jobs.model.job import QUEUED, Job, id_of_queue_name, is_queue_name, queue_name
 from raftkv.client.recipes.jobs.storage.keys import QUEUED_TABLE
@@ -68,8 +69,11 @@ class Partition:
     def has_job(self, job: Job) -> bool:
         return job.order % self.count == self._remainder
 
-    def on_batch(self, tried: int, claimed: int) -> None:
-        """Record that `claimed` of `tried` jobs of this partition were won, and change the partition after a loss."""
+    def on_batch(self, tried: int, claimed: int, won: Job | None = None) -> None:
+        """Record that `claimed` of `tried` jobs of this partition were won, and change the partition after a loss.
+
+        `won` is one of the claimed jobs. Its partition is probably free.
+        """
         # A competitor with twice as many partitions takes half of this worker's jobs. That must count as a loss, so the
         # threshold is three quarters.
         if 4 * claimed >= 3 * tried:
@@ -86,7 +90,7 @@ class Partition:
             return  # this batch was chosen before the last change of partition
         if self.count == 1 or self._draws > 2 * BATCHES_IN_PIPELINE:  # no free partition was found
             self.count, self._draws = min(2 * self.count, PARTITIONS_MAX), 1
-        self._remainder = random_below(self.count)
+        self._remainder = random_below(self.count) if won is None else won.order % self.count
 
 
 class ReadAhead:
@@ -110,22 +114,23 @@ class ReadAhead:
         self._jobs: list[Job] = []
         self._taken: set[bytes] = set()
         """The entries whose documents were read. An entry that could not be claimed is not tried again."""
-        self._entries = self._plain_entries(queued)
-        self._reads_entries = len(self._entries) == len(queued)
+        self._own: list[bytes] = []
+        """The known entries of this worker's partition that are not taken. `_others` has those of other partitions."""
+        self._others: list[bytes] = []
+        self._divide(queued)
+        self._reads_entries = len(self._own) + len(self._others) == len(queued)
         """Whether more entries may be read.
 
         False if a job of another kind or priority was seen. The pipeline then ends before that job.
         """
-        self._awaits_entries = False
-        """Whether the last operation of the latest `reads` is a read of entries."""
         self._is_outdated = False
         """Whether another worker has taken one of the jobs since the entries were read."""
-        self._is_blocked = False
-        """Whether the next job after `_jobs` cannot start in this pipeline. No later job may overtake it."""
+        self._answered_at = revision
+        """Entries are read at this revision or later, so that they reflect this worker's last batch."""
 
     @property
     def has_ended(self) -> bool:
-        return not (self._jobs or self._entries) or self._deadline.has_passed or self.lease.valid_for <= 0
+        return not (self._jobs or self._own or self._others) or self._deadline.has_passed or self.lease.valid_for <= 0
 
     @property
     def conditions(self) -> list[Compare]:
@@ -142,65 +147,70 @@ class ReadAhead:
         taken, self._jobs = self._jobs[:count], self._jobs[count:]
         return taken
 
+    async def read_entries(self, batch_size: int) -> None:
+        """Read the head of the queue again, if the known entries are stale or too few for a batch."""
+        if not self._reads_entries or (len(self._own) >= batch_size and not self._is_outdated):
+            return
+        kv, limit = self._table.kv, min(BATCHES_IN_VIEW * batch_size * self._partition.count, PAGE_KEYS)
+        head = kv.txn().then(page(self._priority, limit=limit, start=self._start))
+        (found,) = ranges_of(await read_since(kv, head, self._answered_at))
+        self._is_outdated = False
+        earlier_head = self._others[:1] if self._taken else []
+        self._divide(found.kvs)
+        if found.more:
+            self._even_out(is_head_stuck=self._others[:1] == earlier_head)
+        if found.kvs:  # a read from the start would step over all entries deleted in the last second
+            self._start = found.kvs[0].key
+
+    def _even_out(self, *, is_head_stuck: bool) -> None:
+        """Give this worker an equal share of the known entries. Otherwise the fastest would read them for each batch.
+
+        It takes the last ones of the others, who are about to claim the first ones, unless nobody has claimed those.
+        """
+        share = (len(self._own) + len(self._others)) // self._partition.count
+        lacking = max(share - len(self._own), 0)
+        first = 0 if is_head_stuck else len(self._others) - lacking
+        self._own = self._others[first : first + lacking] + self._own
+        del self._others[first : first + lacking]
+
     def reads(self, batch_size: int) -> list[Operation]:
         """Return the reads that make a full batch ready again. Pass their answers to `on_answers`."""
-        wanted = batch_size - len(self._jobs)
-        if self._is_blocked or wanted <= 0:
-            return []
-        own = list(islice(filter(self._partition.has, self._entries), wanted + batch_size))
-        chosen = own[:wanted]
-        # Fill up from other partitions, but not in the first step if more entries can be read: the initial entries may
-        # be too few to show that this worker's partition is short of jobs.
-        if len(chosen) < wanted and (self._taken or not chosen or not self._reads_entries):
-            chosen += islice(filterfalse(self._partition.has, self._entries), wanted - len(chosen))
+        chosen: list[bytes] = []
+        for entries in (self._own, self._others):
+            wanted = max(batch_size - len(self._jobs) - len(chosen), 0)
+            chosen += entries[:wanted]
+            del entries[:wanted]
         self._taken.update(chosen)
-        ids = [id_of_queue_name(entry[len(self._queue) :]) for entry in sorted(chosen)]
-        reads: list[Operation] = [Get(self._table.job_key(each)) for each in ids]
-        self._awaits_entries = self._reads_entries and (self._is_outdated or len(own) < wanted + batch_size)
-        if self._awaits_entries:
-            limit = min(BATCHES_IN_VIEW * batch_size * self._partition.count, PAGE_KEYS)
-            reads.append(page(self._priority, limit=limit, start=self._start))
-        return reads
+        return [Get(self._table.job_key(id_of_queue_name(entry[len(self._queue) :]))) for entry in sorted(chosen)]
 
     def on_batch(self, tried: Sequence[Job], claimed: Collection[Job]) -> None:
         # Losing a job of another partition is no reason to change this worker's partition.
         is_own = self._partition.has_job
-        self._partition.on_batch(sum(map(is_own, tried)), sum(map(is_own, claimed)))
+        self._partition.on_batch(sum(map(is_own, tried)), sum(map(is_own, claimed)), next(iter(claimed), None))
         self._is_outdated |= len(claimed) < len(tried)
 
-    def on_answers(self, answers: Sequence[RangeResult]) -> None:
-        """Take in the answers to the latest `reads`: documents, and possibly a further page of entries."""
-        if not answers:
-            return
-        documents = answers[:-1] if self._awaits_entries else answers
+    def on_answers(self, documents: Sequence[RangeResult], revision: Revision) -> None:
+        """Take in the answers to the latest `reads`."""
+        self._answered_at = revision
         for found in documents:
             job = self._table.job_in(found)
             if job is None or job.state != QUEUED:
                 self._is_outdated = True  # another worker was faster
                 continue
             if not starts_in_batch(job) or not queue_name(job).startswith(self._priority[len(self._queue) :]):
-                self._is_blocked, self._entries = True, []
+                self._reads_entries, self._own, self._others = False, [], []  # no later job may overtake it
                 return
             self._jobs.append(job)
-        if not self._awaits_entries:
-            self._entries = [entry for entry in self._entries if entry not in self._taken]
-            return
-        entries, self._is_outdated = answers[-1].kvs, False
-        self._entries = self._plain_entries(entries)
-        if entries:  # a read from the start would step over all entries deleted in the last second
-            self._start = entries[0].key
 
-    def _plain_entries(self, found: Sequence[KeyValue]) -> list[bytes]:
-        """The keys of the leading entries that a batch can claim, except those already taken.
+    def _divide(self, found: Sequence[KeyValue]) -> None:
+        """Keep the leading entries that a batch can claim, except those already taken.
 
-        An entry with a value ends the list, because its job needs several workers or resources. So does another
-        priority.
+        An entry with a value ends them, because its job needs several workers or resources. So does another priority.
         """
-        plain, name_start = [], len(self._queue)
+        self._own, self._others, name_start = [], [], len(self._queue)
         for kv in found:
             if is_queue_name(kv.key[name_start:]):
                 if kv.value or not kv.key.startswith(self._priority):
                     break
                 if kv.key not in self._taken:
-                    plain.append(kv.key)
-        return plain
+                    (self._own if self._partition.has(kv.key) else self._others).append(kv.key)

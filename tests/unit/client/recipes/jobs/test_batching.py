@@ -9,7 +9,7 @@ import pytest
 
 import raftkv
 from raftkv.client.recipes.jobs.worker.read_ahead import Partition
-from raftkv.wire.commands import RANGE, TXN
+from raftkv.wire.commands import READ_TXN, TXN
 from tests.unit.client.recipes.conftest import new_cluster
 from tests.unit.client.recipes.faults import FAULTS, TTL_S, at_each_request
 from tests.unit.client.recipes.jobs.outages import intercept
@@ -72,7 +72,22 @@ async def test_two_workers_rarely_collide(cluster, jobs):
     commands = [record(kv) for kv in clients]
     await asyncio.gather(*(kv.jobs("jobs").work(nothing, concurrency=8, **OPTIONS) for kv in clients))
     assert await outcomes(jobs) == {("succeeded", 1): 640}
-    assert sum(map(len, commands)) <= 1.6 * 640 / 8
+    assert sum(command[0] == TXN for sent in commands for command in sent) <= 1.3 * 640 / 8
+
+
+@pytest.mark.slow
+async def test_the_faster_of_two_workers_does_not_read_the_queue_for_each_batch(cluster, jobs):
+    async def slowly(claim):
+        for _ in range(10):
+            await asyncio.sleep(0)
+
+    await submit(jobs, 640)
+    fast, slow = cluster.connect(), cluster.connect()
+    commands, _ = record(fast), record(slow)
+    workers = ((fast, nothing), (slow, slowly))
+    await asyncio.gather(*(kv.jobs("jobs").work(handler, concurrency=8, **OPTIONS) for kv, handler in workers))
+    kinds = Counter(command[0] for command in commands)
+    assert kinds[READ_TXN] <= 0.6 * kinds[TXN]
 
 
 async def test_most_batches_read_no_entries_of_the_queue(kv, jobs):
@@ -80,9 +95,9 @@ async def test_most_batches_read_no_entries_of_the_queue(kv, jobs):
     commands = record(kv)
     await jobs.work(nothing, concurrency=8, **OPTIONS)
     batches = [command[3] for command in commands if command[0] == TXN and any(each[0] == TXN for each in command[3])]
-    with_entries = [batch for batch in batches if batch[-1][0] == RANGE and batch[-1][2].startswith(b"jobs/q/")]
+    pages = [command for command in commands if command[0] == READ_TXN and command[3][0][2].startswith(b"jobs/q/")]
     assert len(batches) >= 20
-    assert 1 <= len(with_entries) <= len(batches) // 3
+    assert 1 <= len(pages) <= len(batches) // 3
 
 
 def test_a_worker_that_loses_half_of_its_jobs_draws_a_partition():
