@@ -3,8 +3,9 @@
     python bench/jobs_at_scale.py [--kept 1000000] [--workers 500]
 
 Both clusters have three members, users, and idle workers. A tenth as many jobs as are kept are delayed, and another
-tenth expires in the last row. A cost is the CPU time of the members and the clients together, for one call. The exit
-code is 1 if a cost has more than doubled, or if a step of a member's loop has taken 50 ms.
+tenth expires in the last row. A cost is the CPU time of the members and the clients together, for one call. The
+clusters take turns, because the speed of a shared machine can halve within a minute. bench/README.md says when the
+exit code is 1.
 """
 
 import argparse
@@ -17,6 +18,7 @@ import time
 from base64 import urlsafe_b64encode
 from contextlib import AsyncExitStack
 from pathlib import Path
+from statistics import median
 from typing import Any, Awaitable, Callable, Final, Iterator, NamedTuple
 
 import aiohttp
@@ -27,6 +29,7 @@ from kept_jobs import Copy, Original, add_copies
 from loop_steps import LongestStep
 from processes import BenchError, Cluster, Member, wait_until
 from raftkv_cluster import RaftkvKind
+from ratios import interval, median_text
 
 import raftkv
 from raftkv.client.recipes.jobs.storage.delays import OWN_LEASES_MAX
@@ -43,12 +46,16 @@ DELAYS_S: Final = [3_600 * hours for hours in (2, 3, 5, 8, 13, 24, 48, 168)]
 WORKERS_PER_CLIENT: Final = 50
 CALLS: Final = 60
 SETTLE_S: Final = 3.0  # for what the members do after a call has returned
+ROUNDS_MAX: Final = 10
 RATIO_MAX: Final = 2.0
+SINGLE_RATIO_MAX: Final = 10.0
+"""For what happens only once, and so has no interval. A call that reads the whole queue has a ratio above 100."""
 STEP_MS_MAX: Final = 50.0
 
 
 class Figures(NamedTuple):
-    cpu_ms: float
+    cpu_ms: list[float]
+    """The mean cost of a call in each round."""
     steps_ms: list[float]
     """The longest step of each member."""
     is_bounded: bool
@@ -149,7 +156,9 @@ def ranges_read(member: Member) -> int:
 class Meter:
     """Measures the rows of one cluster."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, turn: asyncio.Lock) -> None:
+        """`turn` is shared with the other cluster. It serves its waiters in order, so their rounds alternate."""
+        self._turn = turn
         self._members = cluster.members
         self._steps = [LongestStep(steps_file(member)) for member in cluster.members]
         self.rows: dict[str, Figures] = {}
@@ -158,23 +167,26 @@ class Meter:
     def take_steps_ms(self) -> list[float]:
         return [1000 * longest.take_s() for longest in self._steps]
 
-    def _cpu_s(self) -> list[float]:
-        """Of the clients, and of each member."""
-        return [time.process_time(), *(member.cpu_seconds() for member in self._members)]
+    def _cpu_s(self) -> float:
+        """Of the clients and the members together."""
+        return time.process_time() + sum(member.cpu_seconds() for member in self._members)
 
     async def row(
         self, title: str, call: Callable[[int], Awaitable[object]], calls: int = CALLS, *, is_bounded: bool = True
     ) -> None:
-        before_s = self._cpu_s()
-        for number in range(calls):
-            await call(number)
-        cpu_ms = [1000 * (now - before) / calls for now, before in zip(self._cpu_s(), before_s, strict=True)]
-        self.rows[title] = figures = Figures(sum(cpu_ms), self.take_steps_ms(), is_bounded)
-        shares = " + ".join(f"{each:.1f}" for each in cpu_ms)
-        print(f"{title}: {shares} ms of clients and members, steps {steps_text(figures)}", file=sys.stderr)
+        cpu_ms, size = [], math.ceil(calls / ROUNDS_MAX)
+        for first in range(0, calls, size):
+            numbers = range(first, min(first + size, calls))
+            async with self._turn:
+                before_s = self._cpu_s()
+                for number in numbers:
+                    await call(number)
+                cpu_ms.append(1000 * (self._cpu_s() - before_s) / len(numbers))
+        self.rows[title] = figures = Figures(cpu_ms, self.take_steps_ms(), is_bounded)
+        print(f"{title}: {median(cpu_ms):.1f} ms, steps {steps_text(figures)}", file=sys.stderr)
 
 
-async def start_workers(stack: AsyncExitStack, cluster: Cluster, count: int, done: "asyncio.Queue[str]") -> None:
+async def start_workers(stack: AsyncExitStack, cluster: Cluster, numbers: range, done: "asyncio.Queue[str]") -> None:
     async def work(kv: Any, name: str) -> None:
         async with kv.jobs(QUEUE, worker=name, ttl=60) as jobs:
             async for claim in jobs.claims():
@@ -186,12 +198,10 @@ async def start_workers(stack: AsyncExitStack, cluster: Cluster, count: int, don
             task.cancel()
         await asyncio.wait(tasks)
 
-    for first in range(0, count, WORKERS_PER_CLIENT):
-        kv = await stack.enter_async_context(connect(cluster.members))
-        numbers = range(first, min(count, first + WORKERS_PER_CLIENT))
-        stack.push_async_callback(stop, [asyncio.create_task(work(kv, f"m{number}")) for number in numbers])
-        while await kv.count(QUEUE + "/idle/") < numbers.stop - 1:  # the coordinator has no such key
-            await asyncio.sleep(0.1)
+    kv = await stack.enter_async_context(connect(cluster.members))
+    stack.push_async_callback(stop, [asyncio.create_task(work(kv, f"m{number}")) for number in numbers])
+    while await kv.count(QUEUE + "/idle/") < numbers.stop - 1:  # the coordinator has no such key
+        await asyncio.sleep(0.1)
 
 
 async def open_console(stack: AsyncExitStack, member: Member) -> Callable[[int], Awaitable[None]]:
@@ -240,11 +250,23 @@ async def list_and_restart(cluster: Cluster, meter: Meter, kept: int) -> Member:
     return member
 
 
-async def measure(cluster: Cluster, kept: int, workers: int) -> dict[str, Figures]:
-    await add_users(cluster)
-    expiring = await fill(cluster, kept)
-    meter = Meter(cluster)
-    restarted = await list_and_restart(cluster, meter, kept)
+async def measure_both(clusters: list[tuple[Cluster, int]], workers: int) -> list[dict[str, Figures]]:
+    """The rows of each cluster, given with its number of kept jobs."""
+    turn, prepared = asyncio.Lock(), []
+    for cluster, kept in clusters:  # this blocks the event loop, so it comes before any worker starts
+        print(f"{kept:,} kept jobs", file=sys.stderr)
+        await add_users(cluster)
+        expiring = await fill(cluster, kept)
+        meter = Meter(cluster, turn)
+        prepared.append((cluster, meter, expiring, await list_and_restart(cluster, meter, kept)))
+    together = asyncio.Barrier(len(prepared))
+    return await asyncio.gather(*(measure(*each, workers, together) for each in prepared))
+
+
+async def measure(
+    cluster: Cluster, meter: Meter, expiring: list[int], restarted: Member, workers: int, together: asyncio.Barrier
+) -> dict[str, Figures]:
+    groups = [range(workers)[first : first + WORKERS_PER_CLIENT] for first in range(0, workers, WORKERS_PER_CLIENT)]
     done: asyncio.Queue[str] = asyncio.Queue()
     async with AsyncExitStack() as stack:
         root = await stack.enter_async_context(connect(cluster.members, "root"))
@@ -276,9 +298,14 @@ async def measure(cluster: Cluster, kept: int, workers: int) -> dict[str, Figure
             await wait(number)
             await asyncio.sleep(SETTLE_S)
 
+        await together.wait()
         await meter.row("the first pages of its console", read_pages, 1)
-        await meter.row("the workers start", lambda _: start_workers(stack, cluster, workers, done), 1)
-        await meter.row("an idle second", lambda _: asyncio.sleep(1), 4)
+        await meter.row(
+            f"{WORKERS_PER_CLIENT} workers start",
+            lambda number: start_workers(stack, cluster, groups[number], done),
+            len(groups),
+        )
+        await meter.row("an idle second", lambda _: asyncio.sleep(1), 5)
         await meter.row("submit", lambda number: jobs.submit("train", job_id=f"held-{number}", hold=True, keep=KEEP_S))
         await meter.row("submit with a delay", lambda _: jobs.submit("train", delay=DELAYS_S[-1]))
         await meter.row("release, claim and complete", claim)
@@ -290,6 +317,7 @@ async def measure(cluster: Cluster, kept: int, workers: int) -> dict[str, Figure
         await meter.row("a tenth of the jobs expires", expire, 1, is_bounded=False)
         await meter.row("five lists after that", list_jobs, 20)
         await meter.row("seven pages after that", read_pages, 10)
+        await together.wait()  # stopping the workers would count for the other cluster
     return meter.rows
 
 
@@ -304,10 +332,12 @@ def report(small: dict[str, Figures], large: dict[str, Figures], kept: int) -> b
     print("|---" * 7 + "|")
     holds = True
     for title, figures in large.items():
-        ratio = figures.cpu_ms / max(small[title].cpu_ms, 0.001)
-        is_over = (figures.is_bounded and ratio > RATIO_MAX) or max(figures.steps_ms) >= STEP_MS_MAX
+        ratios = [cost / max(base, 0.001) for cost, base in zip(figures.cpu_ms, small[title].cpu_ms, strict=True)]
+        has_grown = bounds[0] > RATIO_MAX if (bounds := interval(ratios)) else median(ratios) > SINGLE_RATIO_MAX
+        is_over = (figures.is_bounded and has_grown) or max(figures.steps_ms) >= STEP_MS_MAX
         holds &= not is_over
-        costs = f"{small[title].cpu_ms:,.1f} | {figures.cpu_ms:,.1f} | " + f"{ratio:.2f}" * figures.is_bounded
+        costs = f"{median(small[title].cpu_ms):,.1f} | {median(figures.cpu_ms):,.1f} | "
+        costs += median_text(ratios) * figures.is_bounded
         print(f"| {title} | {costs} | {steps_text(small[title])} | {steps_text(figures)} | {'over' * is_over} |")
     return holds
 
@@ -317,11 +347,8 @@ def main() -> bool:
     parser.add_argument("--kept", type=int, default=1_000_000, help="kept jobs (default: a million)")
     parser.add_argument("--workers", type=int, default=500, help="idle workers in both clusters (default 500)")
     given = parser.parse_args()
-    rows = []
-    for kept in (SMALL_KEPT, given.kept):
-        print(f"{kept:,} kept jobs", file=sys.stderr)
-        with Cluster(MeasuredKind(), ready_seconds_max=300) as cluster:
-            rows.append(asyncio.run(measure(cluster, kept, given.workers)))
+    with Cluster(MeasuredKind()) as small, Cluster(MeasuredKind(), ready_seconds_max=300) as large:
+        rows = asyncio.run(measure_both([(small, SMALL_KEPT), (large, given.kept)], given.workers))
     return report(rows[0], rows[1], given.kept)
 
 

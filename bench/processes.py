@@ -20,7 +20,6 @@ from pathlib import Path
 from typing import Callable, Protocol
 
 HOST = "127.0.0.1"
-CLOCK_TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 _PR_SET_PDEATHSIG = 1
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -92,7 +91,7 @@ class Member:
         return f"{HOST}:{self.client_port}"
 
     def cpu_seconds(self) -> float:
-        """User and system time of all threads so far, in steps of a clock tick (10 ms)."""
+        """User and system time of all threads so far."""
         return cpu_seconds_of(self.pid)
 
     def memory_bytes(self) -> int:
@@ -110,9 +109,10 @@ class Member:
 
 def cpu_seconds_of(pid: int) -> float:
     """User and system time of a process and all its threads."""
-    # The command's name stands in parentheses and may hold anything: count from behind it.
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / CLOCK_TICKS_PER_SECOND
+    clock = ctypes.c_int()
+    if error := _libc.clock_getcpuclockid(pid, ctypes.byref(clock)):
+        raise OSError(error, os.strerror(error))
+    return time.clock_gettime(clock.value)
 
 
 class ClusterKind(Protocol):
