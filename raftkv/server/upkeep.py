@@ -34,6 +34,7 @@ KEYS_MAX: Final = 100_000
 RETRY_S: Final = 1.0  # The pause after an error, for example on an overloaded leader.
 CONCURRENT_JOBS_MAX: Final = 32
 KEYS_PER_STEP: Final = 2_000
+LOST_KEYS_PER_STEP: Final = 400  # Fewer, because each is parsed, and a step of apply runs in the same pass of the loop.
 REMOVED_MAX: Final = 64
 """If more than this many jobs of one queue are deleted at once, all its waiting jobs are scanned.
 
@@ -158,7 +159,7 @@ class JobUpkeep:
         loop = asyncio.get_running_loop()
         now, is_leading = loop.time(), self._is_leading()
         lost_keys = self._api.view.leases.lost_keys
-        self._note([lost_keys.popleft() for _ in range(min(len(lost_keys), KEYS_PER_STEP))], now)
+        self._note([lost_keys.popleft() for _ in range(min(len(lost_keys), LOST_KEYS_PER_STEP))], now)
         self._note_stall(now)
         if not is_leading:
             if now >= self._forget_at and self._lost.forget(now - REMEMBERED_S):

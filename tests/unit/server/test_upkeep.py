@@ -372,7 +372,7 @@ async def test_many_removed_jobs_are_noted_in_steps_and_only_their_waiters_cost_
     cluster.advance(20)
     lost_keys.extend((b"jobs/j/%d" % number, "") for number in range(5 * upkeep.KEYS_PER_STEP - len(lost_keys)))
     member.tick()
-    assert len(lost_keys) == 4 * upkeep.KEYS_PER_STEP
+    assert len(lost_keys) == 5 * upkeep.KEYS_PER_STEP - upkeep.LOST_KEYS_PER_STEP
     await until(is_in(jobs, "waits", "failed"), member)
     await quiet(member)
     assert not lost_keys
