@@ -331,10 +331,12 @@ def report(small: dict[str, Figures], large: dict[str, Figures], kept: int) -> b
     print("| | CPU ms, {} | CPU ms, {} | ratio | longest steps in ms, {} | {} | |".format(*sizes, *sizes))
     print("|---" * 7 + "|")
     holds = True
+    # The small cluster is the control: on a slow or shared host, its steps exceed STEP_MS_MAX, too.
+    step_ms_max = max(STEP_MS_MAX, RATIO_MAX * max(max(figures.steps_ms) for figures in small.values()))
     for title, figures in large.items():
         ratios = [cost / max(base, 0.001) for cost, base in zip(figures.cpu_ms, small[title].cpu_ms, strict=True)]
         has_grown = bounds[0] > RATIO_MAX if (bounds := interval(ratios)) else median(ratios) > SINGLE_RATIO_MAX
-        is_over = (figures.is_bounded and has_grown) or max(figures.steps_ms) >= STEP_MS_MAX
+        is_over = (figures.is_bounded and has_grown) or max(figures.steps_ms) >= step_ms_max
         holds &= not is_over
         costs = f"{median(small[title].cpu_ms):,.1f} | {median(figures.cpu_ms):,.1f} | "
         costs += median_text(ratios) * figures.is_bounded
