@@ -74,7 +74,7 @@ def jobs(given: argparse.Namespace) -> Iterator[Ratio]:
 
 def single_requests(given: argparse.Namespace) -> Iterator[Ratio]:
     # These rounds start no process, so more and shorter ones take the same time.
-    return run_single_requests(5 * given.rounds, given.seconds / 5, ("put", "busy", "lock"), ())
+    return run_single_requests(5 * given.rounds, given.seconds / 5, ("put", "busy"), ())
 
 
 def locks(given: argparse.Namespace) -> Iterator[Ratio]:
