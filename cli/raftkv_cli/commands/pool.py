@@ -249,8 +249,9 @@ def hold(call: Call, grant: Grant, signals: StopSignals) -> int | None:
     }
     limit = time_limit(call, grant)
     code = run_command(call, grant, environment, signals, limit).code
-    if limit.was_exceeded and not grant.lost.is_set():
-        write_message("pool", "lock_lost: the command went on after --max-run, and was killed before the grant ended")
+    if limit.was_exceeded:
+        when = "" if grant.lost.is_set() else " before the grant ended"
+        write_message("pool", f"lock_lost: the command went on after --max-run, and was killed{when}")
     return code
 
 

@@ -177,6 +177,7 @@ def enforce_time_limit(limit: TimeLimit, supervisor: Supervisor, ended: threadin
         supervisor.warn_of_kill()
         if not ended.wait(kill_at - lease_clock()):
             limit.was_exceeded = True
+            supervisor.send(signal.SIGKILL)  # at once: `end` first scans all processes, which is slow on a busy machine
             supervisor.end(0.0)
 
 
