@@ -20,8 +20,10 @@ bench-locks: $(DEV) $(VENV)/peers/.installed ## locks beside etcd and ZooKeeper 
 BENCH := $(VENV)/bench
 BASE ?= 4482de43
 ON_BENCH := PYTHONPATH="$(CURDIR)/$(BENCH)/checkout" $(BIN)/python
-bench-all: bench-setup ## the main ratios, compiled, in one table (BASE=COMMIT FLAGS=--short); fifteen minutes
-	$(ON_BENCH) bench/summary.py --peers-python $(VENV)/peers/bin/python --old $(BENCH)/$(BASE) $(FLAGS)
+bench-all: bench-setup ## the main ratios, compiled, as a table and a chart (BASE=COMMIT FLAGS=--short); half an hour
+	$(ON_BENCH) bench/summary.py --peers-python $(VENV)/peers/bin/python --old $(BENCH)/$(BASE) \
+		--output build/bench/summary.json $(FLAGS)
+	$(VENV)/peers/bin/python bench/chart.py build/bench/summary.json build/bench/performance.svg
 
 bench-setup: $(BENCH)/checkout/.installed $(BENCH)/$(BASE)/.installed $(VENV)/peers/.installed
 	@tools/install_packages.sh postgresql zookeeper
@@ -35,7 +37,7 @@ bench-packing: $(DEV) ## the use of GPUs on a public trace, beside simple rules 
 $(VENV)/peers/.installed: $(DEV) tools/bench.mk
 	$(BIN)/python -m venv $(VENV)/peers
 	$(VENV)/peers/bin/pip install $(PIP_OPTIONS) pgqueuer==1.6.0 asyncpg procrastinate==3.10.0 'psycopg[binary,pool]' uvloop \
-		kazoo==2.11.0
+		kazoo==2.11.0 matplotlib
 	@touch $@
 
 COMPILE_INTO := RAFTKV_COMPILE=1 $(BIN)/pip install $(PIP_OPTIONS) --no-deps --no-build-isolation --target
