@@ -115,6 +115,8 @@ class Pool(Blocking):
     ) -> None:
         """Create the pool, either with a total `capacity` or with `machines` that have their own capacities.
 
+        Time without a leader does not count towards `max_wait`, `max_run` and `notice`.
+
         Args:
             capacity: The amount of each resource, such as `{"gpu": 8, "mem_gb": 512}`.
             machines: The capacity of each machine, by name. Each request is granted on one machine.
@@ -123,7 +125,8 @@ class Pool(Blocking):
             staleness_weight: The points that a request gains per hour of its `staleness`. The default is 0.
             classes: The points of each priority class, by name.
             quotas: The most that each tenant may hold at one time, by tenant and resource. "*" stands for every tenant
-                without a quota of its own. By default there are no quotas.
+                without a quota of its own. By default there are no quotas. One for a resource that the pool lacks
+                limits nothing.
             backfill: If True, a later request is granted early when that cannot delay the first one. Off by default.
             max_wait: The seconds after which a waiting request fails. 0, the default, means no limit.
             max_run: The seconds after which a grant is preempted. 0, the default, means no limit.
@@ -292,7 +295,8 @@ class Pool(Blocking):
 
         Args:
             demand: The amount of each resource of this pool.
-            also: The amounts of other pools, by pool, which are granted together with `demand`.
+            also: The amounts of other pools, by pool, which are granted together with `demand`. The first pool by name
+                determines the request's weight, and the first one with `share` its tenant's share.
             avoid: Machines that are granted only if no other machine is large enough.
             tenant: Whose quota and share the request uses. With authentication it must be the user or one of the user's
                 roles, unless the user administers the pool. The default is then the one among them that has a quota, or
@@ -300,7 +304,7 @@ class Pool(Blocking):
             priority_class: One of the pool's `classes`. By default the request has none.
             weight: The request's own points. With authentication, the pool's `weight_max` limits them for everyone but
                 its administrators.
-            staleness: The seconds since the request's data was last processed.
+            staleness: The seconds since the request's data was last processed. The pool does not verify this.
             max_wait: The seconds after which the cluster drops the waiting request. It can only shorten the pool's
                 limit, which 0 keeps.
             max_run: The seconds after which the grant is preempted. It can only shorten the pool's limit, which 0
