@@ -22,5 +22,5 @@ if hasattr(signal, "pthread_sigmask") and (  # not on Windows
     signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGTERM,))
 
 if os.path.basename(sys.argv[0]) == "raftkv" and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-    # Until `entry` installs its handler, Ctrl-C ends the program at once, without printing a traceback from an import.
+    # Until `entry` installs its handler, Ctrl-C kills the program at once, without printing a traceback from an import.
     signal.signal(signal.SIGINT, signal.SIG_DFL)

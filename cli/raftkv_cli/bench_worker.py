@@ -3,7 +3,7 @@
 A lane is a task that sends one request after another. All lanes share one multiplexed client.
 
 The parent (commands/bench.py) and the worker exchange lines. The parent sends the plan as JSON, then `go`, and `stop`
-to end the run early. The worker sends JSON: `{"ready": true}`, then `{"done": n, "errors": n}` every second, and
+to stop the run early. The worker sends JSON: `{"ready": true}`, then `{"done": n, "errors": n}` every second, and
 finally `{"latencies_us": [[us, n], ...], "errors": {code: n}, "seconds": s}`. It can send `{"failed": [code, message]}`
 at any time.
 """
@@ -54,7 +54,7 @@ class Results:
         self.errors: Counter[str] = Counter()
 
     def stop(self) -> None:
-        """Ends the run early. Called when stdin becomes readable: the parent has sent `stop`, or has exited."""
+        """Stops the run early. Called when stdin becomes readable: the parent has sent `stop`, or has exited."""
         self.end_at = 0.0
         asyncio.get_running_loop().remove_reader(sys.stdin.fileno())
 

@@ -1,4 +1,4 @@
-"""Exit codes, the exceptions that end a verb, and the mapping from the client's errors to exit codes.
+"""Exit codes, the exceptions that abort a verb, and the mapping from the client's errors to exit codes.
 
 Scripts rely on the numbers; docs/reference/cli.md lists them. A write that may have happened always gives 5, whatever
 the error.
@@ -13,7 +13,7 @@ NOT_FOUND = 3
 NOT_DONE = 4
 UNKNOWN = 5
 SIGNALLED = 128
-"""A process that a signal ends exits with this number plus the signal's number, as in a shell."""
+"""A process that a signal kills exits with this number plus the signal's number, as in a shell."""
 INTERRUPTED = 130
 BROKEN_PIPE = 141
 

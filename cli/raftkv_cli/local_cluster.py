@@ -1,8 +1,8 @@
 """A local cluster of child processes: starts, signals, restarts and stops its members.
 
-`raftkv dev` and the examples use it. The members are ordinary `raftkv serve` processes, except that they end with their
-parent (parent_death.py). Each has its own process group, so that Ctrl-C reaches only this process, which then stops the
-members.
+`raftkv dev` and the examples use it. The members are ordinary `raftkv serve` processes, except that they exit with
+their parent (parent_death.py). Each has its own process group, so that Ctrl-C reaches only this process, which then
+stops the members.
 """
 
 import errno
@@ -240,7 +240,7 @@ class LocalCluster:
         ]
 
     def signal_member(self, name: str, number: signal.Signals) -> None:
-        """Sends a signal to a running member. After SIGKILL, returns when the process has ended."""
+        """Sends a signal to a running member. After SIGKILL, returns when the process has exited."""
         member = self.members[name]
         assert member.process is not None, f"{name} was never started"
         if number in (signal.SIGKILL, signal.SIGTERM):
@@ -250,7 +250,7 @@ class LocalCluster:
             member.process.wait()
 
     def take_deaths(self) -> list[MemberProcess]:
-        """Returns the members that ended without being stopped. Each is returned once."""
+        """Returns the members that exited without being stopped. Each is returned once."""
         crashed = [member for member in self.members.values() if member.expected_to_run and not member.running]
         for member in crashed:
             member.expected_to_run = False
@@ -264,7 +264,7 @@ class LocalCluster:
     def wait_ready(self, timeout_seconds: float, pause: Callable[[float], Any] = time.sleep) -> bool:
         """Waits until every member is ready.
 
-        Returns False if one ended, the time ran out or `pause` returned a true value.
+        Returns False if one exited, the time ran out or `pause` returned a true value.
         """
         deadline = time.monotonic() + timeout_seconds
         while time.monotonic() < deadline:
@@ -279,7 +279,7 @@ class LocalCluster:
     def stop(self, grace_seconds: float = GRACE_SECONDS) -> None:
         """Sends SIGTERM to all members, and SIGKILL to those that still run after `grace_seconds`.
 
-        Returns when all have ended.
+        Returns when all have exited.
         """
         running = [member for member in self.members.values() if member.running]
         for member in running:

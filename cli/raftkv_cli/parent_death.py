@@ -1,9 +1,9 @@
-"""Makes a child process end with its parent, even if the parent is killed.
+"""Makes a child process exit with its parent, even if the parent is killed.
 
 Linux has PR_SET_PDEATHSIG for that. On macOS, a thread polls the pid of the parent.
 
 The child sets this itself when it starts, because running code between fork and exec is unsafe in a parent with
-threads. An environment variable has the parent's pid, so that the child notices if the parent has already ended.
+threads. An environment variable has the parent's pid, so that the child notices if the parent has already exited.
 """
 
 import os
@@ -29,7 +29,7 @@ def environment() -> dict[str, str]:
 
 
 def end_with_parent() -> None:
-    """Called in the child: it gets SIGTERM when the parent ends.
+    """Called in the child: it gets SIGTERM when the parent exits.
 
     Does nothing without the variable, or on Windows.
     """
@@ -44,7 +44,7 @@ def end_with_parent() -> None:
     if str(os.getppid()) != parent:
         os.kill(os.getpid(), signal.SIGTERM)
     elif not is_linux:
-        # A member that repairs itself restarts with exec, which ends the thread. It then needs the variable again.
+        # A member that repairs itself restarts with exec, which kills the thread. It then needs the variable again.
         os.environ[VARIABLE] = parent
         threading.Thread(target=_poll_parent, args=(int(parent),), name="raftkv-parent", daemon=True).start()
 

@@ -109,7 +109,7 @@ def signals_as_exceptions() -> Iterator[None]:
 def start_thread(function: Callable[[], None]) -> None:
     """Starts a daemon thread without importing `threading`, and returns once it runs. Raises RuntimeError.
 
-    On a busy machine, a short verb can end before a new thread is scheduled. Python 3.11.2 then crashes with SIGSEGV.
+    On a busy machine, a short verb can finish before a new thread first runs. Python 3.11.2 then crashes with SIGSEGV.
     """
     has_started = _thread.allocate_lock()
     has_started.acquire()
@@ -144,7 +144,7 @@ def timely_signal_handling() -> Iterator[None]:
     """Makes sure that the main thread handles signals promptly during the block, even while it is blocked in a wait.
 
     A signal does not interrupt the wait if it is delivered to another thread, or just before the wait begins. Its
-    handler would then run only when the wait ends, and `raftkv lock` would keep running after SIGTERM. So after each
+    handler would then run only when the wait returns, and `raftkv lock` would keep running after SIGTERM. So after each
     signal, a helper thread interrupts the main thread again with SIGURG.
     """
     if not hasattr(signal, "pthread_kill"):  # on Windows, the client's waits are short enough
@@ -192,7 +192,7 @@ class ReaderGone(KeyboardInterrupt):
 def while_output_is_read() -> Iterator[None]:
     """Raises ReaderGone in the block as soon as the reader of standard output has closed the pipe.
 
-    Without it, `raftkv watch KEY | head -1` would end only when it prints the next change, which may never come.
+    Without it, `raftkv watch KEY | head -1` would exit only when it prints the next change, which may never come.
     """
     if not hasattr(select, "poll"):  # on Windows, the next line that is printed fails
         yield

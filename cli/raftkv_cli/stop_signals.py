@@ -1,7 +1,7 @@
 """Handles stop signals for a process that holds a lock or claim on behalf of a command.
 
-The first signal must not interrupt the report or release that follows the command. That step may have to wait for an
-outage to end, and without it the work would be done again. A second signal ends the process at once.
+The first signal must not interrupt the report or release that follows the command. That step may have to wait through
+an outage, and without it the work would be done again. A second signal kills the process at once.
 """
 
 import os
@@ -57,7 +57,7 @@ class StopSignals:
             return
         self._say("ended by a second signal; what was held is free after --ttl")
         # Exit without raising an exception, because each `with` block that it unwound would wait for the cluster again.
-        if number == signal.SIGINT and os.name == "posix":  # a shell ends its loop only if the signal ends the process
+        if number == signal.SIGINT and os.name == "posix":  # a shell stops a loop only if the signal kills the process
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
         os._exit(exit_codes.SIGNALLED + number)

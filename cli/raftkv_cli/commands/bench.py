@@ -58,7 +58,7 @@ class Worker:
             pass  # the worker has exited; `read` reports why
 
     def read(self) -> None:
-        """Reads the available reports. Raises the worker's error, or Failed if it ended without a result."""
+        """Reads the available reports. Raises the worker's error, or Failed if it exited without a result."""
         assert self.process.stdout is not None
         data = os.read(self.process.stdout.fileno(), 1 << 16)
         if not data and not self.final:
@@ -248,7 +248,7 @@ VERB = Verb(
     description=(
         "Keeps a fixed number of requests in flight, then prints operations per second and latency percentiles. "
         "Errors are counted and do\n"
-        f"not end the run. The keys start with {KEY_PREFIX} and stay in the store: "
+        f"not stop the run. The keys start with {KEY_PREFIX} and stay in the store: "
         f"`raftkv del {KEY_PREFIX} --prefix` deletes them."
     ),
     run=run,

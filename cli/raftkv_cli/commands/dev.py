@@ -1,6 +1,6 @@
 """`raftkv dev`: runs a local cluster in the foreground until Ctrl-C.
 
-local_cluster.py starts and stops the members; this module supervises them. If a member ends by itself, the end of its
+local_cluster.py starts and stops the members; this module supervises them. If a member exits by itself, the end of its
 log is printed and the other members continue, as in production.
 """
 
@@ -57,7 +57,7 @@ def run(call: Call) -> int:
         announce(cluster)
         if watch(cluster, inbox, is_temporary=not text):
             return exit_codes.OK
-        deletion.pop_all()  # the logs say why the members have ended, and the user did not ask to drop the data
+        deletion.pop_all()  # the logs say why the members have exited, and the user did not ask to drop the data
         raise Failed(
             f"all members have ended; to start them again: raftkv dev --data-dir {shlex.quote(str(directory))}"
         )
@@ -117,7 +117,7 @@ def explain(cluster: LocalCluster, is_temporary: bool) -> None:
 
 
 def watch(cluster: LocalCluster, inbox: SignalInbox, is_temporary: bool) -> bool:
-    """Prints `ready`, then reports members that end by themselves.
+    """Prints `ready`, then reports members that exit by themselves.
 
     Returns True after a stop signal, and False when no member is left. Raises Failed if the cluster does not start.
     """
@@ -180,7 +180,7 @@ VERB = Verb(
     description=(
         "Starts the members n1, n2, ... as child processes and prints `ready` when all can serve requests. "
         "Ctrl-C or SIGTERM stops them, and\n"
-        "SIGUSR1 starts those again that have ended.\n"
+        "SIGUSR1 restarts those that have exited.\n"
         "If --data-dir has a cluster from an earlier run, that cluster is started again."
     ),
     run=run,

@@ -49,7 +49,7 @@ def list_all(call: Call) -> None:
 def keep_alive(call: Call) -> None:
     """Renews the lease whenever a third of its TTL has passed.
 
-    Raises LeaseNotFound when it has ended. With --once it returns after one renewal.
+    Raises LeaseNotFound when it has expired or was revoked. With --once it returns after one renewal.
     """
     lease_id, client, valid_until = wanted_lease(call), call.client, 0.0
     while True:
@@ -106,7 +106,7 @@ ACTIONS = {
         "renew a lease until Ctrl-C",
         (ID,),
         (Option("--once", "renew once and exit"),),
-        "Exit code 3: the lease has ended.",
+        "Exit code 3: the lease has expired or was revoked.",
         examples=(("raftkv lease keep-alive 326963a02758b52a --once", "the lease has its whole TTL again"),),
     ),
     "ttl": Action(
@@ -119,14 +119,14 @@ ACTIONS = {
     "list": Action(list_all, "list the ids of all leases", examples=(("raftkv lease list", "one id on each line"),)),
     "revoke": Action(
         revoke,
-        "end a lease now",
+        "revoke a lease now",
         (ID,),
         examples=(("raftkv lease revoke 326963a02758b52a", "deletes the keys of the lease"),),
     ),
 }
 
 VERB = Verb(
-    description="A lease expires unless it is renewed. Keys that were put with --lease are deleted when it ends.",
+    description="A lease expires unless it is renewed. Keys that were put with --lease are deleted with it.",
     actions=ACTIONS,
     aliases={"timetolive": "ttl"},  # as in etcdctl
     writes=True,

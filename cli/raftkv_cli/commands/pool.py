@@ -256,10 +256,10 @@ def hold(call: Call, grant: Grant, signals: StopSignals) -> int | None:
 
 
 def time_limit(call: Call, grant: Grant) -> TimeLimit:
-    """When to stop COMMAND, so that it has exited before --max-run ends the grant and frees its machine.
+    """When to stop COMMAND, so that it has exited before the grant is revoked after --max-run, freeing its machine.
 
-    A pool without --notice ends its grants without warning. In that case COMMAND gets SIGTERM --grace seconds before
-    the end, but not before the last quarter of its run time.
+    A pool without --notice revokes its grants without warning. In that case COMMAND gets SIGTERM --grace seconds before
+    the revocation, but not before the last quarter of its run time.
     """
     granted_at = lease_clock()  # the grant's time also runs while the pools are read and COMMAND starts
     try:
@@ -405,8 +405,8 @@ SETTING_OPTIONS = (
     seconds_option("--max-run", "maximum time that a grant lasts"),
     seconds_option(
         "--notice",
-        "time between the SIGTERM after --max-run and the end of the grant (default none: the SIGTERM comes --grace "
-        "before the end)",
+        "time from the SIGTERM after --max-run until the grant is revoked (default none: the SIGTERM comes --grace "
+        "before --max-run is over)",
     ),
     Option(
         "--backfill",
@@ -422,7 +422,7 @@ SETTING_OPTIONS = (
 CHANGE_OPTIONS = (
     Option("--no-share", "turn --share off"),
     Option("--replace", "the given capacity, classes, quotas or tenant weights replace all earlier ones"),
-    Option("--remove-machines", "these get no more grants; grants on them do not end", "MACHINE,..."),
+    Option("--remove-machines", "these get no more grants; their current grants stay", "MACHINE,..."),
     Option("--remove-resource", "remove these from the capacity", "RESOURCE,..."),
     Option("--remove-class", "remove these priority classes", "CLASS,..."),
     Option("--remove-quota", "remove the quotas of these tenants", "TENANT,..."),
@@ -452,7 +452,7 @@ ACTIONS = {
         SETTING_OPTIONS,
         "With --machines in place of CAPACITY, each machine has its own capacity, and a grant is on one of them.",
         examples=(
-            ("raftkv pool create gpus gpu=16,mem=2048 --max-run 7200 --notice 60", "grants end after two hours"),
+            ("raftkv pool create gpus gpu=16,mem=2048 --max-run 7200 --notice 60", "limits grants to two hours"),
             ("raftkv pool create merge --machines 'm[01-18]:merges=1,mem=256'", "18 machines with 256 GB each"),
         ),
     ),
@@ -478,7 +478,7 @@ ACTIONS = {
         REQUEST_OPTIONS,
         "COMMAND has RAFTKV_GRANT_ID, RAFTKV_GRANT_KEY, RAFTKV_GRANT_TOKEN and RAFTKV_GRANT_MACHINE in its "
         "environment. After --max-run it gets SIGTERM, and it is killed before the pool's --notice is over, when the "
-        "grant ends. Without COMMAND, the id and the token are printed, and the grant is held until Ctrl-C. "
+        "grant is revoked. Without COMMAND, the id and the token are printed, and the grant is held until Ctrl-C. "
         "Exit code 1: the grant was lost. Exit code 4: not granted within --wait.",
         examples=(("raftkv pool acquire gpus gpu=2,mem=64 -- ./merge.sh model-7", "runs as soon as it is granted"),),
         takes_command=True,
@@ -498,8 +498,8 @@ ACTIONS = {
     ),
     "release": Action(
         release,
-        "withdraw a waiting request, or end a grant",
-        (ID, Argument("TOKEN", "token of the grant, which is needed to end one", required=False)),
+        "withdraw a waiting request, or release a grant",
+        (ID, Argument("TOKEN", "token of the grant, which is needed to release one", required=False)),
         examples=(("raftkv pool release nightly", "withdraws the request with this id"),),
     ),
     "delete": Action(

@@ -46,7 +46,7 @@ VERB = Verb(
         Option("--if-absent", "only if the key does not exist"),
         IF_REVISION,
         Option(
-            "--lease", "attach the key to this lease: the key is deleted when the lease ends", "ID", convert=parse_lease
+            "--lease", "attach the key to this lease, whose expiry or revocation deletes it", "ID", convert=parse_lease
         ),
         GUARD,
     ),

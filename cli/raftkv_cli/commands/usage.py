@@ -88,7 +88,7 @@ def hours(row: Mapping[str, Any], resources: Sequence[str]) -> list[str]:
 VERB = Verb(
     description=(
         "Ranks the tenants by what their jobs have used: amount times hours times workers, for each resource. "
-        "An attempt counts when it has ended. Days are whole days in UTC. JSON has the ranking and the days, in "
+        "An attempt counts when it has finished. Days are whole days in UTC. JSON has the ranking and the days, in "
         "seconds. Exit code 3: a --queue does not exist.\n"
         "Without --queue, the names of all readable keys except those of jobs are scanned. So give --queue if there "
         "are millions of such keys, or if you log in with a certificate and may not read all keys.\n"

@@ -11,14 +11,14 @@ from raftkv_cli.spec import Option, UsageError, integer_at_least
 
 BREAK = Option(
     "--break",
-    "take it from the holder with this fencing token; exit code 3 if that hold has ended",
+    "take it from the holder with this fencing token; exit code 3 if it is no longer the holder",
     "TOKEN",
     convert=integer_at_least(1, 2**63 - 1),
 )
 
 
 def break_hold(call: Call) -> int:
-    """Ends the acquisition that has this token, and returns the exit code.
+    """Releases the acquisition that has this token, and returns the exit code.
 
     Every kind of recipe is tried, whatever the verb, because `raftkv lock --queue` lists all kinds.
     """

@@ -40,7 +40,7 @@ def grace_option(when: str) -> Option:
 
 LEFTOVERS = Option(
     "--leftovers",
-    "what happens to processes that COMMAND leaves running when it ends by itself "
+    "what happens to processes that COMMAND leaves running when it exits by itself "
     "(default: keep after exit code 0, otherwise end)",
     "keep|end|wait",
     convert=OneOf(leftovers.KEEP, leftovers.END, leftovers.WAIT),

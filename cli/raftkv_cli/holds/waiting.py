@@ -16,7 +16,7 @@ from raftkv_cli.spec import Option, integer_at_least, waiting_seconds
 SILENT_SECONDS = 1.0
 WAIT = Option("--wait", "maximum time to wait (0: not at all; default: no limit)", "SECONDS", convert=waiting_seconds)
 VERBOSE = Option(
-    "--verbose", "say on stderr who is waited for, and when the waiting ends (default on a terminal)", short="-v"
+    "--verbose", "say on stderr who is waited for, and when the wait is over (default on a terminal)", short="-v"
 )
 CONFLICT = Option(
     "--conflict-exit-code",

@@ -46,7 +46,7 @@ CHECK_SECONDS = 0.05
 
 
 class Outcome(NamedTuple):
-    """How a command has ended."""
+    """How a command has exited."""
 
     code: int
     stopped_by: int = 0
@@ -99,7 +99,7 @@ def run_while_held(
         return Outcome(code, received[0] if received else 0)
     mark, terminal = os.urandom(8).hex(), Terminal()
     target = Target(received, terminal, on_stop)
-    # Install the handlers before starting the command. Otherwise a Ctrl-C in between could end only this process, and
+    # Install the handlers before starting the command. Otherwise a Ctrl-C in between could kill only this process, and
     # the command would keep running.
     with (
         handled(FORWARDED, target.forward),
@@ -409,7 +409,7 @@ def hold_until_signal(call: Call, document: Mapping[str, object], text: str, los
     """Prints what is held, then blocks until Ctrl-C, SIGTERM (see `signals_as_exceptions`) or until `lost` is set.
 
     `document` is printed for JSON output, otherwise `text`. `what` names the held thing in messages, as in "lock
-    merge". Once the output has begun, a signal is a normal way to end.
+    merge". Once the output has begun, a signal is a normal way to exit.
     """
     # Wait on a private event instead of `lost`: an exception that a signal handler raises inside `wait` can leave the
     # event's internal lock held.

@@ -27,7 +27,7 @@ LISTED_MAX = 5
 
 
 class Rules(NamedTuple):
-    """How the processes of a command are ended."""
+    """How the processes of a command are stopped."""
 
     grace_seconds: float
     """The time between SIGTERM and SIGKILL."""
@@ -42,7 +42,7 @@ class Rules(NamedTuple):
     def orphan_grace_seconds(self) -> float:
         """The grace period if this process is killed.
 
-        It must end before the lease, which has about 2/3 of its TTL left.
+        It must be over before the lease expires. About 2/3 of the TTL is left.
         """
         return min(self.grace_seconds, self.ttl_seconds / 2)
 
@@ -67,7 +67,7 @@ class Sent(NamedTuple):
 
 
 class Leftovers:
-    """The leftovers of one command. Each public method handles a way in which the command can have ended.
+    """The leftovers of one command. Each public method handles a way in which the command can have exited.
 
     `forwarded` lists the stop signals that were forwarded to the command, and grows when another one arrives.
     """
@@ -80,7 +80,7 @@ class Leftovers:
         self._signalled: set[int] = set()
 
     def after_own_exit(self, code: int) -> None:
-        """The command exited without being told to. Keeps, ends or awaits the leftovers, as the rules say."""
+        """The command exited without being told to. Keeps, stops or awaits the leftovers, as the rules say."""
         choice = self._rules.leftovers or (END if code else KEEP)
         if choice == END:
             self._supervisor.stop(self._rules.grace_seconds)
@@ -97,13 +97,13 @@ class Leftovers:
         """Waits until all leftovers have exited. A second stop signal limits this to a grace period.
 
         `sent` is the signal with which the command's process group was told to stop. After a loss or the notice of a
-        time limit, waiting is enough, because the thread that has noticed it ends the leftovers in time.
+        time limit, waiting is enough, because the thread that has noticed it stops the leftovers in time.
         """
         supervisor, seen, report_at = self._supervisor, len(self._forwarded), time.monotonic() + SILENT_SECONDS
         known: list[int] = []
         for pids in supervisor.remaining():
             is_killed = supervisor.killed_at != NEVER
-            # Another stop signal has arrived. It ends the wait if the leftovers are already being killed. Otherwise it
+            # Another stop signal has arrived. It stops the wait if the leftovers are already being killed. Otherwise it
             # can start the grace period.
             if len(self._forwarded) > seen:
                 if is_killed or self._lost.is_set():

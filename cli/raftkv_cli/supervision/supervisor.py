@@ -1,7 +1,7 @@
-"""The supervisor of a command's processes: it finds and signals them, and ends them with SIGTERM and then SIGKILL.
+"""The supervisor of a command's processes: it finds and signals them, and stops them with SIGTERM and then SIGKILL.
 
-Every verb that runs a command uses it. This file is also a standalone watchdog, which ends a held command if the holder
-is killed. It imports little, to start fast:
+Every verb that runs a command uses it. This file is also a standalone watchdog, which stops a held command if the
+holder is killed. It imports little, to start fast:
 
     python -I -S supervisor.py MARK GRACE_SECONDS
 
@@ -235,7 +235,7 @@ def all_pids() -> list[int]:
 
 
 def read_process(pid: int) -> Process:
-    """Raises OSError if the process has ended, or there is no /proc."""
+    """Raises OSError if the process has exited, or there is no /proc."""
     with open(f"/proc/{pid}/stat", "rb") as file:
         fields = file.read().rpartition(b")")[2].split()
     # The fields are counted from the state.
@@ -245,7 +245,7 @@ def read_process(pid: int) -> Process:
 
 def read_processes(pids: Iterable[int]) -> Iterator[Process]:
     for pid in pids:
-        with suppress(OSError, IndexError):  # it has ended
+        with suppress(OSError, IndexError):  # it has exited
             yield read_process(pid)
 
 
@@ -255,7 +255,7 @@ def has_mark(pid: int, mark: str) -> bool:
 
 def marks_of(pid: int) -> list[bytes]:
     """Returns the marks of a process. Under nested `raftkv lock` commands it has several."""
-    with suppress(OSError), open(f"/proc/{pid}/environ", "rb") as file:  # it has ended, or belongs to another user
+    with suppress(OSError), open(f"/proc/{pid}/environ", "rb") as file:  # it has exited, or belongs to another user
         for variable in file.read().split(b"\0"):
             if variable.startswith(MARK_VARIABLE.encode() + b"="):
                 return variable.partition(b"=")[2].split(b":")
@@ -283,12 +283,12 @@ def runs_under_timeout(pid: int) -> bool:
 
 def send_each(pids: Sequence[int], number: int) -> None:
     for pid in pids:
-        with suppress(OSError):  # it has ended, or belongs to another user
+        with suppress(OSError):  # it has exited, or belongs to another user
             os.kill(pid, number)
 
 
 def watch(mark: str, grace_seconds: float) -> None:
-    """Runs the watchdog: waits until the holder closes the pipe, and ends the command unless DONE was sent."""
+    """Runs the watchdog: waits until the holder closes the pipe, and stops the command unless DONE was sent."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
         signal.signal(number, signal.SIG_IGN)  # systemd and others send them to all processes at once
     told = b""

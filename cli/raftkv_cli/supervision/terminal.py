@@ -11,13 +11,13 @@ from contextlib import contextmanager, suppress
 from typing import Iterator, Sequence
 
 NOT_FOR_THE_LISTENER = ("SIGTTIN", "SIGTTOU", "SIGTSTP", "SIGUSR1", "SIGUSR2")
-"""Signals that the command's group gets while the work goes on. They must not suspend or end the listener."""
+"""Signals that the command's group gets while the work goes on. They must not suspend or kill the listener."""
 FROM_THE_TERMINAL = ("SIGINT", "SIGQUIT", "SIGHUP")
 LISTENER_EXIT_SECONDS = 5.0
 HANG_UP_SECONDS = 3.0
-"""Work that ends so soon after its terminal was closed counts as stopped, also without SIGHUP.
+"""A command that exits this soon after its terminal was closed counts as stopped, also without SIGHUP.
 
-The signal comes only when the leader of the session ends, which it may never do. But a command that reads from the
+The signal comes only when the leader of the session exits, which it may never do. But a command that reads from the
 terminal gets the end of its input at once.
 """
 
@@ -49,7 +49,7 @@ class Terminal:
                 self._listener = subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=nowhere, process_group=group)
 
     def stop_listening(self) -> int:
-        """Ends the listener. Returns the signal of FROM_THE_TERMINAL that the group has got since `listen_in`, or 0."""
+        """Stops the listener. Returns the signal of FROM_THE_TERMINAL that the group got since `listen_in`, or 0."""
         if self._listener is None:
             return 0
         # The end of its input lets `cat` act on a pending signal first. SIGKILL would overtake that signal.
@@ -70,7 +70,7 @@ class Terminal:
             return True
         try:
             os.tcgetpgrp(self._file)
-        except OSError:  # the leader of the session has ended
+        except OSError:  # the leader of the session has exited
             return True
         return False
 

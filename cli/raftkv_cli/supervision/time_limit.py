@@ -21,4 +21,4 @@ class TimeLimit:
     announced: Sent | None = None
     """The SIGTERM that was sent to the command, or None before the notice."""
     was_exceeded: bool = False
-    """The command did not end in time, and was killed."""
+    """The command did not exit in time, and was killed."""

@@ -2,7 +2,7 @@
 
 All lines are checked before the first write, but a pipe can be read only once. So the lines are kept in a temporary
 SQLite database. The database finds duplicate keys in bounded memory, and the operating system deletes it however the
-process ends.
+process exits.
 """
 
 import sqlite3

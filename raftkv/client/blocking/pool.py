@@ -14,14 +14,14 @@ from raftkv.common.units import Revision
 class Grant(ClaimBase):
     """The resources that a pool has granted to a request; returned by `acquire`.
 
-    The grant lasts until `release`, the end of its `with` block or the end of its lease, or until the cluster ends it
-    after `max_run`.
+    The grant lasts until `release` or the end of its `with` block, until its lease expires or is revoked, or until the
+    cluster revokes it after `max_run`.
 
     Attributes:
         id: The id of the request.
         machines: The granted machine of each pool that has machines, by pool.
         machine: The granted machine of the pool on which `acquire` was called. Empty if that pool has no machines.
-        preempted: An event that is set when the grant has reached its `max_run`, after which the cluster ends it when
+        preempted: An event that is set when the grant has reached its `max_run`, after which it is revoked when
             the pool's `notice` is over. It is also set when the grant is lost.
         ending: The older name of `preempted`.
     """
@@ -47,7 +47,7 @@ class Grant(ClaimBase):
     def preempted(self) -> "threading.Event":
         """An event that is set when the grant has reached its `max_run`, or is lost.
 
-        After `max_run`, the cluster ends the grant when the pool's `notice` is over.
+        After `max_run`, the cluster revokes the grant when the pool's `notice` is over.
         """
         return cast("threading.Event", self._async.preempted)
 
@@ -58,7 +58,7 @@ class Grant(ClaimBase):
 
     @property
     def ends_in(self) -> float | None:
-        """The seconds until the cluster ends the grant. None until `preempted` is set, and 0 once it is lost."""
+        """The seconds until the cluster revokes the grant. None until `preempted` is set, and 0 once it is lost."""
         return self._async.ends_in
 
     @property
@@ -67,7 +67,7 @@ class Grant(ClaimBase):
         return self._async.key
 
     def release(self) -> None:
-        """Release the grant. In an outage, this is retried until it succeeds or the grant ends with its lease.
+        """Release the grant. In an outage, this is retried until it succeeds or the grant expires with its lease.
 
         Raises:
             NotHeld: The grant was already released.
@@ -130,8 +130,8 @@ class Pool(Blocking):
             backfill: If True, a later request is granted early when that cannot delay the first one. Off by default.
             max_wait: The seconds after which a waiting request fails. 0, the default, means no limit.
             max_run: The seconds after which a grant is preempted. 0, the default, means no limit.
-            notice: The seconds between the end of `max_run`, which sets the grant's `preempted`, and the end of the
-                grant. With 0, the default, the grant ends at once.
+            notice: The seconds from the end of `max_run`, which sets the grant's `preempted`, until the grant is
+                revoked. With 0, the default, it is revoked at once.
             share: If True, among the requests of one class the tenant with the smallest dominant share is next. That
                 share is the largest fraction that the tenant holds of any resource. Off by default.
             tenant_weights: With `share`, the number (1 or more) by which each tenant's share is divided. "*" stands for
@@ -175,7 +175,7 @@ class Pool(Blocking):
     def set(self, *, replace: bool = False, **settings: Unpack[PoolSettings]) -> None:
         """Change some settings of the pool in one step, also while it is in use.
 
-        No grant ends because its machine is removed or the capacity shrinks.
+        No grant is revoked because its machine is removed or the capacity shrinks.
 
         Args:
             replace: If True, each given map replaces the old one, except that machines which are not named stay.
@@ -310,13 +310,13 @@ class Pool(Blocking):
             max_run: The seconds after which the grant is preempted. It can only shorten the pool's limit, which 0
                 keeps.
             timeout: The most seconds that this call waits. None means no limit, and 0 takes only what is free now.
-            ttl: The seconds until the grant ends if this process fails.
+            ttl: The seconds until the grant expires if this process fails.
             lease: A lease to attach the request to. By default it gets its own lease with `ttl`.
             request_id: The id of the request, which must be unique across all pools. By default it is random.
             klass: The older name of `priority_class`.
 
         Returns:
-            The grant. Use it in a `with` block, or end it with `release`.
+            The grant. Use it in a `with` block, or call its `release`.
 
         Raises:
             NotAcquired: `timeout` or `max_wait` is over, or the request was withdrawn.
@@ -359,7 +359,7 @@ class Pool(Blocking):
         )
 
     def release(self, request_id: str, token: Revision = 0) -> None:
-        """End the grant of any client, or withdraw a waiting request.
+        """Release the grant of any client, or withdraw a waiting request.
 
         Args:
             request_id: The id of a request in any pool.

@@ -4,9 +4,9 @@ A request is one command. The replicated state machine chooses the next grant in
 becomes free (raftkv/server/store/pools/schedule.py), so there is no scheduler process that could fail. Requests and
 grants are attached to their owner's lease.
 
-A grant is the key `raftkv.pools/g/ID`, whose create revision is the fencing token. The cluster ends a grant that has
+A grant is the key `raftkv.pools/g/ID`, whose create revision is the fencing token. The cluster revokes a grant that has
 run too long by deleting that key, after which the holder's writes under `guard` are refused. The holder waits on that
-key to learn of the notice and of the end.
+key to learn of the notice and of the revocation.
 
 `blocking/pool.py` forwards to this file.
 """
@@ -118,7 +118,7 @@ class PoolInfo(NamedTuple):
 
 
 class PoolMachine(NamedTuple):
-    """A machine of a pool. A removed machine has no capacity, and is listed until its last grant has ended.
+    """A machine of a pool. A removed machine has no capacity, and is listed as long as it has grants.
 
     Attributes:
         name: The name of the machine.
@@ -138,7 +138,7 @@ class PoolRequest(NamedTuple):
 
     Attributes:
         id: The id of the request, which is unique across all pools.
-        state: "waiting", "granted", or "ending" for a grant whose end the cluster has announced.
+        state: "waiting", "granted", or "ending" for a grant whose revocation the cluster has announced.
         token: The fencing token of the grant, or 0 while the request waits.
         tenant: The tenant whose quota and share the request uses.
         demand: The requested amounts, by pool and resource.
@@ -318,14 +318,14 @@ def pool_request(row: RequestRow) -> PoolRequest:
 class AsyncGrant(AsyncClaimBase):
     """The resources that a pool has granted to a request; returned by `acquire`.
 
-    The grant lasts until `release`, the end of its `with` block or the end of its lease, or until the cluster ends it
-    after `max_run`.
+    The grant lasts until `release` or the end of its `with` block, until its lease expires or is revoked, or until the
+    cluster revokes it after `max_run`.
 
     Attributes:
         id: The id of the request.
         machines: The granted machine of each pool that has machines, by pool.
         machine: The granted machine of the pool on which `acquire` was called. Empty if that pool has no machines.
-        preempted: An event that is set when the grant has reached its `max_run`, after which the cluster ends it when
+        preempted: An event that is set when the grant has reached its `max_run`, after which it is revoked when
             the pool's `notice` is over. It is also set when the grant is lost.
         ending: The older name of `preempted`.
     """
@@ -343,7 +343,7 @@ class AsyncGrant(AsyncClaimBase):
         self.preempted: asyncio.Event = runtime_of(lease.kv).event()
         """An event that is set when the grant has reached its `max_run`, or is lost.
 
-        After `max_run`, the cluster ends the grant when the pool's `notice` is over.
+        After `max_run`, the cluster revokes the grant when the pool's `notice` is over.
         """
         self.ending: asyncio.Event = self.preempted
         """The older name of `preempted`."""
@@ -352,7 +352,7 @@ class AsyncGrant(AsyncClaimBase):
 
     @property
     def ends_in(self) -> float | None:
-        """The seconds until the cluster ends the grant. None until `preempted` is set, and 0 once it is lost."""
+        """The seconds until the cluster revokes the grant. None until `preempted` is set, and 0 once it is lost."""
         if self.lost.is_set():
             return 0.0
         return None if self._ends_at is None else max(0.0, self._ends_at - lease_clock())
@@ -363,7 +363,7 @@ class AsyncGrant(AsyncClaimBase):
         return grant_key(self.id)
 
     async def release(self) -> None:
-        """Release the grant. In an outage, this is retried until it succeeds or the grant ends with its lease.
+        """Release the grant. In an outage, this is retried until it succeeds or the grant expires with its lease.
 
         Raises:
             NotHeld: The grant was already released.
@@ -390,7 +390,7 @@ class AsyncGrant(AsyncClaimBase):
         try:
             await self._give_up(f"release grant {self.id!r}", attempt, waits=waits)
         except RaftKVError:
-            # A late release is no error: the grant was held until the work ended, and ends with its lease.
+            # A late release is no error: the grant was held until the work finished, and expires with its lease.
             if not self._is_release_late:
                 raise
         except BaseException:
@@ -416,7 +416,7 @@ class AsyncGrant(AsyncClaimBase):
                 raise
 
     async def _follow(self) -> None:
-        """Wait on the grant's key and set `preempted` and `lost`, until the grant ends."""
+        """Wait on the grant's key and set `preempted` and `lost`, until the grant is released or lost."""
         lease, seen, forever = self._lease, self.token, Deadline(None)
         while not self._watch.is_over:
             try:
@@ -427,7 +427,7 @@ class AsyncGrant(AsyncClaimBase):
                 break
             except RaftKVError as error:  # a refused wait says nothing about the grant
                 if isinstance(error, PermissionDenied) and await self._has_left_lease():
-                    # The grant has ended, and its id now belongs to a request in a pool that this user cannot see.
+                    # The grant is gone, and its id now belongs to a request in a pool that this user cannot see.
                     break
                 await runtime_of(lease.kv).sleep(min(PAUSE_S, lease.valid_for))
                 continue
@@ -506,8 +506,8 @@ class AsyncPool(PickledByArguments):
             backfill: If True, a later request is granted early when that cannot delay the first one. Off by default.
             max_wait: The seconds after which a waiting request fails. 0, the default, means no limit.
             max_run: The seconds after which a grant is preempted. 0, the default, means no limit.
-            notice: The seconds between the end of `max_run`, which sets the grant's `preempted`, and the end of the
-                grant. With 0, the default, the grant ends at once.
+            notice: The seconds from the end of `max_run`, which sets the grant's `preempted`, until the grant is
+                revoked. With 0, the default, it is revoked at once.
             share: If True, among the requests of one class the tenant with the smallest dominant share is next. That
                 share is the largest fraction that the tenant holds of any resource. Off by default.
             tenant_weights: With `share`, the number (1 or more) by which each tenant's share is divided. "*" stands for
@@ -537,7 +537,7 @@ class AsyncPool(PickledByArguments):
     async def set(self, *, replace: bool = False, **settings: Unpack[PoolSettings]) -> None:
         """Change some settings of the pool in one step, also while it is in use.
 
-        No grant ends because its machine is removed or the capacity shrinks.
+        No grant is revoked because its machine is removed or the capacity shrinks.
 
         Args:
             replace: If True, each given map replaces the old one, except that machines which are not named stay.
@@ -719,13 +719,13 @@ class AsyncPool(PickledByArguments):
             max_run: The seconds after which the grant is preempted. It can only shorten the pool's limit, which 0
                 keeps.
             timeout: The most seconds that this call waits. None means no limit, and 0 takes only what is free now.
-            ttl: The seconds until the grant ends if this process fails.
+            ttl: The seconds until the grant expires if this process fails.
             lease: A lease to attach the request to. By default it gets its own lease with `ttl`.
             request_id: The id of the request, which must be unique across all pools. By default it is random.
             klass: The older name of `priority_class`.
 
         Returns:
-            The grant. Use it in a `with` block, or end it with `release`.
+            The grant. Use it in a `with` block, or call its `release`.
 
         Raises:
             NotAcquired: `timeout` or `max_wait` is over, or the request was withdrawn.
@@ -795,7 +795,7 @@ class AsyncPool(PickledByArguments):
                 # If this call has surely created nothing, an earlier request with this id and lease must stay.
                 if may_exist:
                     held = Expiring(lease.valid_for) if lease.is_own else lease
-                    with suppress(RaftKVError):  # the request ends with its lease at the latest
+                    with suppress(RaftKVError):  # the request expires with its lease at the latest
                         withdraw = partial(self._withdraw, name, lease)
                         await release(self._kv, held, f"withdraw request {name!r}", withdraw, waits=False)
             finally:
@@ -826,7 +826,7 @@ class AsyncPool(PickledByArguments):
             return _granted(answer)
 
     async def release(self, request_id: str, token: Revision = 0) -> None:
-        """End the grant of any client, or withdraw a waiting request.
+        """Release the grant of any client, or withdraw a waiting request.
 
         Args:
             request_id: The id of a request in any pool.
@@ -861,10 +861,10 @@ class AsyncPool(PickledByArguments):
         return kv.create_revision, json.loads(kv.value).get("machines", {})
 
     async def _withdraw(self, name: str, lease: LeaseHandle) -> None:
-        """End this call's request or grant, but not another client's request that has the same id."""
+        """Delete this call's request or grant, but not another client's request that has the same id."""
         if lease.is_own:
             try:
-                await self._kv.lease_revoke(lease.id, timeout=WITHDRAW_S)  # ends only the request on this lease
+                await self._kv.lease_revoke(lease.id, timeout=WITHDRAW_S)  # deletes only the request on this lease
                 return
             except PermissionDenied:
                 pass  # a release needs fewer permissions than a revocation
@@ -876,7 +876,7 @@ class AsyncPool(PickledByArguments):
             await self._kv._write(pool_requests.release(name, granted.create_revision), WITHDRAW_S)
 
     async def _withdraw_waiting(self, name: str, lease: LeaseHandle) -> bool:
-        """End this call's request if it still waits. Returns whether it did."""
+        """Withdraw this call's request if it still waits. Returns whether it did."""
         waiting = await self._kv.get_kv(request_key(name))
         if waiting is not None and waiting.lease == lease.id:
             with suppress(FencingTokenStale, PoolRequestNotFound):  # it was granted or dropped since the read

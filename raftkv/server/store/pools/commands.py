@@ -351,7 +351,7 @@ def _decide(state: "State", now_ms: Milliseconds, new_id: str) -> Steps[list[Req
 
 
 def _enforce_run_limit(state: "State", request: Request, now_ms: Milliseconds) -> None:
-    """Announce the end of a grant that has exceeded its run time, and end it after the grace period."""
+    """Announce the revocation of a grant that has exceeded its run time, and revoke it after the grace period."""
     if not request.max_run_ms:
         return
     if not request.notice_ms and request.granted_ms + request.max_run_ms <= now_ms:

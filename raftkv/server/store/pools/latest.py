@@ -1,8 +1,8 @@
 """The latest time at which a waiting request starts, if no request arrives and no pool or limit changes.
 
-Simulating the scheduler with every grant running to its limit gives no upper bound. A grant that ends early changes
+Simulating the scheduler with every grant running to its limit gives no upper bound. An early release changes
 the choice of machines, the backfilled requests and the tenants' fair shares, which can delay a request. This module
-computes two upper bounds that hold no matter when grants end:
+computes two upper bounds that hold no matter when grants are released:
 
 - `_in_order`, for a request whose predecessors in the queue are known and are never skipped. Backfill computes a latest
   start for the first blocked request (rule 6 of schedule.py); this does so for each request in turn.

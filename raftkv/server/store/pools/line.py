@@ -68,7 +68,7 @@ class Line:
         self.used: Amounts = {}
         self.used_on: dict[str, Amounts] = {}
         self.ends: dict[str, Ends] = {}  # The end times of grants by machine. A pool without machines uses NO_MACHINE.
-        # For each machine, the earliest time at which one of its grants must end. The list is sorted by time.
+        # For each machine, the earliest time at which one of its grants expires. The list is sorted by time.
         self.first_ends: list[tuple[Milliseconds, str]] = []
         self.set_machines()
 
@@ -188,7 +188,7 @@ class Line:
                     self.machines.free.add(self.machines.number_of[machine], resource, -sign * amount)
 
     def expect_end(self, request: Request, ends_ms: Milliseconds, sign: int) -> None:
-        """Record the time at which a grant must end if `sign` is 1, or remove that record if it is -1."""
+        """Record the time at which a grant expires if `sign` is 1, or remove that record if it is -1."""
         machine = request.machines.get(self.name, NO_MACHINE)
         self._note_change(machine)
         ends = self.ends.setdefault(machine, Ends())

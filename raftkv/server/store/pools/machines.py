@@ -1,4 +1,4 @@
-"""Chooses which machine of a pool a request gets, and tracks when the grants on each machine end.
+"""Chooses which machine of a pool a request gets, and tracks when the grants on each machine expire.
 
 A request gets the machine on which the least is left afterwards, so that large ones stay free for large requests. A set
 of machines is an integer with one bit per machine (ladder.py), in the order of their names.
@@ -43,10 +43,10 @@ class Ends:
             del self._grants[place]
 
     def room_ms(self, wanted: Amounts, free: Amounts, before_ms: Milliseconds) -> Milliseconds:
-        """The time at which enough grants have ended for `wanted` to be free, or `before_ms` if that is earlier."""
+        """The time at which enough grants have expired for `wanted` to be free, or `before_ms` if that is earlier."""
         grants, sums = self._grants, self._sums
         count = bisect_left(grants, (before_ms,))
-        if count < len(sums):  # Fast path: on most machines, the grants that end before `before_ms` do not free enough.
+        if count < len(sums):  # Fast path: on most machines, grants that expire before `before_ms` do not free enough.
             freed = sums[count]
             for resource, amount in wanted.items():
                 if freed.get(resource, 0) + free.get(resource, 0) < amount:

@@ -57,7 +57,7 @@ class Request:
     """A request for resources of one or more pools, either waiting or granted.
 
     `token` is the fencing token of the grant, or 0 while the request waits. `notice_ms` is when the holder was given
-    notice that the grant will end (0: not yet), and `ends_ms` is the time of that end. `avoid` lists machines that the
+    notice of revocation (0: not yet), and `ends_ms` is when the grant is revoked. `avoid` lists machines that the
     request gets only if no other one is large enough. `machines` has the granted machine for each pool.
     """
 
@@ -104,7 +104,7 @@ class Request:
     def changed_to(self, other: "Request") -> "Request":
         """A copy of this request with the options of `other`, which is a later request with the same id.
 
-        The request keeps its age. A grant whose end was already announced is returned unchanged.
+        The request keeps its age. A grant whose revocation was already announced is returned unchanged.
         """
         if self.notice_ms:
             return self
@@ -177,7 +177,7 @@ def threshold_milli(request: Request, pools: Mapping[str, Pool]) -> int:
 
 
 def grace_ms(request: Request, pools: Mapping[str, Pool]) -> Milliseconds:
-    """How long a holder keeps its grant after being told that it will end: the longest `grace_ms` of its pools."""
+    """How long a holder keeps its grant after the notice of its revocation: the longest `grace_ms` of its pools."""
     return max((pools[name].grace_ms for name in request.demand if name in pools), default=0)
 
 

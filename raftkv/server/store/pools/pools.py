@@ -3,7 +3,7 @@
 Each request has a record, which the scheduler uses, and a key, which clients can watch, wait for and use as a guard.
 The key is under `raftkv.pools/r/` while the request waits, and under `raftkv.pools/g/` when it is granted. It is
 attached to the client's lease. If the key is deleted, `sync` sees that in the events of the entry and deletes the
-record too. So the resources of a failed worker are free in the entry that ends its lease.
+record too. So the resources of a failed worker are free in the entry in which its lease expires or is revoked.
 """
 
 from typing import Final, Sequence
@@ -42,8 +42,8 @@ class Pools:
         self.deadline_ms: Milliseconds | None = None
         self.dirty = False
         self.seen = 0
-        # The ids of requests whose key was overwritten without its lease. The scheduler ends these requests, because
-        # the expiry of the lease would no longer end them.
+        # The ids of requests whose key was overwritten without its lease. The scheduler drops these requests, because
+        # the expiry of the lease would no longer delete them.
         self.overwritten: set[str] = set()
         # The packed records for the next commit, or None for a deleted one. Packing thousands of them only when the
         # commit starts would block the event loop for longer than an election timeout.

@@ -142,7 +142,7 @@ class Requests:
         return self.able() | self._early.below((NEVER_MS,)) & ~self._unable
 
     def end_ms(self, grant: Request) -> Milliseconds:
-        """The time by which a granted request must end. The request must have a run limit (`max_run_ms`)."""
+        """The time at which a granted request expires. The request must have a run limit (`max_run_ms`)."""
         return self._ends_ms[grant.id]
 
     def linked(self, name: str) -> list[Line]:

@@ -7,14 +7,14 @@ Rules marked (T) apply from store format 2 (TEAMS_FORMAT) on. tests/properties/p
    in 1. The share is the largest fraction of any resource that the tenant holds, divided by the tenant's weight. Each
    grant changes it at once. For a tenant's first request, the share omits the tenant's grants that overtook it.
 3. A request that is below the threshold, over a quota or larger than the pool is passed over and blocks no others.
-   (T) If it only waits for its tenant's grants to end, the tenant's later requests for that resource of that pool are
+   (T) If it only waits for its tenant to free grants, the tenant's later requests for that resource of that pool are
    passed over, too.
 4. A request is granted completely or not at all, over all its pools, so there are no deadlocks. In a pool with machines
    it gets one of them (machines.py).
 5. A request that is not granted blocks its pools for those behind it, so that large requests do not starve. In a pool
    with machines it blocks only those that are large enough. The first one to block a pool or machine is its *head*.
    (T) With `share`, one that only waits for another pool blocks just the machine that it would get.
-6. With `backfill`, a request may overtake a head if its run limit ends it by the head's latest start time. That time
+6. With `backfill`, a request may overtake a head if its run limit expires by the head's latest start time. That time
    follows from the run limits of the grants; (T) also of those just made. In a pool without machines it is also
    granted if enough is left for all requests ahead of it, and (T) fewer than BACKFILL_DEPTH of them want each of its
    resources. (T) With `share`, this second case needs no `backfill`. So a request that waits for another pool keeps
@@ -23,7 +23,7 @@ Rules marked (T) apply from store format 2 (TEAMS_FORMAT) on. tests/properties/p
    or machine that it blocks. It then comes first in its class whatever the shares, and the decision is repeated.
    Otherwise each release would lower another tenant's share, and that tenant would take the freed resources back.
 
-A *decision* is one run of the scheduler. It examines only the requests that could still change the outcome, and ends
+A *decision* is one run of the scheduler. It examines only the requests that could still change the outcome, and stops
 when none of them can be granted. It skips the pools in which nothing has changed.
 """
 
@@ -88,7 +88,7 @@ def _lends(line: Line) -> bool:
 class Decision:
     """One run of the scheduler over a set of linked pools. Two pools are linked if a waiting request wants both.
 
-    `run` only chooses grants: it undoes its own changes to `requests` before it ends. Nobody else may use `requests`
+    `run` only chooses grants: it undoes its own changes to `requests` before it returns. Nobody else may use `requests`
     between its steps.
 
     `explains` must be set if `reason` will be called. `promoted` are the blocked requests that get `is_promoted`, which
@@ -141,7 +141,7 @@ class Decision:
             if pace.ends_step():
                 yield
         # The decision is settled if the passing of time alone cannot lead to a grant. Time cannot enable a backfill,
-        # because a request that starts later also ends later. But time can reorder the queue: priorities grow with age,
+        # because a request that starts later expires later. But time can reorder the queue: priorities grow with age,
         # at rates that may differ between pools, and the oldest store format rounds them.
         slopes = {line.slope for line in self.lines if line.ranked}
         shares = {line.pool.share for line in self.lines if line.ranked}
@@ -432,7 +432,7 @@ class Decision:
         return line.within(spare, fitting) | (self._short(heads[0][0], fitting) if heads else 0)
 
     def _short(self, head: Request, among: Bits) -> Bits:
-        """The requests in `among` whose run limit ends them before the blocked request `head` starts.
+        """The requests in `among` whose run limit expires before the blocked request `head` starts.
 
         In the oldest store format (FIRST_FORMAT), grants depend on when that start time is first computed, so this call
         must not compute it. If it is not cached yet, all requests in `among` with a run limit are returned.

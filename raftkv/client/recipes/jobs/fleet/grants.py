@@ -66,7 +66,7 @@ async def share_lease(kv: ClientOperations, lease_id: int, ttl: float) -> LeaseH
 async def begin_using(kv: ClientOperations, grant: GrantRecord) -> str | None:
     """Restart the pool's `max_run`, because a grant can wait long for a machine.
 
-    Returns the tenant of the grant, or None if the grant has ended.
+    Returns the tenant of the grant, or None if the grant no longer exists.
     """
     name = request_id(grant.lease)
     entry = await kv.get_kv(grant_key(name))
@@ -125,7 +125,7 @@ class Request:
     reason: str = ""
     """Why the request waits, once that is known."""
     is_over: bool = False
-    """Whether the request was refused, has ended, or is no longer needed."""
+    """Whether the request was refused, is lost, or is no longer needed."""
 
     @property
     def grant(self) -> GrantRecord:
@@ -274,7 +274,7 @@ class Requests:
         await self._withdraw([request for request in self._requests.values() if request.is_over])
 
     async def close(self) -> None:
-        """Stop renewing the requests. They stay for the next placer until their leases end."""
+        """Stop renewing the requests. They stay for the next placer until their leases expire."""
         tasks = [request.task for request in self._requests.values() if request.task is not None]
         for request in list(self._requests.values()):
             self._forget(request)
@@ -315,7 +315,7 @@ class Requests:
         request.task = asyncio.create_task(self._hold(request, kind, pool))
 
     async def _hold(self, request: Request, kind: Kind, pool: PoolInfo) -> None:
-        """Wait for the grant, and keep it until the pool ends it or this task is cancelled."""
+        """Wait for the grant, and keep it until the pool revokes it or this task is cancelled."""
         kv, name, what = self._kv, request_id(request.lease), f"a grant of {pool.name!r}"
         lease = grant = explaining = None
         try:
@@ -341,7 +341,7 @@ class Requests:
             self._changed.set()
             await grant.preempted.wait()
             request.is_over = True
-        except (NotAcquired, LockLost, LeaseNotFound):  # ended by the pool's `max_wait`, an operator or an outage
+        except (NotAcquired, LockLost, LeaseNotFound):  # dropped by the pool's `max_wait`, an operator or an outage
             request.is_over = True
         except RaftKVError as error:
             self.refuse(request, error.message)
@@ -355,7 +355,7 @@ class Requests:
                 await lease.end()
 
     async def _end_probe(self, request: Request, kind: Kind, what: str) -> None:
-        """Read the tenant of a request that was made to learn it, and end the request.
+        """Read the tenant of a request that was made to learn it, and withdraw the request.
 
         Its job has not competed as a job of that tenant. With the grant, it would overtake all jobs that wait for room.
         """
@@ -363,7 +363,7 @@ class Requests:
             found = await self._repeated(what, partial(self._pool.explain, request_id(request.lease)))
             try:
                 await self._repeated(what, partial(revoke, self._kv, request.lease))
-            finally:  # the placer cancels this task if it sees the end of the request first
+            finally:  # the placer cancels this task if it sees the deletion of the request first
                 valid_s = min(4 * self._choice_for(kind).valid_s, TENANT_S_MAX) or TENANT_S
                 self._chosen[kind.tenant, kind.submitter] = _Choice(found.tenant, monotonic(), valid_s)
         request.is_over = True
@@ -380,7 +380,7 @@ class Requests:
     async def _explain(self, request: Request, kind: Kind) -> None:
         """Read which tenant the pool has chosen, and why the request waits, until it is granted."""
         while True:
-            with suppress(RaftKVError):  # `_hold` notices if the request has ended
+            with suppress(RaftKVError):  # `_hold` notices if the request is gone
                 found = await self._pool.explain(request_id(request.lease))
                 if self._choice_for(kind).tenant != found.tenant:
                     self._changed.set()

@@ -1,6 +1,6 @@
 """Keeps room for a moment after the offer of a job has left its machine.
 
-After a job has ended, placers and machines need a few rounds to learn of each other's changes. Meanwhile another
+After a job has finished, placers and machines need a few rounds to learn of each other's changes. Meanwhile another
 machine can look better than it is. Without this delay, a later job would take the room that a large job has waited
 hours for, just before its offer comes back.
 """

@@ -68,7 +68,7 @@ async def fetch_piece(
         deadline, pause_s, is_present = Deadline(ANSWER_S + hold_s), POLL_S_MIN, False
         while (answer := await kv.get_kv(keys.answer(lease))) is None:
             # Most answers come before this check, which reads the records of all machines. A worker that stops has no
-            # record, but still sends what its jobs print until they end.
+            # record, but still sends what its jobs print until they exit.
             if pause_s == POLL_S_MAX and not (is_present or waits):
                 is_present = any(one.machine == machine for one in (await read_machines(kv, prefix)).values())
                 if not is_present:

@@ -1,4 +1,4 @@
-"""Helpers for the loops of a machine, which keep running through errors and end together."""
+"""Helpers for the loops of a machine, which keep running through errors and stop together."""
 
 import asyncio
 from contextlib import asynccontextmanager, suppress
@@ -51,9 +51,9 @@ async def noting_full(kv: ClientOperations, keys: FleetKeys, presence: int) -> A
 
 
 async def side_by_side(*coroutines: Coroutine[Any, Any, object]) -> None:
-    """Run the coroutines until the first one ends, then cancel the others and wait for them.
+    """Run the coroutines until the first one finishes, then cancel the others and wait for them.
 
-    Raises the error of the coroutine that ended first.
+    Raises the error of the coroutine that finished first.
     """
     tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
     try:

@@ -380,7 +380,7 @@ class Machine:
         records = self._records(offers)
         if puts := self._puts(presence, records):
             self._published = {}  # the stored records are unknown until the answer arrives
-            # This write may use the reserve of a full cluster, where the record changes only when a job has ended.
+            # This write may use the reserve of a full cluster, where the record changes only when a job has finished.
             await reserve.commit(self._kv, self._kv.txn().then(*puts), ends_work=True)
             self._published = records
 

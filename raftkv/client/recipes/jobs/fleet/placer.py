@@ -1,7 +1,7 @@
 """The placer of a queue. After each change it makes a plan, and updates the stored offers to match that plan.
 
 Each machine of the queue is a candidate. The machine that holds the key `placer` is elected until its presence lease
-ends. All offers are attached to that lease, so the next placer begins without any offers.
+expires or is revoked. All offers are attached to that lease, so the next placer begins without any.
 """
 
 import asyncio
@@ -124,7 +124,7 @@ class _Placer:
             self._changed.clear()
             if mirror.revision >= self._written:  # otherwise the mirror lacks the placer's own latest offers
                 await keep_trying(self._kv, "place jobs", self._place, unless=LockLost)
-            # Without a change, only the time can alter the plan: a job becomes late, or a grant or refusal ends.
+            # Without a change, only the time can alter the plan: a job becomes late, or a grant or refusal expires.
             if mirror.is_complete or mirror.revision < self._written:
                 await wait_for_event(self._changed, UPKEEP_S if mirror.by_kind else None)
 

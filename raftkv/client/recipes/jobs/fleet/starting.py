@@ -1,4 +1,4 @@
-"""How a machine claims an offered job, and what it releases at the end.
+"""How a machine claims an offered job, and what it releases afterwards.
 
 The claim is that of any worker (worker/starting.py), with the further conditions that the offer and the grant still
 exist. If a job needs several machines, each machine adds its claim, and the last one starts the job.
@@ -41,7 +41,7 @@ from raftkv.wire.pools import grant_key
 
 
 class Interruption(NamedTuple):
-    """Why the work on a job has to end."""
+    """Why the work on a job has to stop."""
 
     reason: str
     is_lost: bool
@@ -63,19 +63,19 @@ class Started:
     port: int
     """A port that was free on the machine of rank 0."""
     leases: Sequence[int]
-    """The leases that a restarted worker revokes once the job's processes have ended. That frees the job at once."""
+    """The leases that a restarted worker revokes once the job's processes have exited. That frees the job at once."""
     grant: AsyncGrant | None
 
     def validities(self) -> list[tuple[float, float]]:
         """For the lease of the claim and that of the grant: how many seconds it is certain to live, and its TTL.
 
-        Unlike `claim.valid_for`, these times do not drop to 0 at a cancel, after which the work may take time to end.
+        Unlike `claim.valid_for`, these times do not drop to 0 at a cancel, after which the work may take time to stop.
         """
         holds = [self.claim] if self.grant is None else [self.claim, self.grant]
         return [(hold._lease.valid_for, hold._lease.kept.ttl) for hold in holds]
 
     async def announce_stop(self) -> None:
-        """Call this before a stopped worker ends the work. A failure on another machine then does not count."""
+        """Call this before a stopped worker interrupts the work. A failure on another machine then does not count."""
         await self.claim._announce_stop()
 
     async def interrupted(self) -> Interruption:
@@ -114,7 +114,7 @@ class Start:
         self._grant_lease: LeaseHandle | None = None
         self._grant: AsyncGrant | None = None
         self._is_handed_over = False
-        """Whether an AsyncJobClaim has taken over the duty to report the end of the claim."""
+        """Whether an AsyncJobClaim has taken over the duty to report the claim's outcome."""
 
     async def claim(self, entry: KeyValue, also: Sequence[Operation], ttl: float) -> None:
         """Try to claim the job that `entry` offers.
@@ -171,7 +171,7 @@ class Start:
             self.has_joined = waiting is not None and not await self._starter.leave(waiting, key)
 
     async def started(self, presence: int) -> Started:
-        """Collect all that the work needs to know, once `job` is set. The caller must report the end of the claim."""
+        """Collect all that the work needs to know, once `job` is set. The caller must report the claim's outcome."""
         assert self.job is not None, "it has started"
         ranks = await self._read_ranks() if self._is_shared else [self._rank]
         leases = [self.job.lease.id, presence]
@@ -187,7 +187,7 @@ class Start:
     async def _read_ranks(self) -> list[Rank]:
         job_id, keys = self.offer.job_id, self._keys
         claims = await self._joiner.claims_at(job_id, self._started_at)
-        try:  # read at the revision of the start, because another machine may have ended its part since
+        try:  # read at the revision of the start, because another machine may have finished its part since
             found = await self._kv.range(prefix=keys.ranks_of(job_id), revision=self._started_at)
         except Compacted:
             found = await self._kv.range(prefix=keys.ranks_of(job_id))
@@ -218,7 +218,7 @@ class Start:
                     await grant_lease.end()
 
     async def _release(self) -> None:
-        """Delete the rank, and revoke the grant if this attempt has used it and its other machines have ended."""
+        """Delete the rank, and revoke the grant if this attempt has used it and its other machines have finished."""
         grant, keys, job_id = self.offer.grant, self._keys, self.offer.job_id
         operations: list[Operation] = []
         if grant is not None:

@@ -8,7 +8,7 @@ compete for room in the order in which the pool would grant them:
    without a pool.
 2. The jobs of one tenant and class that compete for the same resources form a *line*. The first job of each line
    always gets a reservation.
-3. A job can *keep its precedence*: it then comes before all shares of its class. Otherwise the jobs whose end it waits
+3. A job can *keep its precedence*: it then comes before all shares of its class. Otherwise the jobs that it waits
    for would lower the shares of their tenants, who would take the room back. Such jobs go by when they began to
    keep it.
    - A job keeps its precedence if it has a grant, or has its room and waits for a grant.
@@ -351,7 +351,7 @@ class PoolOrder(JobOrder):
         if not self._pool.settings.get("share"):
             return True  # the lines alternate, as their requests would by age
         if not self._granted[self._tenant_of(kind)]:
-            return True  # otherwise it could lose every tie with the tenants whose only job has just ended
+            return True  # otherwise it could lose every tie with the tenants whose only job has just finished
         counted = {name: amount for name, amount in placement.offer.amounts.items() if name in demand}
         if all(idle.get(name, 0) >= amount for idle in placement.idle for name, amount in counted.items()):
             return True
