@@ -233,7 +233,10 @@ VERB = Verb(
     options=(
         Option("--data-dir", "data directory of the remaining member; required", "DIR", is_required=True),
         Option("--without-users", "leave out users and roles, and disable authentication: when no root can log in"),
-        Option("--without-log", "use only what the store has: when the log is missing or cannot be read"),
+        Option(
+            "--without-log",
+            "if the log is missing or unreadable, use only the store, which lacks about the last second of writes",
+        ),
         Option("--force", "go on although a running member has a newer log; the writes that only it has are lost"),
         Option("--yes", "do not ask for confirmation"),
         *(option for option in GLOBAL_OPTIONS if option.name in TLS_OPTIONS),

@@ -80,7 +80,13 @@ ACTIONS = {
         add,
         "create a user",
         (NAME._replace(help="name of the user, or NAME:PASSWORD"),),
-        (*PASSWORD, Option("--no-password", "a user without a password, who logs in with a client certificate")),
+        (
+            *PASSWORD,
+            Option(
+                "--no-password",
+                "a user without a password, who logs in with a client certificate and cannot get a password later",
+            ),
+        ),
         PROMPT,
         examples=(("raftkv user add ann", "prompts for the password"),),
     ),
