@@ -44,7 +44,7 @@ ACTIONS = {
     ),
     "disable": Action(
         disable,
-        "accept requests without a login, and end all logins",
+        "accept requests without a login, and revoke all logins",
         examples=(("raftkv --user root auth disable", "prompts for the password of root"),),
     ),
     "status": Action(

@@ -237,7 +237,7 @@ VERB = Verb(
             "--without-log",
             "if the log is missing or unreadable, use only the store, which lacks about the last second of writes",
         ),
-        Option("--force", "go on although a running member has a newer log; the writes that only it has are lost"),
+        Option("--force", "continue although a running member has a newer log; the writes that only it has are lost"),
         Option("--yes", "do not ask for confirmation"),
         *(option for option in GLOBAL_OPTIONS if option.name in TLS_OPTIONS),
     ),
