@@ -5,7 +5,7 @@
 #   docker build -t raftkv:local \
 #     --build-arg BASE_IMAGE=my-base --build-arg WHEELS=dist/wheels .   needs none, see docs/deployment.md
 #
-# The base brings python3 (3.11 or newer) with venv; both stages use the same one, because the environment's interpreter
+# The base provides python3 (3.11 or newer) with venv; both stages use the same one, because the environment's interpreter
 # is a link into it. 3.11 is the version that the tests run on.
 ARG BASE_IMAGE=python:3.11-slim-bookworm
 
@@ -23,7 +23,7 @@ RUN if [ -z "${WHEELS}" ] && [ "${COMPILE}" = 1 ]; then \
     fi
 WORKDIR /build
 COPY . .
-# pip goes out of the environment again: a member installs nothing. Links in /opt/raftkv/bin point to the base's python3.
+# pip is removed from the environment: a member installs nothing. Links in /opt/raftkv/bin point to the base's python3.
 RUN python3 -m venv /opt/raftkv \
  && if [ -z "${WHEELS}" ]; then \
       RAFTKV_COMPILE="${COMPILE}" /opt/raftkv/bin/pip wheel --no-cache-dir --constraint constraints.txt --wheel-dir /wheels '.[server,table]'; \
@@ -35,7 +35,7 @@ FROM ${BASE_IMAGE}
 LABEL org.opencontainers.image.title="raftkv" \
       org.opencontainers.image.description="A Raft consensus key-value store" \
       org.opencontainers.image.licenses="Apache-2.0"
-# The directory exists with its owner before VOLUME, so that a named volume is born with that owner.
+# The directory exists with its owner before VOLUME, so that a named volume is created with that owner.
 RUN groupadd --gid 10001 raftkv \
  && useradd --uid 10001 --gid 10001 --no-create-home --home-dir /var/lib/raftkv --shell /usr/sbin/nologin raftkv \
  && install -d -o 10001 -g 10001 -m 0700 /var/lib/raftkv
@@ -53,7 +53,7 @@ EXPOSE 2379 2380
 # A start replays the log and may take a while with much data; only after start-period do failures count.
 HEALTHCHECK --interval=5s --timeout=3s --start-period=60s --retries=3 \
   CMD ["raftkv", "health", "--endpoints", "127.0.0.1:2379", "--timeout", "2"]
-# No init process: the daemon handles SIGTERM as PID 1 and starts no children. Blocked, the signal waits until the
+# No init process: the daemon handles SIGTERM as PID 1 and starts no children. The signal is blocked until the
 # interpreter has started; otherwise process 1 would lose it.
 ENTRYPOINT ["env", "--block-signal=TERM", "raftkv"]
 CMD ["serve"]

@@ -22,7 +22,7 @@
 x-member: &member
   image: ${RAFTKV_IMAGE:-raftkv:local}
   restart: unless-stopped
-  # SIGTERM hands leadership over and syncs; that takes up to 5 s, SIGKILL comes after this.
+  # SIGTERM transfers leadership and syncs; that takes up to 5 s, SIGKILL comes after this.
   stop_grace_period: 15s
   healthcheck:
     test: ["CMD", "raftkv", "health", "--endpoints", "127.0.0.1:2379", "--timeout", "2"]
@@ -47,7 +47,7 @@ x-settings: &settings
   RAFTKV_DATA_DIR: /var/lib/raftkv
   RAFTKV_LISTEN: 0.0.0.0:2379
   RAFTKV_LISTEN_PEER: 0.0.0.0:2380
-  # Both count only while a data directory is empty: these members found the cluster once all of them run and are empty,
+  # Both apply only while a data directory is empty: these members bootstrap the cluster once all of them run and are empty,
   # unless it answers at an address in RAFTKV_JOIN. So a member that has lost its volume joins again, after `member remove`.
   RAFTKV_INITIAL_CLUSTER: n1=n1:2380,n2=n2:2380,n3=n3:2380
   RAFTKV_JOIN: n1:2379,n2:2379,n3:2379

@@ -15,7 +15,7 @@ groups:
           description: "Start the members that are down, and look with `raftkv doctor` at what keeps the others from an election."
 
       - alert: RaftkvClusterGone
-        # Pods that do not run are no targets, so nothing else would fire. It ends an hour after the last sample.
+        # Pods that do not run are no targets, so nothing else would fire. It resolves an hour after the last sample.
         expr: |
           count without (instance, pod) (up{job=~"etcd|.*raftkv.*"} offset 1h)
             unless count without (instance, pod) (up{job=~"etcd|.*raftkv.*"})

@@ -1,7 +1,7 @@
 """Runs the clients: all workloads in one event loop on a thread of its own, which is in the clients' network namespace.
 
-The main thread belongs to the nemesis, because servers end with the thread that started them. An exception in a
-workload (a bug of the harness) ends the run with its traceback.
+The main thread belongs to the nemesis, because servers are killed when the thread that started them exits. An exception
+in a workload (a bug of the harness) aborts the run with its traceback.
 """
 
 import asyncio
@@ -50,7 +50,7 @@ class ClientRunner:
         self._thread.start()
 
     def stop(self) -> None:
-        """After healing: ends the loops and does the final reads. Raises the exception of a failed workload."""
+        """After healing: stops the loops and does the final reads. Raises the exception of a failed workload."""
         self.context.stopping = True
         self._thread.join(STOP_S)
         if self._failure is not None:

@@ -1,7 +1,7 @@
 """Repeats the run with another engine, to compare the figures under each kind of fault.
 
 It runs in a process of its own, because grpcio keeps threads, and with them a network namespace, until its process
-ends. Seed and load are the same, so faults are drawn in the same order, but each engine has its own leaders. `--engine
+exits. Seed and load are the same, so faults are drawn in the same order, but each engine has its own leaders. `--engine
 grpc --beside etcd` compares the servers through the same clients.
 """
 

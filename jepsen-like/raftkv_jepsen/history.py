@@ -89,7 +89,7 @@ class HistoryWriter:
         )
 
     def complete(self, operation: Operation, at_ns: int) -> None:
-        """The operation has ended. An open operation has a time in the file, but stays open for the checkers."""
+        """The operation has completed. An open operation has a time in the file, but stays open for the checkers."""
         event = {"id": self._ids.pop(id(operation)), "type": operation.outcome, "time_ns": at_ns}
         if operation.outcome == OK:
             event["value"] = operation.result

@@ -67,7 +67,7 @@ class Recorder:
         self.history.complete(operation, ended_ns)
 
     def note(self, operation: Operation, at_ns: int) -> None:
-        """Records the end of an operation."""
+        """Records the completion of an operation."""
         self.history.complete(operation, at_ns)
         self.counts[operation.outcome] += 1
         if operation.outcome == OK and operation.function not in WRITES_NOTHING:

@@ -47,7 +47,7 @@ class Result:
     beside: dict[str, Figures] = field(default_factory=dict)
     """Figures of the same run with other engines."""
     ended_ns: int = 0
-    """When the faults ended."""
+    """When the faults stopped."""
 
     @property
     def is_whole(self) -> bool:

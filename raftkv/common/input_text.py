@@ -18,7 +18,7 @@ _SAVE: Final = "save it as UTF-8"
 
 
 def decode_text(data: bytes) -> str:
-    """The text of a file: UTF-8, or UTF-16 with a byte-order mark. Without the mark, and with line ends of Unix.
+    """The text of a file: UTF-8, or UTF-16 with a byte-order mark. Without the mark, and with Unix line endings.
 
     Raises ValueError for other encodings, with the line and the byte.
     """
@@ -40,7 +40,7 @@ def decode_text(data: bytes) -> str:
 
 
 def decode_lines(chunks: Iterator[bytes], characters_max: int) -> Iterator[tuple[int, str]]:
-    """As `decode_text` for a file of any size: its lines with their numbers, without their ends.
+    """As `decode_text` for a file of any size: its lines with their numbers, without line endings.
 
     No chunk is empty, and the first one has the whole byte-order mark. Also raises ValueError for a line that is longer
     than `characters_max`.
@@ -82,7 +82,7 @@ def _check_characters(text: str, line: int, is_utf16: bool) -> None:
 
 
 def clean_value(text: str, *, is_secret: bool = False) -> str:
-    """A setting without what files and shells leave around it: a byte-order mark, line ends and blanks.
+    """A setting without what files and shells leave around it: a byte-order mark, line endings and blanks.
 
     A secret keeps its blanks.
 

@@ -56,7 +56,7 @@ class Limits:
     # RESOURCE_EXHAUSTED.
     http2_streams_max: int = 16_384
     http2_partial_bytes_max: int = 64 * MIB
-    http2_partial_bytes_total_max: int = 256 * MIB  # of all connections; over it, those that stall end
+    http2_partial_bytes_total_max: int = 256 * MIB  # of all connections; over it, stalled ones are closed
     gzip_bytes_per_second_max: int = 32 * MIB  # of decompressed data; all connections together
     http2_streams_total_max: int = 262_144  # all connections together; over it, each gets a share
 
@@ -117,7 +117,7 @@ class Limits:
     session_ttl_ms: int = 600_000
 
     # Leases. Over a count, requests are refused with `too_many_leases` or `too_many_keys`. A shorter TTL is raised to
-    # the minimum. Once a command has deleted `lease_expiry_keys_max` keys, further leases end with the next one.
+    # the minimum. Once a command has deleted `lease_expiry_keys_max` keys, further leases expire with the next one.
     leases_max: int = 100_000
     lease_keys_max: int = 100_000
     lease_ttl_ms_min: int = 2_000
@@ -130,7 +130,7 @@ class Limits:
     pool_requests_max: int = 20_000
 
     # Users and logins. Over a count, new users and roles are refused with `auth_full`, logins with `overloaded`. Over
-    # `tokens_max`, the least recently used token ends.
+    # `tokens_max`, the least recently used token is evicted.
     users_max: int = 10_000
     roles_max: int = 10_000
     role_permissions_max: int = 1_024

@@ -17,6 +17,6 @@ async def shielded(future: "asyncio.Future[T]") -> T:
 
 
 def retrieve_error(future: "asyncio.Future[Any]") -> None:
-    """Mark the error as retrieved: the task that waited for it may have ended, and asyncio would log it."""
+    """Mark the error as retrieved: the task that waited for it may have finished, and asyncio would log it."""
     if not future.cancelled():
         future.exception()

@@ -1,4 +1,4 @@
-"""A queue between threads whose `get` always ends at its timeout.
+"""A queue between threads whose `get` never blocks beyond its timeout.
 
 Before Python 3.13, `queue.SimpleQueue.get` waits forever if its timeout passes at the wrong moment: while the call
 begins, or while a signal handler runs. `queue.Queue` is slower, and an exception from a signal handler can leave its

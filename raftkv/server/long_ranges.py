@@ -72,7 +72,7 @@ def _should_add(wanted: KeptRange, kept: Sequence[KeptRange]) -> bool:
     """Whether this member should index the range: it has no complete index for it yet, and one would fit.
 
     The total size of a member's range indexes is limited, and the new one must not evict another. Otherwise the member
-    would rebuild the evicted index as soon as a peer lists it, without end.
+    would rebuild the evicted index as soon as a peer lists it, forever.
     """
     sizes = [wanted.keys]
     for own in kept:

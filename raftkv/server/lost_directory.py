@@ -1,6 +1,6 @@
 """What a member does when its files were deleted, moved or replaced while it ran (storage/directory_watch.py).
 
-It stops serving, but its process does not end. Its open store may be the last copy of the data, and a supervisor would
+It stops serving, but its process does not exit. Its open store may be the last copy of the data, and a supervisor would
 start it again on an empty directory. So it saves the store as a backup file, and then waits for an operator.
 
 The backup is written to the path of the data directory, the one place known to be writable and large enough. A backup

@@ -47,7 +47,7 @@ if TYPE_CHECKING:  # The import needs protobuf, which may be missing.
 log = logging.getLogger("raftkv")
 
 REQUEST_TIMEOUT_MS: Final = 5_000  # The request timeout is this plus two election timeouts, as in etcd.
-# After this many election timeouts without a leader, streams that require one are ended, as in etcd.
+# After this many election timeouts without a leader, streams that require one are closed, as in etcd.
 LEADER_WAIT_ELECTION_TIMEOUTS: Final = 3
 
 
@@ -129,7 +129,7 @@ class Server:
         member.peers.announce_stop()
         member.raft.begin_shutdown()
         await self.client_port.begin_shutdown()
-        # End the calls that wait for an event now, so that etcd clients move to other members while there is still
+        # Fail the calls that wait for an event now, so that etcd clients move to other members while there is still
         # a leader. Otherwise they would wait twice: for this shutdown, and then for the new leader.
         self.api.end_waits()
         await self.client_port.finish_calls()

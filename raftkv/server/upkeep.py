@@ -1,7 +1,7 @@
 """The leader handles the failed workers, time limits and delays of job queues, because all workers may be busy.
 
 A worker's claim on a job is a key on a lease. So are time limits and delays (client/recipes/jobs/storage/keys.py). When
-the lease ends by the leader's clock, the deleted ("lost") key shows what to check, so nothing is polled. Workers run
+the lease expires by the leader's clock, the deleted ("lost") key shows what to check, so nothing is polled. Workers run
 the same checks (client/recipes/jobs/upkeep/settling.py). A scan of a whole queue runs in steps between other work.
 
 Other programs may use keys that look like a queue's, and this code bypasses permissions. So it changes only keys that
@@ -129,7 +129,7 @@ class LostKeys:
 
 
 class JobUpkeep:
-    """Checks the affected jobs when a lease ends and its keys are deleted ("lost"). Only the leader runs the checks.
+    """Checks the affected jobs when keys are deleted with their lease ("lost"). Only the leader runs the checks.
 
     Followers remember lost keys for a while, because the leader may fail before it has handled them. A new leader also
     scans, once, each queue that has keys on leases. This finds work that an older version has left unhandled.
@@ -314,7 +314,7 @@ class JobUpkeep:
             self._due[prefix] = self._now() + wait_s
 
     async def _look_in(self, prefix: bytes, name: bytes, key: bytes) -> None:
-        """Check job or item `name` in the queue at `prefix`. Its key `key` was deleted when a lease ended."""
+        """Check job or item `name` in the queue at `prefix`. Its key `key` was deleted with its lease."""
         has_key, job, item = self._api.view.has_key, prefix + b"j/" + name, prefix + b"i" + key[len(prefix) + 1 :]
         is_of_job = key == job or await has_key(job)
         is_of_item = key.startswith(prefix + b"c/") and await has_key(item)

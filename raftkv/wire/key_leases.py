@@ -18,7 +18,7 @@ def key_lease_id(key: bytes, random: bytes) -> int:
 
 
 def has_key_lease_tag(lease_id: int) -> bool:
-    """Whether the id can be that of a key lease. This is too little evidence to end the lease."""
+    """Whether the id can be that of a key lease. This is too little evidence to revoke the lease."""
     return lease_id >> 48 == _TAG
 
 

@@ -38,7 +38,7 @@ MOVE_LEADER: Final = 100  # The answer is {leader: MemberHint}.
 FORWARD: Final = 101  # The answer is the leader's to the inner command.
 PING: Final = 102  # The answer is empty.
 CHANGE_MEMBERS: Final = 103  # The answer is {members, ids: {name: id}, cluster_id}.
-WATCH_CREATE: Final = 110  # WatchStarted answers it, then any number of WatchEvents. A failure ends the watch.
+WATCH_CREATE: Final = 110  # WatchStarted answers it, then any number of WatchEvents. A failure closes the watch.
 # Its argument is the id of a WATCH_CREATE, which gets no further answers. The answer says whether the watch existed.
 WATCH_CANCEL: Final = 111
 # The answer is a revision, once all watches of this connection have received everything up to it.

@@ -105,7 +105,7 @@ spec:
             - {name: RAFTKV_PEERS_DOMAIN, value: raftkv-peers.$(RAFTKV_NAMESPACE).svc}
             - {name: RAFTKV_ADVERTISE, value: "$(RAFTKV_NAME).$(RAFTKV_PEERS_DOMAIN):2379"}
             - {name: RAFTKV_ADVERTISE_PEER, value: "$(RAFTKV_NAME).$(RAFTKV_PEERS_DOMAIN):2380"}
-            # Both count only while a volume is empty: these members found the cluster once all of them run and are empty,
+            # Both apply only while a volume is empty: these members bootstrap the cluster once all of them run and are empty,
             # unless it answers at an address in RAFTKV_JOIN. Further members, and those that have lost their volume, join.
             - name: RAFTKV_INITIAL_CLUSTER
               value: "raftkv-0=raftkv-0.$(RAFTKV_PEERS_DOMAIN):2380,raftkv-1=raftkv-1.$(RAFTKV_PEERS_DOMAIN):2380,raftkv-2=raftkv-2.$(RAFTKV_PEERS_DOMAIN):2380"

@@ -114,7 +114,7 @@ def _check_values(verdict: Verdict, key: str, part: Sequence[Operation]) -> None
         if author.function == PROCLAIM and author.outcome == FAIL:
             verdict.fail(f"{key}: a refused value was observed: {author}", [author, observed])
         term = author.argument[0] if author.function == PROCLAIM else author.result
-        # A candidate whose session ended while it waited joins the queue again. It may have led for a moment without
+        # A candidate whose session was lost while it waited joins the queue again. It may have led for a moment without
         # knowing.
         again = author.function == CAMPAIGN and author.outcome == OK and token < term
         if author.outcome == OK and term != token and not again:

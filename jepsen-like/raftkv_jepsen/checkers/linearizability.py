@@ -10,7 +10,7 @@ the front of any order. Otherwise each subset of concurrent reads would be a con
 
 An open operation (info) may take effect at any time after its beginning, or never. To keep the number of configurations
 small:
-- the search ends when all completed operations are taken;
+- the search stops when all completed operations are taken;
 - open operations are tried last;
 - of several with equal effect the earliest is taken first, because any other order can be rearranged into this one;
 - one that makes no difference to the next operation is dropped, because the order without it is tried too. A search

@@ -18,8 +18,9 @@ ENDED: Final = {ACKNOWLEDGE: "acknowledged", CANCEL: "cancelled"}
 def check_queue(operations: Iterable[Operation]) -> Verdict:
     """Every value is put once. Lost items are reported only if the queue was emptied at the end.
 
-    The result of an acknowledgement names the attempt that has ended the item. Without a result, it has left the item
-    to its other workers. Several workers of one attempt can learn of its end, if they had to repeat their requests.
+    The result of an acknowledgement names the attempt that has finished the item. Without a result, it has left the
+    item to its other workers. Several workers of one attempt can learn that it has finished, if they had to repeat
+    their requests.
     """
     verdict = Verdict("queue")
     puts: dict[str, Operation] = {}

@@ -1,4 +1,4 @@
-"""Rendezvous: all participants of a round see the same complete list of addresses, and a round that has ended is not
+"""Rendezvous: all participants of a round see the same complete list of addresses, and a round that is over is not
 continued.
 """
 

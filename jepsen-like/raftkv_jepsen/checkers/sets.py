@@ -13,7 +13,7 @@ ADD: Final = "add"
 def check_sets(operations: Iterable[Operation]) -> Verdict:
     """Every element is added once.
 
-    An element that one read returned is in every read that began after that one ended.
+    An element that one read returned is in every read that began after that one returned.
     """
     verdict = Verdict("sets")
     reads_count = elements_count = 0

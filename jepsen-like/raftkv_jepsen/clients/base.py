@@ -1,6 +1,6 @@
 """The client interface of the workloads, for raftkv's own library and for etcd's gRPC API.
 
-Keys and values are text, as in the history. Each call is one attempt and ends with an answer or a ClientError.
+Keys and values are text, as in the history. Each call is one attempt and returns an answer or raises a ClientError.
 Workloads that need more than the engine's `features` are skipped.
 """
 

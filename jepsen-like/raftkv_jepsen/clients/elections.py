@@ -38,7 +38,7 @@ class Election(Protocol):
     async def resign(self) -> None: ...
 
     async def abandon(self) -> None:
-        """As if the process had ended: leadership ends with the lease."""
+        """As if the process had crashed: leadership is lost when the lease expires."""
         ...
 
     @property
@@ -122,7 +122,7 @@ class GatewayElection:
         return int(answer["leader"]["rev"])
 
     async def _renew(self) -> None:
-        # A cancellation is not enough to end it: aiohttp takes one that meets a timeout for the timeout's.
+        # A cancellation is not enough to stop it: aiohttp takes one that meets a timeout for the timeout's.
         this_task = asyncio.current_task()
         while self._renewing is this_task:
             await asyncio.sleep(self._ttl_s / 4)

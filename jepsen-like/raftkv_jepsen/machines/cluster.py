@@ -1,6 +1,6 @@
 """A cluster of real server processes.
 
-Its `with` block ends all processes, removes the directories and releases the ports. conftest.py reads the logs for a
+Its `with` block stops all processes, removes the directories and releases the ports. conftest.py reads the logs for a
 failure report before that.
 """
 
@@ -110,11 +110,11 @@ class Cluster:
         return Place(f"127.0.0.1:{self._ports.take()}", f"127.0.0.1:{self._ports.take()}")
 
     def at_close(self, action: Callable[[], None]) -> None:
-        """Runs `action` after the daemons have ended, before their directories are removed."""
+        """Runs `action` after the daemons have exited, before their directories are removed."""
         self._at_close.append(action)
 
     def close(self) -> None:
-        """Ends everything. Can be called twice."""
+        """Stops everything. Can be called twice."""
         for node in self.nodes:
             node.kill()
         while self._at_close:

@@ -24,7 +24,7 @@ NOT_HERE: Final = "not available with compose: "
 
 
 class Container(Process):
-    """The child process is `docker start --attach`: it prints the output of the member and ends with it."""
+    """The child process is `docker start --attach`: it prints the output of the member and exits with it."""
 
     def __init__(self, project: Project, member: str, log_path: Path) -> None:
         self._id = project.container(member)
@@ -39,11 +39,11 @@ class Container(Process):
 
     @property
     def pid(self) -> int:
-        """The process id of the member on the host; 0 when it has ended."""
+        """The process id of the member on the host; 0 when it has exited."""
         return self._member_pid
 
     def send(self, signal_number: int) -> None:
-        """The engine sends it to process 1 of the container. An ended one ignores it."""
+        """The engine sends it to process 1 of the container. A stopped container ignores it."""
         try:
             docker("kill", "--signal", str(int(signal_number)), self._id)
         except subprocess.CalledProcessError as error:
@@ -51,7 +51,7 @@ class Container(Process):
                 raise
 
     def kill(self) -> None:
-        """SIGKILL, and its end."""
+        """Sends SIGKILL, and waits for the exit."""
         if self.exit_code is None:
             super().kill()
 
@@ -102,7 +102,7 @@ class ContainerNetwork(NetworkLinks):
             except OSError as error:
                 if host not in self._namespaces:
                     self.unavailable = f"the engine's processes are not on this machine ({error.strerror})"
-                return  # it has ended already
+                return  # it has exited already
             if host in self._namespaces:
                 os.close(self._namespaces[host])
             self._namespaces[host] = descriptor

@@ -89,7 +89,7 @@ def _run(*words: str) -> None:
 
 
 class SyncFault:
-    """strace attached to a daemon, changing its fdatasync; ended by `close`."""
+    """strace attached to a daemon, changing its fdatasync; stopped by `close`."""
 
     def __init__(self, daemon: Process, injection: str, directory: Path) -> None:
         strace = shutil.which("strace")
@@ -122,7 +122,7 @@ class SyncFault:
 
 
 def _is_traced(daemon: Process, tracer: Process) -> bool:
-    """Whether every thread of `daemon` is traced, or it has ended because of the fault. Raises DiskFaultUnavailable."""
+    """Whether every thread of `daemon` is traced, or it exited because of the fault. Raises DiskFaultUnavailable."""
     if daemon.exit_code is not None:
         return True
     if tracer.exit_code is not None:
@@ -130,5 +130,5 @@ def _is_traced(daemon: Process, tracer: Process) -> bool:
     try:
         states = [path.read_text() for path in Path(f"/proc/{daemon.pid}/task").glob("*/status")]
     except (FileNotFoundError, ProcessLookupError):
-        return False  # a thread ended between the listing and the reading
+        return False  # a thread exited between the listing and the reading
     return all(f"TracerPid:\t{tracer.pid}\n" in state for state in states)

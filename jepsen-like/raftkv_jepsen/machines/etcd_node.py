@@ -33,7 +33,7 @@ def binary() -> str:
 class EtcdNode(Node):
     """etcd's own defaults: fsync on, heartbeat 100 ms, election timeout 1 s."""
 
-    clean_exits: ClassVar[tuple[int, ...]] = (0, -15)  # it ends by the signal that it was sent
+    clean_exits: ClassVar[tuple[int, ...]] = (0, -15)  # it is terminated by the signal that it was sent
 
     _token = ""
 
@@ -58,7 +58,7 @@ class EtcdNode(Node):
         ]
 
     def is_ready(self, timeout_s: float = HTTP_TIMEOUT_S) -> bool:
-        """Raises AssertionError when the daemon has ended instead."""
+        """Raises AssertionError when the daemon has exited instead."""
         code = self.daemon.exit_code
         assert code is None, f"{self.name} ended with exit code {code}:\n{self.daemon.log_text()[-2000:]}"
         status, body = self.http_get("/health", timeout_s)

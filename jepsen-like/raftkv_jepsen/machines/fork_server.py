@@ -55,7 +55,7 @@ class ForkedProcess:
         self.pid = pid
         self.returncode: int | None = None
         self._server = server
-        self._descriptor = _open_pidfd(pid)  # readable once the process has ended
+        self._descriptor = _open_pidfd(pid)  # readable once the process has exited
 
     def poll(self) -> int | None:
         """The exit code; None while it runs."""
@@ -75,13 +75,13 @@ class ForkedProcess:
         return code
 
     def _has_ended(self, timeout_s: float) -> bool:
-        """Waits for the end. Not with `select`, which refuses descriptors from 1024 on."""
+        """Waits for the exit. Not with `select`, which refuses descriptors from 1024 on."""
         poller = select.poll()
         poller.register(self._descriptor, select.POLLIN)
         return bool(poller.poll(timeout_s * 1000))
 
     def send_signal(self, signal_number: int) -> None:
-        """Ignored when the process has ended."""
+        """Ignored when the process has exited."""
         if self.poll() is None:
             os.kill(self.pid, signal_number)  # the id is not used again before `poll` has reaped the process
 
@@ -116,12 +116,12 @@ class ForkServer:
         return ForkedProcess(self, self._answer())
 
     def reap(self, pid: int) -> int:
-        """The exit code of a child that has ended, as Popen gives it."""
+        """The exit code of a child that has exited, as Popen gives it."""
         self._socket.send(json.dumps({"reap": pid}).encode())
         return self._answer()
 
     def close(self) -> None:
-        """Ends the server; children that still run are killed with it."""
+        """Stops the server; children that still run are killed with it."""
         self._socket.close()
         self._process.wait()
 
@@ -136,7 +136,7 @@ def _read_at_start(environment: Mapping[str, str]) -> dict[str, str]:
 
 
 def die_with_parent() -> None:
-    """SIGKILL for this process when its parent ends."""
+    """SIGKILL for this process when its parent exits."""
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
 
 

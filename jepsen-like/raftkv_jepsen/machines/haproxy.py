@@ -100,6 +100,6 @@ class HaproxyNetwork(Network):
         ]
 
     def close(self) -> None:
-        """Ends haproxy and removes the namespaces."""
+        """Stops haproxy and removes the namespaces."""
         self._stack.close()
         super().close()

@@ -55,7 +55,7 @@ class LoopDisk:
         self._filler.free()
 
     def lose_power(self) -> None:
-        """Loses everything that was not synced, and mounts the file system again. Its users must have ended before."""
+        """Loses everything that was not synced, and mounts the file system again. Its users must have exited before."""
         directory = os.open(self.path, os.O_RDONLY)
         try:
             fcntl.ioctl(directory, EXT4_IOC_SHUTDOWN, struct.pack("I", NO_LOG_FLUSH))

@@ -150,7 +150,7 @@ class NativeConnection:
         return answer[1]
 
     def finish(self, *, timeout_s: float = 5.0) -> bytes:
-        """Ends sending, and returns what the member sends before it closes."""
+        """Closes the sending side, and returns what the member sends before it closes."""
         try:
             self.socket.shutdown(socket.SHUT_WR)
         except OSError:

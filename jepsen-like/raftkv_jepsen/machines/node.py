@@ -124,7 +124,7 @@ class Node:
             connection.close()
 
     def is_ready(self, timeout_s: float = HTTP_TIMEOUT_S) -> bool:
-        """Whether /readyz says so. Raises AssertionError when the daemon has ended instead."""
+        """Whether /readyz says so. Raises AssertionError when the daemon has exited instead."""
         code = self.daemon.exit_code
         assert code is None, f"{self.name} ended with exit code {code}:\n{self.daemon.log_text()[-2000:]}"
         return self.http_get("/readyz", timeout_s)[0] == http.client.OK

@@ -2,7 +2,7 @@
 
 A port that the kernel chose (port 0) may be given to the next outgoing connection after the socket is closed. These
 ports are below the ephemeral range, and each is reserved by an abstract Unix socket, which the kernel removes when the
-process ends. macOS has no such sockets, so the UDP port of the same number is the reservation there.
+process exits. macOS has no such sockets, so the UDP port of the same number is the reservation there.
 """
 
 import random

@@ -1,4 +1,4 @@
-"""A child process: its log, its signals, its memory. It always ends with the test.
+"""A child process: its log, its signals, its memory. It never outlives the test.
 
 Children have PR_SET_PDEATHSIG (through setpriv), so none is left when the test process is killed. That signal follows
 the thread that started the child: start processes on the main thread only.
@@ -60,7 +60,7 @@ class Process:
         return self._popen.poll()
 
     def send(self, signal_number: int) -> None:
-        """Sends a signal. Ignored when the process has ended."""
+        """Sends a signal. Ignored when the process has exited."""
         self._popen.send_signal(signal_number)
 
     def wait_exit(self, deadline_s: float = 10.0) -> int:
@@ -71,7 +71,7 @@ class Process:
             raise AssertionError(f"process {self.pid} still runs after {deadline_s:g} s: {self.arguments}") from None
 
     def kill(self) -> None:
-        """SIGKILL and reap; works on a paused process and on one that has ended."""
+        """SIGKILL and reap; works on a paused process and on one that has exited."""
         self.send(signal.SIGKILL)
         self._popen.wait(10)
 
@@ -111,9 +111,9 @@ def run_raftkv(
     standard_input: bytes = b"",
     deadline_s: float = 60.0,
 ) -> subprocess.CompletedProcess[bytes]:
-    """Runs the command line to its end.
+    """Runs the command line until it exits.
 
-    The deadline ends what hangs: two nested commands take 20 s on a busy machine.
+    The deadline only catches a hang: two nested commands take 20 s on a busy machine.
     """
     return subprocess.run(
         [*RAFTKV, *arguments],
@@ -149,7 +149,7 @@ def _start(
         stderr=stderr,
         env=environment,
         cwd=directory,
-        start_new_session=True,  # Ctrl-C goes to the test run, which ends its children itself
+        start_new_session=True,  # Ctrl-C goes to the test run, which stops its children itself
     )
 
 

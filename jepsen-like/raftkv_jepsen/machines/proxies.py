@@ -126,7 +126,7 @@ class ProxyNetwork:
             self._delay_s.clear()
 
     def close(self) -> None:
-        """Ends everything, the thread included."""
+        """Stops everything, the thread included."""
         self._ended.set()
         self._thread.join(10)
         for end in [*self._pipes, *self._targets]:
@@ -224,7 +224,7 @@ def owner_of_port(port: int, peer_port: int, owners: Mapping[int, str]) -> str:
             if any(_target(f"{folder}/{descriptor}") == wanted for descriptor in os.listdir(folder)):
                 return name
         except OSError:
-            continue  # it has ended
+            continue  # it has exited
     return ""
 
 

@@ -54,7 +54,7 @@ class LossyProxy:
                 self._end(pair)
 
     def close(self) -> None:
-        """Ends everything, the thread included."""
+        """Stops everything, the thread included."""
         self._ended.set()
         self._thread.join(10)
         assert not self._thread.is_alive(), "the proxy's thread did not end"

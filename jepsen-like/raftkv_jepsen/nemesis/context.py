@@ -1,7 +1,7 @@
 """The context of the nemesis: the cluster, its network and disks, the seed, and which nodes have a fault.
 
-It runs on the main thread, because child processes end with the thread that started them. Faults at the same time have
-different nodes: each claims a node here, and is postponed when none is free.
+It runs on the main thread, because child processes are killed when the thread that started them exits. Faults at the
+same time have different nodes: each claims a node here, and is postponed when none is free.
 """
 
 import random
@@ -57,7 +57,7 @@ class FaultType(NamedTuple):
 
 @dataclass(slots=True)
 class NemesisContext:
-    """The context of one run. `down` are members that need not run, or that may end by themselves."""
+    """The context of one run. `down` are members that need not run, or that may exit by themselves."""
 
     cluster: Cluster
     network: NetworkLinks | ProxyNetwork
@@ -164,7 +164,7 @@ class NemesisContext:
         self.down.discard(node.name)
 
     def record_crashes(self) -> None:
-        """Records members that ended without a fault, and restarts them."""
+        """Records members that exited without a fault, and restarts them."""
         for node in self.nodes:
             if node.name in self.down or node.process is None or node.running:
                 continue

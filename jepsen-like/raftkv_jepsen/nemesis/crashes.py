@@ -1,6 +1,6 @@
 """Members that crash at one exact step: between a write and its fsync, before a rename, in the middle of a commit.
 
-The node is restarted as a test build (testbuild/) with one crash point. It ends when it reaches this point for the
+The node is restarted as a test build (testbuild/) with one crash point. It crashes when it reaches this point for the
 given time, and is then restarted normally. If it does not reach the point while the fault lasts, the history says
 "missed".
 """

@@ -50,7 +50,7 @@ def slow_sync(context: NemesisContext) -> Injection:
 
 
 def failing_sync(context: NemesisContext) -> Injection:
-    """fdatasync fails: the member must end, and the others go on."""
+    """fdatasync fails: the member must exit, and the others go on."""
     node = context.claim_any()
     context.down.add(node.name)
     fault = _attach(context, node, "error=EIO")

@@ -22,7 +22,7 @@ from raftkv.server.wal.disk import RealDisk, RealFile
 from raftkv.server.wal.wal import Wal
 
 ARM: Final = "RAFTKV_JEPSEN_CRASH"
-"""`POINT:COUNT`: end at the COUNT-th time."""
+"""`POINT:COUNT`: crash at the COUNT-th time."""
 TORN: Final = "log.write.torn"
 
 _STEPS: Final[dict[str, tuple[Any, str, int]]] = {
@@ -60,7 +60,7 @@ POINTS: Final[dict[str, int]] = {
 
 
 def kill_self() -> None:
-    """Ends the process at once, without flushing anything."""
+    """Terminates the process at once, without flushing anything."""
     os.kill(os.getpid(), signal.SIGKILL)
 
 

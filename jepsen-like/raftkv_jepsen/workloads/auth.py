@@ -1,6 +1,6 @@
 """Users and roles change while clients use them through every protocol.
 
-A revoked permission must end at once on all members.
+The revocation of a permission must take effect at once on all members.
 
 A subject is a user, a role and a key. Some clients are administrators. The others log in as that user, with the current
 password or an older one, through the native protocol, the JSON gateway and gRPC, and keep their logins and tokens. A
@@ -30,7 +30,7 @@ An invalid token does not count as a refusal, because members forget tokens when
 CONNECTIONS_KEPT: Final = 3
 WATCH_PROTOCOL: Final = "native"
 REVOCATIONS: Final = (changes.PASSWORD, changes.USER_DELETE, changes.REVOKE, changes.FORBID, changes.ROLE_DELETE)
-"""Changes that end the permission of a watch."""
+"""Changes that revoke the permission of a watch."""
 WRITES_BEFORE: Final = 20
 WRITES_AFTER: Final = 3
 BETWEEN_S: Final = 0.05
@@ -179,7 +179,7 @@ class Auth(Workload):
                     received = Operation(process, RECEIVED_WRITE, key, [WATCH_PROTOCOL, "read", password, value])
                     self.context.recorder.record_observation(received, now_ns, now_ns)
         except ClientError:
-            pass  # the watch was ended, or no member served it
+            pass  # the watch was cancelled, or no member served it
         finally:
             await connection.close()
 

@@ -77,7 +77,7 @@ class Workload:
         raise NotImplementedError
 
     async def finish(self) -> None:
-        """Called after healing, when the loops have ended: final reads."""
+        """Called after healing, when the loops have stopped: final reads."""
 
     async def release(self) -> None:
         """Closes connections and tasks, also when the run was interrupted before `finish`."""

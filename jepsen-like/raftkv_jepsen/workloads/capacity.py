@@ -1,7 +1,7 @@
 """Semaphores, pools and shared locks: the shares that their owners may rely on never add up to more than the capacity.
 
 As with locks, a share counts for as long as the library says that it is certainly held. Waiting clients give up after a
-while, weights differ, and faults or other clients end sessions. Owners count under their guards, each step once.
+while, weights differ, and leases expire in faults or are revoked. Owners count under their guards, each step once.
 """
 
 import random
@@ -21,7 +21,7 @@ from raftkv_jepsen.workloads.base import FREE_S, Workload
 
 TTL_S: Final = 2.0
 REVOKED: Final = 0.1
-"""So many shares end with their lease instead of a release."""
+"""The fraction of shares whose lease is revoked before the release."""
 
 Share: TypeAlias = AsyncSemaphore | AsyncGrant | AsyncLock
 
@@ -52,7 +52,7 @@ class Semaphores(Workload):
         with suppress(RaftKVError):
             if draw.random() < REVOKED and (entry := await client.recipes.get_kv(share.key)):
                 await client.recipes.lease_revoke(entry.lease)
-        with suppress(RaftKVError):  # lost, or unknown: its lease ends by itself
+        with suppress(RaftKVError):  # lost, or unknown: its lease expires by itself
             await share.release()
 
     async def finish(self) -> None:

@@ -1,8 +1,8 @@
 """Elections: candidates campaign, lead, proclaim, resign or stop; observers see every leader in order.
 
 Half of the clients are candidates in one of two elections, through raftkv's recipe or etcd's election service, which
-share one queue of keys. The others observe. After healing all former leaders have resigned or ended. Then a last
-candidate must be elected in each election, and be observed.
+share one queue of keys. The others observe. After healing all former leaders have resigned or lost their leases. Then a
+last candidate must be elected in each election, and be observed.
 """
 
 import asyncio
@@ -67,10 +67,10 @@ class Elections(Workload):
                 await election.resign()
             else:
                 await election.abandon()
-                # It does not know yet that its lease has ended. Its writes must be refused.
+                # It does not know yet that its lease is gone. Its writes must be refused.
                 await self._proclaim(process, election, key, token)
         except ClientError:
-            pass  # lost, or unknown: its lease ends by itself
+            pass  # lost, or unknown: its lease expires by itself
 
     async def _lead(self, process: int, election: Election, key: str, token: int, draw: random.Random) -> None:
         recorder = self.context.recorder
@@ -100,7 +100,7 @@ class Elections(Workload):
     # Observers.
 
     async def _start_observer(self, process: int, client: Client) -> None:
-        # A separate task, because it continues after the candidates have ended.
+        # A separate task, because it continues after the candidates have stopped.
         self._observers.append(asyncio.create_task(self._run_observer(process, client)))
 
     async def _run_observer(self, process: int, client: Client) -> None:
@@ -145,7 +145,7 @@ class Elections(Workload):
             try:
                 await election.resign()
             except ClientError:
-                pass  # its lease ends by itself
+                pass  # its lease expires by itself
         for task in self._observers:
             if task.done():
                 self.context.problems.append("elections: an observer of the harness ended too early")

@@ -51,7 +51,7 @@ class Locks(Workload):
             try:
                 await lock.release()
             except ClientError:
-                pass  # lost, or unknown: its lease ends by itself
+                pass  # lost, or unknown: its lease expires by itself
 
     async def _write_on(self, process: int, lock: Lock, key: str, token: int, draw: random.Random) -> None:
         """Writes its token for as long as it is allowed; half of the time its lease is revoked meanwhile."""

@@ -158,7 +158,7 @@ class Queues(Workload):
             await self._walk_away(process)
 
     async def _walk_away(self, process: int) -> None:
-        """Abandons the item as a failed worker would, but faster: its session ends, and the item is given to another
+        """Abandons the item as a failed worker would, but faster: its session is closed, and the item goes to another
         worker.
         """
         queue = self._queues.pop(process)

@@ -3,8 +3,9 @@
 A round is one job. `add` gives every worker a number, `set` and `multi_get` exchange addresses, and a barrier waits for
 all. A worker that gives up leaves its round, and the next round begins.
 
-A round ends with its lease, and may then begin again under the same name. The history is split by these incarnations:
-in each, numbers are given once and all workers see all addresses, and no worker continues in one that is over.
+A round is over when its lease is gone, and may then begin again under the same name. The history is split by these
+incarnations: in each, numbers are given once and all workers see all addresses, and no worker continues in one that is
+over.
 """
 
 import random
@@ -47,7 +48,7 @@ class Rendezvous(Workload):
                 await store.__aenter__()
                 await self._take_part(process, store, f"ranks/{number}.{store.token}")
         finally:
-            with suppress(RaftKVError):  # its lease ends by itself
+            with suppress(RaftKVError):  # its lease expires by itself
                 await store.close()
 
     async def _take_part(self, process: int, store: AsyncStore, key: str) -> None:

@@ -64,7 +64,7 @@ class Watch(Workload):
     # The watchers.
 
     async def _start_watcher(self, process: int) -> None:
-        # A separate task, because it continues after the writers have ended.
+        # A separate task, because it continues after the writers have stopped.
         self._watching.append(asyncio.create_task(self._run_watcher(process)))
 
     async def _run_watcher(self, process: int) -> None:

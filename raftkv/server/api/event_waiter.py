@@ -21,7 +21,7 @@ BATCHES_MAX: Final = 64
 
 
 class WatchInterrupted(Exception):
-    """A watch has ended. To continue, read the keys again and start another watch."""
+    """A watch was cancelled. To continue, read the keys again and start another watch."""
 
     def __init__(self, error: RaftKVError) -> None:
         super().__init__(error.message)

@@ -42,7 +42,7 @@ class LocalApi:
         self.usage = usage
         self.request_timeout_ms = request_timeout_ms
         self.is_stopping = False
-        # Each call that waits for an event registers a function here. `end_waits` calls it to end the wait.
+        # Each call that waits for an event registers a function here. `end_waits` calls it to abort the wait.
         self.on_stop: set[Callable[[RaftKVError], None]] = set()
         self.service.move_leader = self.move_leader
 
@@ -106,7 +106,7 @@ class LocalApi:
         return min(client_timeout_ms or self.request_timeout_ms, self.request_timeout_ms)
 
     def end_waits(self) -> None:
-        """End all calls that wait for a watch event, with the error ShuttingDown.
+        """Fail all calls that wait for a watch event, with the error ShuttingDown.
 
         Call it early in a shutdown, while the clean-up writes of those calls can still reach the leader.
         """

@@ -340,13 +340,13 @@ _OWN: Final = (
         read_addresses,
         (),
         "client addresses of members of the cluster to join; with initial_cluster: to join if the cluster exists "
-        "already, and a new one is founded only when all its members have answered that they are empty",
+        "already, and a new one is bootstrapped only when all its members have answered that they are empty",
     ),
     Setting(
         "found_without",
         read_names,
         (),
-        "members of initial_cluster whose answer is not awaited before a new cluster is founded; "
+        "members of initial_cluster whose answer is not awaited before a new cluster is bootstrapped; "
         "only for a first start at which they cannot run",
     ),
     Setting(

@@ -26,7 +26,7 @@ class CeleryPrefixes:
         self._task: asyncio.Task[None] | None = None
 
     async def get(self) -> Sequence[bytes] | None:
-        """All prefixes, regardless of permissions; None until the first search has ended."""
+        """All prefixes, regardless of permissions; None until the first search has finished."""
         loop = asyncio.get_running_loop()
         if self._task is None or (self._task.done() and loop.time() >= self._next_search):
             self._task = loop.create_task(self._search())

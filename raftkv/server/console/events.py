@@ -231,7 +231,7 @@ class _PrefixChanges:
         """Do nothing, because progress is never requested."""
 
     def on_canceled(self, tag: int, error: RaftKVError) -> None:
-        """Handle a watch that has ended, because this member has no leader or the permission was revoked."""
+        """Handle a watch that was cancelled, because this member has no leader or the permission was revoked."""
         self._watchers.pop(tag, None)
         self._is_lost = True
         self.has_ended |= isinstance(error, PermissionDenied | AuthOldRevision | UserEmpty)

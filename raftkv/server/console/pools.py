@@ -116,7 +116,7 @@ async def _add_explanations(pool: AsyncPool, waiting: list[PoolRequest]) -> None
         firsts.setdefault(request.tenant, request)
     others = [request for request in waiting if request is not firsts[request.tenant]]
     for request in [*firsts.values(), *others][:EXPLAINED_MAX]:
-        with suppress(PoolRequestNotFound):  # The request has ended since it was listed.
+        with suppress(PoolRequestNotFound):  # The request has been removed since it was listed.
             explained = await pool.explain(request.id)
             request.details["latest_start"] = explained.details.get("latest_start", {})
             if request is firsts[request.tenant]:

@@ -63,7 +63,7 @@ class BrowserSession:
         return at_address(found, self._address)
 
     def has_ended(self) -> bool:
-        """Whether the login by which `caller` identified the user has ended since."""
+        """Whether the login by which `caller` identified the user has become invalid since."""
         try:
             self._api.authenticator.caller(self._cookie if self._is_by_cookie else None)
         except InvalidAuthToken:
@@ -129,7 +129,7 @@ class BrowserSession:
         return await self.describe({}) | {"user": user}
 
     async def log_out(self, body: Json) -> Json:
-        """End the login in this browser and on all members. `problem` says if the other members were not reached."""
+        """Log out in this browser and on all members. `problem` says if the other members were not reached."""
         problem = None
         if self._has_login:
             try:

@@ -1,11 +1,11 @@
-"""Decides whether a member without data may found (bootstrap) a cluster. Sans-IO.
+"""Decides whether a member without data may bootstrap a cluster. Sans-IO.
 
 An empty data directory does not prove that the cluster is new: disks get lost, and volumes are not mounted. A majority
 of such members could elect a leader and serve an empty store while the member with the data is down. So with `join`
-set, a founding member neither votes nor campaigns until all members of `initial_cluster` have answered that they are
+set, an initial member neither votes nor campaigns until all members of `initial_cluster` have answered that they are
 empty.
 
-The answers come from the handshakes of the peer connections. Handshakes reach every founding member regardless of
+The answers come from the handshakes of the peer connections. Handshakes reach every initial member regardless of
 `join`, need no login, and are the same in all releases. Nothing is saved: after a restart the member asks again.
 """
 
@@ -90,7 +90,7 @@ class FoundingWait:
         self._without = without
         self._links = links
         self._now = now
-        self._cluster_ids: dict[NodeId, int] = {}  # The cluster id in the last Hello of each founding member.
+        self._cluster_ids: dict[NodeId, int] = {}  # The cluster id in the last Hello of each initial member.
         self._witness = ""
         self._leader = NO_NODE
         self._log_at = now() + QUIET_SECONDS

@@ -1,8 +1,8 @@
-"""How a member without data becomes part of a cluster: it founds a new one with others, or joins an existing one.
+"""How a member without data becomes part of a cluster: it bootstraps a new one, or joins an existing one.
 
-The same configuration works for every start. `initial_cluster` lists the founders. `join` lists the addresses to ask
-whether the cluster already exists. If it does, the member asks the leader to add it. Otherwise the member starts as a
-founder, and waits for the other founders (founding.py).
+The same configuration works for every start. `initial_cluster` lists the initial members. `join` lists the addresses to
+ask whether the cluster already exists. If it does, the member asks the leader to add it. Otherwise the member starts as
+an initial member, and waits for the others (founding.py).
 
 A member that has lost its data has forgotten its votes and the entries that it acknowledged. Under its old id, it could
 help to elect a leader that lacks acknowledged writes. So each data directory has a random id, its incarnation. Peers
@@ -322,7 +322,7 @@ async def _ask(address: str, config: DaemonConfig, command: Command | None = Non
                 answer = await _answer(reader, unpacker, request_id)
                 if answer[0] != OK and view(Failure, answer).code == Unreachable.code and not is_second_cluster(answer):
                     # The other process is also waiting to join, and its error quotes the last error that it got. Do not
-                    # quote it in turn: two waiting members would nest each other's messages without end.
+                    # quote it in turn: two waiting members would nest each other's messages forever.
                     raise ConnectionRefusedError("the process there runs no member at present")
                 if answer[0] != OK and not (
                     asked[0] == AUTHENTICATE and view(Failure, answer).code == AuthNotEnabled.code

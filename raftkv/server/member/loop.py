@@ -49,7 +49,7 @@ CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 def monotonic_ms() -> int:
-    """Time in ms that never goes back."""
+    """Monotonic time in ms."""
     return time.clock_gettime_ns(CLOCK) // 1_000_000
 
 
@@ -293,7 +293,7 @@ class ReplicaLoop:
         self._stopped = True
         if isinstance(error, MemoryError):
             error = Internal("there is no memory left, and a part of the state may be missing; start the member again")
-        # Clients stay connected until the process ends. The state in memory may be wrong, so reads are refused.
+        # Clients stay connected until the process exits. The state in memory may be wrong, so reads are refused.
         self._storage.refusal = error if isinstance(error, RaftKVError) else Internal("this member stops: see its log")
         # The error text may advise the operator to replace this member. That advice is not logged here, because the
         # member may still repair itself. If the repair fails, main.py prints the advice.

@@ -1,7 +1,7 @@
 """Reconciles log and store after a restart. All its I/O goes through `Wal`, so that the simulator uses the same code.
 
 Usually the store is behind the log, and the missing entries are applied again. The store can be ahead of the log only
-if the process ended after a received snapshot was installed, but before the log recorded it. Then the log continues
+if the process stopped after a received snapshot was installed, but before the log recorded it. Then the log continues
 from the snapshot.
 
 A member whose log is damaged or whose store is lost starts only if it loses nothing, or if another voter can send it
@@ -78,7 +78,7 @@ def open_state(
     try:
         start_index, start_term, entries = recovered.log_start_index, recovered.log_start_term, recovered.entries
         if not lacks_store and not _contains(recovered, store.applied_index, store.applied_term):
-            # The process ended after a snapshot was installed, but before the log recorded it.
+            # The process stopped after a snapshot was installed, but before the log recorded it.
             log.warning("the log ends before the store: continuing from the store's index %d", store.applied_index)
             start_index, start_term, entries = store.applied_index, store.applied_term, []
             wal.write(recovered.hard_state, [], SnapshotMeta(start_index, start_term, configuration))

@@ -133,14 +133,15 @@ class ClientPort:
     async def begin_shutdown(self) -> None:
         """Accept no new connections, so that clients go to other members, and ask gRPC clients to open new calls there.
 
-        Requests on open connections are served. HTTP responses end their connection (server/protocols/http/server.py).
+        Requests on open connections are served. HTTP responses close their connection
+        (server/protocols/http/server.py).
         """
         self._stop_accepting()
         if self._http2_server is not None:
             await self._http2_server.begin_shutdown()
 
     async def finish_calls(self) -> None:
-        """Answer the calls in progress. Then end HTTP connections."""
+        """Answer the calls in progress. Then close HTTP connections."""
         if self._http2_server is not None:
             await self._http2_server.finish_calls()
         await self._http_server.finish_requests(self._has_new_connections)

@@ -55,7 +55,7 @@ def decode_configuration(data: bytes) -> Configuration:
 
 
 def leave_joint(configuration: Configuration) -> Configuration:
-    """The configuration that ends joint consensus: only the new voters keep their vote (4.3)."""
+    """The configuration that leaves joint consensus: only the new voters keep their vote (4.3)."""
     assert configuration.voters_outgoing, "only a joint configuration is left (4.3)"
     return Configuration(configuration.voters, learners=configuration.learners | configuration.learners_next)
 

@@ -237,7 +237,7 @@ def on_peer_connected(state: State) -> None:
 
 
 def on_peer_reset(state: State, peer: NodeId) -> None:
-    """Fast failover: the connection from the leader was reset, so its process has probably ended.
+    """Fast failover: the connection from the leader was reset, so its process has probably exited.
 
     This member forgets its contact with the leader, so it may grant votes. It starts one election per reset. If the
     leader still works, the pre-vote fails, because the other members still have contact with it.

@@ -254,7 +254,7 @@ def _extend_lease(state: "State", progress: Progress, message: HeartbeatResponse
     progress.lease_until_ms = max(progress.lease_until_ms, sent_ms + worth_ms)
     ends = {peer: other.lease_until_ms for peer, other in state.progress.items()}
     # The lease lasts as long as a quorum has promised not to vote for another member. The leader is part of that
-    # quorum, and its own promise is taken to end with the latest promise of any peer. So a leader that is the only
+    # quorum, and its own promise is taken to expire with the latest promise of any peer. So a leader that is the only
     # voter gets a lease only from a learner's promise.
     ends[state.node_id] = max(ends.values())
     reads.lease_until_ms = joint_value(state.configuration, ends)

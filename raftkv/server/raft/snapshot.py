@@ -145,8 +145,8 @@ def _request_chunks(state: "State", progress: Progress, transfer: SnapshotTransf
 def _rewind(state: "State", progress: Progress, transfer: SnapshotTransfer) -> None:
     """Ask the caller to send the unacknowledged chunks again.
 
-    If all are acknowledged, the last chunk is sent again to prompt an answer. Only an answer with `installed` set ends
-    the transfer.
+    If all are acknowledged, the last chunk is sent again to prompt an answer. Only an answer with `installed` set
+    completes the transfer.
     """
     last_chunk_offset = max(0, transfer.snapshot.size_bytes - 1)
     transfer.requested_offset = min(transfer.acked_offset, last_chunk_offset)
@@ -301,7 +301,7 @@ def on_chunk_stored(state: "State", message: InstallSnapshot, next_offset: int) 
 
 
 def on_installed(state: "State", meta: SnapshotMeta, ok: bool) -> None:
-    """Handle the end of a snapshot installation. If `ok`, the snapshot is durable. If not, the transfer starts over."""
+    """Handle the result of a snapshot installation. If `ok`, the snapshot is durable. If not, the transfer restarts."""
     if ok and state.lacks_store:
         _adopt_store(state, meta)
     elif ok:

@@ -52,7 +52,7 @@ class _Nobody:
 
 
 NOBODY: Final = _Nobody()
-"""A placeholder sink that drops answers, for a group of requests that has ended or is still being filled.
+"""A placeholder sink that drops answers, for a group of requests that has finished or is still being filled.
 
 The usual sink is the connection. But the connection refers to the group, and that cycle would keep both in memory.
 """

@@ -89,7 +89,7 @@ class Lessor:
         self._now_ms = now_ms
         self._retry_at_ms: Milliseconds = 0
 
-    # Events: leadership changes, leases are granted or end, or the process was paused.
+    # Events: leadership changes, leases are granted or removed, or the process was paused.
 
     def become_leader(self, term: Term, now_ms: Milliseconds) -> None:
         """Take over all leases in the store. Each expires after its replicated remaining time, counted from `now_ms`.
@@ -111,7 +111,7 @@ class Lessor:
             group.refuse(error)
 
     def on_leases_changed(self, granted_or_ended: Iterable[tuple[int, bool]], now_ms: Milliseconds) -> None:
-        """Update the deadlines for changed leases. Each pair is a lease id and True if granted or False if ended."""
+        """Update the deadlines for changed leases. Each pair is a lease id and True if granted or False if removed."""
         if not self.is_leading:
             return
         for lease_id, granted in granted_or_ended:

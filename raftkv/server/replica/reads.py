@@ -400,7 +400,7 @@ class ReadExecutor:
             if size_bytes >= PORTION_BYTES:
                 break
             try:
-                # Permissions are checked each time a range read resumes, so it ends if they are revoked.
+                # Permissions are checked each time a range read resumes, so it fails if they are revoked.
                 if is_guarded:
                     store.access.check(command, *group.caller)
                 if command[0] in _RANGES:

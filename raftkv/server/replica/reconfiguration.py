@@ -318,7 +318,7 @@ class Reconfiguration:
         if job is not None:
             job.done(failure(error))
 
-    # Events that advance or end the running change.
+    # Events that advance or finish the running change.
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
         """Handle the answers to the proposed member records: fail the change, or propose the new configuration."""
@@ -355,11 +355,11 @@ class Reconfiguration:
             self._fail(self._not_leader_error() if job.transfers_leadership else LeadershipLost())
 
     def tick(self, now_ms: Milliseconds) -> None:
-        """Several times a second: end requests that take too long, and promote learners that have caught up."""
+        """Several times a second: time out requests that take too long, and promote learners that have caught up."""
         raft, job = self._raft, self.job
         if job is not None:
-            # The transfer has failed only if it has ended and this member still leads. After a successful transfer,
-            # this tick may run before `on_leadership_lost` ends the change.
+            # The transfer has failed only if it is over and this member still leads. After a successful transfer,
+            # this tick may run before `on_leadership_lost` finishes the change.
             if job.transfers_leadership and raft.is_leader and not raft.is_transferring:
                 self._fail(
                     MembershipBusy("leadership was not transferred away from the member to be removed or demoted")

@@ -352,8 +352,8 @@ class Replica:
         """Apply committed entries, up to `apply_budget_bytes` per call.
 
         Applying pauses while a snapshot is being installed, or while the store has too much data that is not on disk
-        yet. The main loop is woken when either condition ends. A large entry is applied in parts, one per call, so that
-        heartbeats are sent and received in between.
+        yet. The main loop is woken when either condition clears. A large entry is applied in parts, one per call, so
+        that heartbeats are sent and received in between.
         """
         if self._installing is not None:
             return

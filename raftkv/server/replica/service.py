@@ -71,7 +71,7 @@ class ServiceStats(NamedTuple):
     """Counters since the start of the process; `pending_commands` is the current value."""
 
     pending_commands: int  # writes proposed and not applied yet
-    failed_commands: int  # writes that ended with an error after they were proposed
+    failed_commands: int  # writes that failed after they were proposed
     read_rounds_slow: int  # ReadIndex rounds repeated because no answer came in time
     read_rounds_failed: int  # ReadIndex rounds that could not be confirmed
     leases_renewed: int
@@ -363,7 +363,7 @@ class Service:
         self._proposed_writes.on_latency = listener
 
     def on_disk_checked(self, problem: str, *, takes_entries: bool) -> None:
-        """Refuse linearizable reads and end watches if a disk problem keeps this member from catching up with the log.
+        """Refuse linearizable reads and cancel watches if a disk problem keeps this member from catching up.
 
         `problem` is "full", "stalled", or empty. `takes_entries` says whether the leader's entries can still be stored.
         """
@@ -462,9 +462,9 @@ class Service:
         if raft.leader == NO_NODE and not raft.has_quorum_contact():
             # No majority answers pre-votes, so no read can be confirmed.
             self._pending_reads.fail_unconfirmed(self._redirects.no_quorum())
-            # Watches end only after an election timeout without a leader. Just after a leader fails, a majority may
-            # only seem unreachable, because the first pre-vote is not answered yet. Failing reads early is harmless,
-            # because etcd's Go client retries them. It does not retry a watch.
+            # Watches are cancelled only after an election timeout without a leader. Just after a leader fails, a
+            # majority may only seem unreachable, because the first pre-vote is not answered yet. Failing reads early is
+            # harmless, because etcd's Go client retries them. It does not retry a watch.
             if self.is_leaderless:
                 self.watch_service.end_all(self._redirects.no_quorum())
         if raft.leader != NO_NODE and not self.admission.is_closing and not raft.lacks_store:
@@ -673,7 +673,7 @@ class Service:
     def _clock_ms(self) -> Milliseconds:
         """The replicated time: the cluster's clock, which the leader writes into each entry.
 
-        It advances only while there is a leader. It never goes back, because the store keeps the highest applied value.
+        It advances only while there is a leader. It never decreases, because the store keeps the highest applied value.
         """
         if self._clock_base_ms is None:
             return self._state_machine.store.clock_ms

@@ -3,7 +3,7 @@
 A watch or a wait starts after a read barrier: a linearizable read that shows that this member has applied everything
 that was acknowledged before. The store delivers the events (store/watch/delivery.py).
 
-A member that cannot confirm reads ends all its watches and waits with an error, so that clients continue on another
+A member that cannot confirm reads cancels all its watches and waits with an error, so that clients continue on another
 member. To notice this it repeats the barrier while there are watches, because a member that falls behind would
 otherwise just stay silent.
 """
@@ -23,7 +23,7 @@ from raftkv.wire.identity import ANONYMOUS, MEMBER, Caller
 
 BARRIER = builders.get(b"\0")
 OPENINGS_PER_STEP = 128
-BARRIER_TIMEOUT_MS: Final = 5_000  # If the barrier (a linearizable read) takes longer, this member ends its watches.
+BARRIER_TIMEOUT_MS: Final = 5_000  # If the barrier (a linearizable read) takes longer, this member cancels its watches.
 BARRIER_INTERVAL_MS: Final = 5_000
 
 
@@ -66,7 +66,7 @@ class WatchSink(Protocol):
 
 
 class WatchService:
-    """Starts and ends the watches and the waits (requests that wait for a condition) of one member's clients."""
+    """Starts and cancels the watches and the waits (requests that wait for a condition) of one member's clients."""
 
     def __init__(
         self,
@@ -102,7 +102,7 @@ class WatchService:
     ) -> None:
         """Start a watch.
 
-        The sink gets `on_created`, and later `on_canceled` if the watch ends. A refused watch gets only `on_canceled`.
+        The sink gets `on_created`, and later `on_canceled` if it is cancelled. A refused watch gets only `on_canceled`.
         """
 
         def begin() -> None:
@@ -116,7 +116,7 @@ class WatchService:
         self._after_barrier(begin, lambda error: sink.on_canceled(tag, error), deadline_ms)
 
     def close(self, watcher: Any) -> None:
-        """End a watch. Its sink gets no further calls."""
+        """Cancel a watch. Its sink gets no further calls."""
         self._hub.cancel(watcher)
         self._schedule()  # A progress request may have been waiting only for this watch to catch up.
 
@@ -163,7 +163,7 @@ class WatchService:
         self._schedule()
 
     def remove_sink(self, sink: WatchSink) -> None:
-        """End all watches of the sink, because its connection has closed."""
+        """Cancel all watches of the sink, because its connection has closed."""
         self._hub.forget(sink)
 
     def step(self) -> None:
@@ -189,7 +189,7 @@ class WatchService:
             self._start_barrier()
 
     def end_all(self, error: RaftKVError) -> None:
-        """End all watches and waits with `error`: clients have to continue on another member."""
+        """Cancel all watches and waits with `error`: clients have to continue on another member."""
         openings, self.openings = self.openings, deque()
         for opening in openings:
             opening.refuse(error)

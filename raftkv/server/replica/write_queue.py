@@ -224,7 +224,7 @@ class ProposedWrites:
         self.commit_latency_ms: Milliseconds = 0
         self.pending_bytes = 0
         self.pending_commands = 0
-        self.failed_commands = 0  # The number of commands that ended with an error after they were proposed.
+        self.failed_commands = 0  # The number of commands that failed after they were proposed.
 
     def __len__(self) -> int:
         return len(self.by_index)

@@ -101,9 +101,9 @@ class _Backup:
         self.reader: ThreadedReader | None = None
         self.idle_timer: asyncio.TimerHandle | None = None
         self.used_at = 0.0  # When a client last used this backup, in event loop time.
-        # Tells whether the connection that last used this backup has ended.
+        # Tells whether the connection that last used this backup has closed.
         self.is_disconnected: Callable[[], bool] = lambda: False
-        self.waiting: list[Done] = []  # These requests wait for the copy to end.
+        self.waiting: list[Done] = []  # These requests wait for the copy to finish.
         self.reading: list[Done] = []  # These requests wait for a chunk to be read.
 
 
@@ -159,7 +159,7 @@ class Backups:
             self._open[backup_id].is_disconnected = is_disconnected
 
     def wait(self, backup_id: int, done: Done) -> None:
-        """Answer when the copy has ended, or with its progress after PROGRESS_SECONDS.
+        """Answer when the copy has finished, or with its progress after PROGRESS_SECONDS.
 
         See BACKUP_WAIT in wire/protocol.py.
         """

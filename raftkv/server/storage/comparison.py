@@ -117,7 +117,7 @@ class Comparison:
     async def _pass_new_keys(self, revision: Revision) -> None:
         """Skip the keys that were created since the current scan of all keys began. The next scan compares them.
 
-        Otherwise the scan would never end while clients add keys at the end faster than members compare them.
+        Otherwise the scan would never finish while clients add keys at the end faster than members compare them.
         """
         walk = self._keys
         if walk.place == walk.first:

@@ -44,7 +44,7 @@ TEMPORARY_SUFFIX: Final = ".tmp"
 class DataDirectory:
     """Creates, locks and cleans up the directory.
 
-    The lock is released by `close`, `with`, or the end of the process.
+    The lock is released by `close`, `with`, or when the process exits.
     """
 
     def __init__(self, path: str | os.PathLike[str], *, read_only: bool = False) -> None:

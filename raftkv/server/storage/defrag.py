@@ -72,7 +72,7 @@ class Defragmentation:
         storage.before_install = lambda: self.stop(Overloaded("this member is installing a snapshot"))
 
     def start(self, done: Done) -> None:
-        """Start a defragmentation unless one is running, and call `done` when it ends.
+        """Start a defragmentation unless one is running, and call `done` when it finishes.
 
         The answer has before_bytes, after_bytes and seconds, or an error.
         """
@@ -92,7 +92,7 @@ class Defragmentation:
         return self._task is not None
 
     async def stop(self, reason: RaftKVError) -> None:
-        """Abort the running defragmentation, or wait for its end if it can no longer be aborted."""
+        """Abort the running defragmentation, or wait for it to finish if it can no longer be aborted."""
         if self._task is not None:
             self._abort_reason = reason
             await asyncio.wait([self._task])

@@ -254,7 +254,7 @@ class WalJournal:
         return self._wal.refusal
 
     async def stop(self) -> None:
-        """Finish the queued writes, close the log, and end the journal thread."""
+        """Finish the queued writes, close the log, and stop the journal thread."""
         self.sync()
         self._hand_to_thread(_ThreadCommand.STOP)
         # Poll, because awaiting `join` needs another thread, which the system's limit on threads may not allow.

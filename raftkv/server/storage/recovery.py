@@ -113,7 +113,7 @@ def inspect_survivor(path: Path, limits: Limits, *, keep_log: bool = True, read_
                 store = Store.open(in_memory, limits)
             if recovered:
                 log_term = recovered.entries[-1].term if recovered.entries else recovered.log_start_term
-                # The store is ahead of the log if the process ended while it installed a snapshot.
+                # The store is ahead of the log if the process stopped while it installed a snapshot.
                 last = max(last, (log_term, recovered.log_start_index + len(recovered.entries)))
             last_term, last_index = last
             members = [(member["name"], member["address"]) for member in store.members()]

@@ -22,7 +22,7 @@ ROUND_SECONDS_MIN: Final = 1.0
 class Scrub:
     """The thread that verifies the checksums of the store's pages. It runs until `close`, or until it finds damage.
 
-    `completed_at` is the time at which the last full pass ended, by time.monotonic.
+    `completed_at` is the time at which the last full pass finished, by time.monotonic.
     """
 
     def __init__(

@@ -46,7 +46,7 @@ class CommitJob:
         assert not self.overlay.unsorted, "a frozen overlay is sorted: its runs hold all its keys"
 
     def run(self) -> None:
-        """Commit and sync. Raises NoSpace (run it again later) or DiskFailure (the process must end)."""
+        """Commit and sync. Raises NoSpace (run it again later) or DiskFailure (the process must exit)."""
         assert not self.committed, "a job commits once"
         self.keyspace.commit(self._changes())
         self.committed = True

@@ -227,7 +227,7 @@ def install(received_path: str, store_path: str, disk: InstallDisk | None = None
         disk = disk if disk is not None else _OsDisk(os.path.dirname(store_path))
         disk.sync_file(received_path)
         # The old lock file must not be used with the new store. It is removed before the rename as well as after it, in
-        # case the process ends right after the rename.
+        # case the process crashes right after the rename.
         remove_lock_file(store_path)
         remove_sums(store_path)
         disk.rename(received_path, store_path)

@@ -62,7 +62,7 @@ class Refusal:
 
 @dataclass(slots=True)
 class Goodbye:
-    """The sender stops, or closes the connection on purpose: the receiver must not treat its end as a crash.
+    """The sender stops, or closes the connection on purpose: the receiver must not treat that as a crash.
 
     A stopping member sends a Goodbye as soon as it begins to stop, and keeps answering until it closes. Older releases
     use a Goodbye only to tell a deliberate close from a crash.

@@ -75,7 +75,7 @@ class PeerEvents(Protocol):
         ...
 
     def on_peer_reset(self, node_id: NodeId) -> None:
-        """The peer's connection to this member ended without a Goodbye: its process has probably failed."""
+        """The peer's connection to this member closed without a Goodbye: its process has probably failed."""
         ...
 
     def on_peer_stopping(self, node_id: NodeId) -> None:
@@ -91,7 +91,7 @@ class PeerEvents(Protocol):
         ...
 
     def on_peer_unreachable(self, node_id: NodeId) -> None:
-        """The connection to the peer ended, or messages to it were dropped (at most once per loop iteration)."""
+        """The connection to the peer closed, or messages to it were dropped (at most once per loop iteration)."""
         ...
 
 

@@ -1,9 +1,9 @@
 """The peer port: accepts connections of other members, checks their Hello and passes on their messages.
 
 Until the Hello is accepted, frames are limited to 4 KiB, and the number of such connections is limited too. So a
-connection that is not from a member uses little memory until its deadline. When an established connection ends without
-a Goodbye, this is reported at once, because fast failover depends on it. Idle connections stay open: followers may have
-nothing to send for hours. TCP keep-alive detects peers that are gone.
+connection that is not from a member uses little memory until its deadline. When an established connection closes
+without a Goodbye, this is reported at once, because fast failover depends on it. Idle connections stay open: followers
+may have nothing to send for hours. TCP keep-alive detects peers that are gone.
 """
 
 import asyncio
@@ -134,7 +134,7 @@ class Listener:
         self.owner.on_incoming_up(hello.node_id)
 
     def on_connection_lost(self, connection: "IncomingConnection", reset: bool) -> None:
-        """Forget a connection that has ended, and report it if it was established."""
+        """Forget a connection that has closed, and report it if it was established."""
         self.unauthenticated.discard(connection)
         node_id = connection.node_id
         if self.established.get(node_id) is connection:

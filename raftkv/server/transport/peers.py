@@ -164,7 +164,7 @@ class Link:
     # Connecting and reconnecting to the peer.
 
     def wake(self) -> None:
-        """The peer has connected to this member, so it is reachable: end the backoff."""
+        """The peer has connected to this member, so it is reachable: stop backing off."""
         self._wake.set()
 
     def reset_backoff(self) -> None:
@@ -238,7 +238,7 @@ class Link:
             sock.close()
             raise
         if cancellation is not None:
-            # The connection attempt was cancelled. End the TLS handshake (the task `starting`) by making it fail,
+            # The connection attempt was cancelled. Abort the TLS handshake (the task `starting`) by making it fail,
             # because cancelling that task could leave its transport open.
             abort_handshake(sock)
             await asyncio.wait([starting])
@@ -381,7 +381,7 @@ class Link:
 class LinkConnection(asyncio.Protocol):
     """One connection of a link.
 
-    `handshake_done` is resolved after the handshake, `lost` (with the reason) when the connection ends.
+    `handshake_done` is resolved after the handshake, `lost` (with the reason) when the connection closes.
     """
 
     def __init__(self, link: Link) -> None:
@@ -713,7 +713,7 @@ class PeerTransport:
 
 
 def _report_failure(task: "asyncio.Task[None]") -> None:
-    """Report a link's task that ended with an exception. That is a bug, because a link runs until it is cancelled.
+    """Report a link's task that raised an exception. That is a bug, because a link runs until it is cancelled.
 
     The event loop's exception handler decides whether the process stops.
     """

@@ -384,7 +384,7 @@ class TlsHandshakes:
         task.add_done_callback(self._on_ended)
 
     async def close(self) -> None:
-        """Abort the handshakes in progress, and wait until they have ended."""
+        """Abort the handshakes in progress, and wait until they have finished."""
         while self.running:
             self._abort_oldest()
         if self._aborted:

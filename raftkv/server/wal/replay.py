@@ -98,7 +98,7 @@ class Replay:
         self._is_chained = False
 
     def finish(self, path: str) -> None:
-        """End the replay after the last segment. Record damage if entries are missing that were never compacted."""
+        """Finish the replay after the last segment. Record damage if entries are missing that were never compacted."""
         last = self.stretches[-1]
         if not self.damage and last.base is not None and last.base > last.state.start_index:
             missing = f"the entries {last.state.start_index + 1} to {last.base} are in no file"

@@ -320,7 +320,7 @@ class Wal:
     def sync(self) -> int:
         """Make everything buffered durable; returns the bytes written, 0 when there was nothing.
 
-        Raises NoSpace (nothing is lost, call it again later) and DiskFailure (the process has to end).
+        Raises NoSpace (nothing is lost, call it again later) and DiskFailure (the process has to exit).
         """
         if self._failure is not None:
             self._check()

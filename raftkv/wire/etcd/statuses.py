@@ -1,6 +1,6 @@
 """Maps every raftkv error to a gRPC status code and text. etcd's clients compare the text exactly.
 
-The mapping follows two rules of etcd's clients. They may retry a call that ended with `Unavailable`, so no permanent
+The mapping follows two rules of etcd's clients. They may retry a call that failed with `Unavailable`, so no permanent
 refusal has that status. They never retry a call with one of the `request timed out` texts, so a write with an unknown
 outcome gets one of those. A test compares this table with all error codes.
 """

@@ -2,7 +2,7 @@
 
 The peer is limited in everything that costs work: streams, sizes of frames and header blocks, and the rate of frames
 that request nothing (resets, pings, settings, empty frames; CVE-2023-44487 and similar attacks). Over a limit, the
-connection ends with a GOAWAY.
+connection is closed with a GOAWAY.
 """
 
 from typing import Any, Callable, Final, Generic, Protocol, TypeVar
@@ -59,7 +59,7 @@ class Listener(Protocol):
         ...
 
     def on_reset(self, stream: Stream) -> None:
-        """The stream ended before its response, by a client's reset, a protocol violation or a lost connection."""
+        """The stream was closed before its response, by a client's reset, a protocol violation or a lost connection."""
         ...
 
     def on_writable(self, stream: Stream) -> None:
@@ -169,14 +169,14 @@ class Connection(Generic[Head]):
         return len(self._incomplete) + (0 if self._block is None else len(self._block[2]))
 
     def fail(self, code: int, reason: str) -> None:
-        """End the connection, and all its streams, with a GOAWAY."""
+        """Close the connection, and all its streams, with a GOAWAY."""
         self.has_failed = True
         self._incomplete = b""
         self.sender.send_control(frames.goaway(self.last_stream_id, code, reason.encode()))
         self.connection_lost()
 
     def connection_lost(self) -> None:
-        """End all streams, because the transport has closed."""
+        """Close all streams, because the transport has closed."""
         streams, self.streams = self.streams, {}
         for stream in streams.values():
             stream.is_done = True
@@ -198,7 +198,7 @@ class Connection(Generic[Head]):
             self.is_closing = True
             self.sender.send_control(frames.goaway(self.last_stream_id, frames.NO_ERROR, b"shutting down"))
 
-    # Methods that send a response. They do nothing if the stream has already ended.
+    # Methods that send a response. They do nothing if the stream is already closed.
 
     def respond(self, stream: Stream, headers: bytes, data: bytes, trailers: bytes) -> None:
         """Send a whole response: headers, one message, trailers."""
@@ -227,7 +227,7 @@ class Connection(Generic[Head]):
         self._close(stream)
 
     def reset(self, stream: Stream, code: int) -> None:
-        """End a stream without a response."""
+        """Close a stream without a response."""
         if not stream.is_done:
             stream.is_done = True
             self.sender.discard(stream)
@@ -360,7 +360,7 @@ class Connection(Generic[Head]):
     def _on_trailers(self, stream_id: int, flags: int) -> None:
         stream = self.streams.get(stream_id)
         if stream is None:
-            self._flood_guard.spend_frame()  # The stream ended before its trailers arrived.
+            self._flood_guard.spend_frame()  # The stream was closed before its trailers arrived.
             return
         if stream.end_stream_received or not flags & END_STREAM:
             self._break_stream(stream, frames.PROTOCOL_ERROR)
@@ -369,7 +369,7 @@ class Connection(Generic[Head]):
         self._listener.on_data(stream, b"")
 
     def _on_closed_stream(self, stream_id: int) -> None:
-        """Ignore a frame that was sent before the client knew that the stream had ended.
+        """Ignore a frame that was sent before the client knew that the stream was closed.
 
         Raises Http2Error if the stream never existed.
         """

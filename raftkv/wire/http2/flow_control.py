@@ -135,7 +135,7 @@ class Sender:
             self._frames_after.pop(stream.id, None)
 
     def discard_all(self) -> None:
-        """Drop all queued data when the connection ends.
+        """Drop all queued data when the connection closes.
 
         The connection's objects form reference cycles, so the memory would otherwise wait for the garbage collector.
         """
@@ -148,7 +148,7 @@ class Sender:
         return len(self._queued)
 
     def queued_stream(self, stream_id: int) -> Stream | None:
-        """The stream with this id if it still has unsent data, even after its response has ended; otherwise None."""
+        """The stream with this id if it still has unsent data, even after its response has finished; otherwise None."""
         return self._queued.get(stream_id)
 
     def change_initial_window(self, size_bytes: int) -> None:
@@ -182,7 +182,7 @@ class Sender:
     def _drain_waiting(self) -> None:
         waiting = self._waiting
         while waiting and self._window_left > 0:
-            # Each call sends something or removes the stream, so the loop ends.
+            # Each call sends something or removes the stream, so the loop terminates.
             self._drain(next(iter(waiting.values())))
 
     def _drain(self, stream: Stream) -> None:

@@ -110,7 +110,7 @@ tolerations: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end -}}
 
-{{/* The template of a pod that mounts the claim of the backups, and ends at once. */}}
+{{/* The template of a pod that mounts the claim of the backups, and exits at once. */}}
 {{- define "raftkv.bindPod" -}}
 metadata:
   labels:

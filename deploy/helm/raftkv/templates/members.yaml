@@ -10,7 +10,7 @@
 {{- else if .Values.tls.secretName }}
   {{- $probe = "port: client, scheme: HTTPS" }}
 {{- end }}
-{{- /* Not fewer than replicaCount: while the cluster is scaled down for a restore, one empty member must not found it. */}}
+{{- /* Not fewer than replicaCount: while the cluster is scaled down for a restore, one empty member must not bootstrap it. */}}
 {{- $founders := list }}
 {{- $join := list }}
 {{- range until (max $replicas $replicaCount | int) }}
@@ -151,7 +151,7 @@ spec:
             - {name: RAFTKV_PEERS_DOMAIN, value: {{ quote $settings.peers_domain }}}
             - {name: RAFTKV_ADVERTISE, value: {{ quote $settings.advertise }}}
             - {name: RAFTKV_ADVERTISE_PEER, value: {{ quote $settings.advertise_peer }}}
-            # Both count only while a volume is empty: these members found the cluster once all of them run and are empty,
+            # Both apply only while a volume is empty: these members bootstrap the cluster once all of them run and are empty,
             # unless it answers at an address in RAFTKV_JOIN. Further members, and those that have lost their volume, join.
             - {name: RAFTKV_INITIAL_CLUSTER, value: {{ quote $settings.initial_cluster }}}
             - {name: RAFTKV_JOIN, value: {{ quote $settings.join }}}

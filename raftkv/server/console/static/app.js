@@ -117,7 +117,7 @@ function addressOf(member) {
   return address ? `${shared.session.tls ? "https" : "http"}://${address}/${location.hash}` : null;
 }
 
-/** Calls an action now and every `pause_ms`. Returns what ends that. */
+/** Calls an action now and every `pause_ms`. Returns a function that stops the calls. */
 function repeat(action, pause_ms) {
   action();
   const timer = setInterval(action, pause_ms);
@@ -139,7 +139,7 @@ async function loadSessionOnce() {
 let isLoadingCluster = false;
 
 async function loadCluster() {
-  // A login ends after minutes without a request, so a hidden page still sends one now and then.
+  // A login expires after minutes without a request, so a hidden page still sends one now and then.
   if (isLoadingCluster || (document.hidden && Date.now() - shared.answeredAt < HIDDEN_CLUSTER_MS)) return;
   isLoadingCluster = true;
   try {

@@ -115,7 +115,7 @@ class Authenticator:
         self._password_verifier.close()
 
     def count_connection(self, former: str | None, user: str | None) -> Overloaded | None:
-        """Move one connection from the count of the user `former` to that of `user` (None when the connection ends).
+        """Move one connection from the count of the user `former` to that of `user` (None when the connection closes).
 
         Returns an error, and changes nothing, if `user` would exceed its fair share of `client_connections_max` (see
         `is_over_share`).
@@ -183,9 +183,9 @@ class Authenticator:
         return f"{token}.{self._holder.store.applied_index}"
 
     async def revoke(self, token: str) -> None:
-        """End a token on every member. Does nothing if it is not valid here, so that only a login can cause a write.
+        """Revoke a token on every member. Does nothing if it is not valid here, so that only a login can cause a write.
 
-        Raises RaftKVError if the others cannot be told. The token has then ended only on this member.
+        Raises RaftKVError if the others cannot be told. The token is then revoked only on this member.
         """
         try:
             caller = await caller_from(partial(self.look_up, token))

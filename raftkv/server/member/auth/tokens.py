@@ -39,7 +39,7 @@ def digest_of(token: str) -> bytes:
 
 
 def revocation_of(digest: bytes) -> bytes:
-    """The digest that, when it is issued, ends the token with this digest. It is its own inverse."""
+    """The digest that, when it is issued, revokes the token with this digest. It is its own inverse."""
     return bytes(byte ^ 0xFF for byte in digest)
 
 

@@ -35,7 +35,7 @@ class AnswerHolder:
 class ListPermit:
     """The exclusive right to build a long list (a range response of several pages). It works like a lock.
 
-    The right is released when the last reference to this object is dropped, however the call ends.
+    The right is released when the last reference to this object is dropped, whatever the call's outcome.
     """
 
     __slots__ = ("__weakref__", "built_bytes")
@@ -120,7 +120,7 @@ class AnswerBudget:
             self._held_bytes += unread_bytes
 
     def refusal_of_list(self, built_bytes: int) -> Status | None:
-        """The error that ends a partly built range response if it can never fit or memory is short; otherwise None."""
+        """The error that aborts a partly built range response if it can never fit or memory is short; else None."""
         if built_bytes >= self._list_bytes_max:
             most = f"{self._list_bytes_max // MIB} MiB, which is what this member has memory for"
             return Status(RESOURCE_EXHAUSTED, f"the answer is larger than {most}: set a limit, and read page by page")

@@ -1,7 +1,7 @@
 """Procedures written as coroutines, for everything that is not on the hot path: `unary` and `server_streaming`.
 
-The coroutine is cancelled when the call is over. The call ends when the coroutine returns or raises: a RaftKVError with
-its status, an RpcError with the status it carries, any other exception as an internal error that is also logged.
+The coroutine is cancelled when the call is over. The call finishes when the coroutine returns or raises: a RaftKVError
+with its status, an RpcError with the status it carries, any other exception as an internal error that is also logged.
 """
 
 import asyncio
@@ -32,7 +32,7 @@ def server_streaming(stream: ServerStreaming) -> Callable[[EtcdServer, RpcCall],
     """
 
     async def run(server: EtcdServer, call: RpcCall, request: Any, writable: asyncio.Event) -> None:
-        # `aclosing` closes the generator when the call ends, so that the generator releases its resources.
+        # `aclosing` closes the generator when the call finishes, so that the generator releases its resources.
         async with aclosing(stream(server, call, request)) as messages:
             async for message in messages:
                 call.reply(message)

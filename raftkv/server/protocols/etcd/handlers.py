@@ -44,16 +44,16 @@ class RpcCall(Protocol):
         ...
 
     def reply(self, message: Reply) -> None:
-        """Send one response. Ignored after the end of the call."""
+        """Send one response. Ignored once the call has finished."""
         ...
 
     def end(self, status: Status | None = None) -> None:
-        """End the call, with an error if `status` is given. Ignored after the end of the call."""
+        """Finish the call, with an error if `status` is given. Ignored once the call has finished."""
         ...
 
 
 class RpcHandler(Protocol):
-    """The server side of one call. If a method raises RaftKVError or RpcError, the call ends with its status."""
+    """The server side of one call. If a method raises RaftKVError or RpcError, the call fails with its status."""
 
     def on_message(self, message: Any) -> None:
         """The client sent one request message."""
@@ -76,7 +76,7 @@ class RpcHandler(Protocol):
 
 
 class RpcError(Exception):
-    """Raise this to end a call with a gRPC status for which no RaftKVError exists."""
+    """Raise this to fail a call with a gRPC status for which no RaftKVError exists."""
 
     def __init__(self, number: int, text: str) -> None:
         super().__init__(text)

@@ -1,7 +1,7 @@
 """LeaseKeepAlive: a stream for any number of leases. Each request has one response, in the order of the requests.
 
-The response for a lease that does not exist has TTL 0, and the stream goes on. The stream ends with an error only if no
-leader answers in time. Requests that arrived before the client stopped sending are still answered.
+The response for a lease that does not exist has TTL 0, and the stream goes on. The stream is closed with an error only
+if no leader answers in time. Requests that arrived before the client stopped sending are still answered.
 
 The requests of all streams within one iteration of the event loop are combined into one request to the leader. This
 matters because a client renews a lease about three times per TTL, and a member may have ten thousand leases. Renewing a
@@ -71,7 +71,7 @@ class KeepAliveStream:
         self._server.api.on_stop.discard(self._on_stop)
 
     def _on_stop(self, error: RaftKVError) -> None:
-        """This member stops. End the stream after the pending responses, so that the client reopens it elsewhere."""
+        """This member stops. Close the stream after the pending responses, so that the client reopens it elsewhere."""
         self._stop_error = error
         self.send_responses()
 
@@ -91,7 +91,7 @@ class KeepAliveStream:
             self.fail(self._stop_error)
 
     def fail(self, error: RaftKVError) -> None:
-        """No leader answered: end the stream, so that the client tries another member."""
+        """No leader answered: close the stream, so that the client tries another member."""
         if not self._has_ended:
             self._release()
             self._call.end(status_of(error))

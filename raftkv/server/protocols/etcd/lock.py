@@ -46,7 +46,7 @@ def recipe_status(error: RaftKVError) -> Status:
 def with_recipe_status(
     handler: Callable[[EtcdServer, RpcCall, Any], Awaitable[_Response]],
 ) -> Callable[[EtcdServer, RpcCall, Any], Awaitable[_Response]]:
-    """Wrap a handler so that each RaftKVError ends the call with the status from `recipe_status`."""
+    """Wrap a handler so that each RaftKVError fails the call with the status from `recipe_status`."""
 
     async def wrapped(server: EtcdServer, call: RpcCall, request: Any) -> _Response:
         try:

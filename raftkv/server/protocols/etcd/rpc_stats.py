@@ -1,8 +1,8 @@
 """Counters of the calls of the etcd API, read by a scrape of /metrics (server/metrics/metrics.py).
 
 The protocol handlers increment them directly. Calls are counted as in etcd. `received` includes the first request
-message of a call. `handled` counts calls by the status that the client received. A call that ended before any response
-counts as CANCELED or DEADLINE_EXCEEDED.
+message of a call. `handled` counts calls by the status that the client received. A call that finished before any
+response counts as CANCELED or DEADLINE_EXCEEDED.
 """
 
 from dataclasses import dataclass, field

@@ -129,14 +129,14 @@ def token_of(metadata: Mapping[str, str]) -> str | None:
 
 
 def requires_leader(metadata: Mapping[str, str]) -> bool:
-    """Whether the client wants the call to end while the member has no leader (clientv3: `WithRequireLeader`)."""
+    """Whether the client wants the call to fail while the member has no leader (clientv3: `WithRequireLeader`)."""
     return metadata.get("hasleader") == "true"
 
 
 def stream_status(error: RaftKVError, metadata: Mapping[str, str]) -> Status:
-    """The status with which an error ends or refuses a stream.
+    """The status with which an error closes or refuses a stream.
 
-    Go's and Java's clients never reopen a watch that has ended with `no leader`. So that text is sent only if the
+    Go's and Java's clients never reopen a watch that has failed with `no leader`. So that text is sent only if the
     client asked for it (`WithRequireLeader`) and the error is retriable. Otherwise it is replaced by a timeout status,
     after which these clients do reopen the watch.
     """

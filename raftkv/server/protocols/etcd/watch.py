@@ -8,7 +8,7 @@ unless the client accepts fragments. Events are encoded once for all watchers th
 
 So a revision is collected in memory before it is sent. A watch is cancelled if the member has no memory for that.
 
-If the member cannot deliver events any more, because it has no leader, is behind or shuts down, the stream ends with
+If the member cannot deliver events any more, because it has no leader, is behind or shuts down, the stream fails with
 `Unavailable`. Clients then continue on another member, from the last revision they saw.
 """
 
@@ -133,7 +133,7 @@ class WatchStream:
         self._watching = server.api.service.watch_service
         self._watches: dict[int, _Watch] = {}  # The key is `_Watch.tag`, an internal id that the client never sees.
         self._ids: dict[int, _Watch] = {}
-        # These watches were ended by compaction. As in etcd, their ids stay in use until the client cancels them.
+        # These watches were cancelled by compaction. As in etcd, their ids stay in use until the client cancels them.
         self._compacted_ids: set[int] = set()
         self._opening: deque[_Watch] = deque()
         self._next_tag = 0
@@ -236,7 +236,7 @@ class WatchStream:
     def on_created(self, tag: int, watcher: Any, revision: Revision) -> None:
         watch = self._watches.get(tag)
         if watch is None:
-            self._watching.close(watcher)  # The call ended while the watch was being created.
+            self._watching.close(watcher)  # The call finished while the watch was being created.
         elif self._opening[0] is not watch:
             self._watching.close(watcher)  # an earlier watch waits for a leader; this one must start after it
             self._wait_for_leader(watch)
@@ -277,7 +277,7 @@ class WatchStream:
             self._server.api.service.submit(Group(self, [0], [BARRIER], deadline_ms=watch.deadline_ms, caller=MEMBER))
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
-        """Handle the answer to the barrier of `_wait_for_leader`: open the waiting watches, or end the stream."""
+        """Handle the answer to the barrier of `_wait_for_leader`: open the waiting watches, or close the stream."""
         (answer,) = answers
         if self._server.api.service.leader_wait.keeps(group, answer, lambda group: None if self._has_ended else group):
             return
@@ -290,7 +290,7 @@ class WatchStream:
             if not self._has_ended:
                 self._open(watch)
 
-    # Ending watches.
+    # Closing watches.
 
     def _cancel(self, watch_id: int) -> None:
         watch = self._ids.get(watch_id)
@@ -306,7 +306,7 @@ class WatchStream:
             self._end_watch(watch)
 
     def _end_watch(self, watch: _Watch, reason: str = "") -> None:
-        """End a watch that the client has cancelled, or that this member cancels for `reason`."""
+        """Close a watch that the client has cancelled, or that this member cancels for `reason`."""
         self._watching.close(watch.watcher)
         self._drop(watch)
         self._call.reply(self._response(watch.watch_id, canceled=True, cancel_reason=reason))
@@ -393,7 +393,7 @@ class WatchStream:
             self._end_watch(watch, TOO_LARGE.format(watch.revision, budget.whole_bytes_max // MIB))
 
     def _release(self, watch: _Watch) -> None:
-        """Stop counting the collected events of a watch, because they are sent or the watch has ended."""
+        """Stop counting the collected events of a watch, because they are sent or the watch is closed."""
         self._server.answer_budget.collected_bytes -= watch.own_bytes
         watch.collected_bytes = watch.own_bytes = 0
 

@@ -114,7 +114,7 @@ def _foreign_origin(request: web.BaseRequest) -> str | None:
     # Browsers make the comparison themselves, but only for HTTPS and loopback.
     if (site := headers.get("Sec-Fetch-Site")) is not None:
         return None if site == "same-origin" else origin
-    # The schemes are not compared, because a proxy may have ended the browser's TLS.
+    # The schemes are not compared, because a proxy may have terminated the browser's TLS.
     if origin.lower().partition("://")[2] == headers.get("Host", "").lower() != "":
         return None
     return None if _may_be_console_behind_proxy(request) else origin

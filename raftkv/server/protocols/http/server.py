@@ -379,7 +379,7 @@ class _Connection(web.RequestHandler, BufferingConnection):
         """Refuse the incomplete request with `error`, and ignore further input."""
         received, request, transport = self.received, self._current_request, self.transport
         received.refusal = error
-        # There are three cases. A WebSocket ends its call with the error. A running handler sees its request body end
+        # There are three cases. A WebSocket fails its call with the error. A running handler sees its request body end
         # early, and then gets the error from `check_received`. If no handler runs yet, the refusal is written here.
         if received.on_refused is not None:
             received.on_refused(error)

@@ -62,7 +62,7 @@ class NativeWatches:
             self._answer(request_id, failure(error))
 
     def close(self) -> None:
-        """End all watches and waits, because the connection has closed."""
+        """Cancel all watches and waits, because the connection has closed."""
         self._transport = None
         self._opening.clear()
         for watcher in self._watchers.values():
@@ -132,7 +132,7 @@ class NativeWatches:
 
     @property
     def takes_events(self) -> bool:
-        """Whether the send buffer has room for events. True for a closed connection, whose watches end anyway."""
+        """Whether the send buffer has room for events. True for a closed connection: its watches get cancelled."""
         transport = self._transport
         return transport is None or transport.get_write_buffer_size() <= self.limits.watch_buffer_bytes_max
 

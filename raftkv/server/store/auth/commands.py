@@ -73,7 +73,7 @@ def _enable(state: "State", command: Command) -> Answer:
 
 
 def _disable(state: "State", command: Command) -> Answer:
-    """AUTH_DISABLE. It ends all logins, so that none becomes valid again when authentication is re-enabled."""
+    """AUTH_DISABLE. It invalidates all logins, so that none works again when authentication is re-enabled."""
     auth = state.auth
     if not auth.enabled:
         return [OK, state.mvcc.revision]

@@ -4,7 +4,7 @@ A pool right is an ordinary key permission on a special key, which need not exis
 administering the pool, and read permission allows seeing it. Write permission on `use_key` allows making requests in
 the pool. Write permission on `grant_key(id)` allows a request with that id in every pool.
 
-Deleting a request's key ends the request, so every write must respect the request's owner. This module therefore
+Deleting a request's key removes the request, so every write must respect the request's owner. This module therefore
 removes the keys of other users' requests from the ranges that a user may write. The rules in access.py for puts,
 deletes, transactions and leases then need no special case for pools.
 """
@@ -85,7 +85,7 @@ class PoolGrants(Grants):
         return self.granted.write.covers_key(grant_key(request_id)) or all(map(self._uses, pools))
 
     def controls(self, request: Request) -> bool:
-        """Whether the user may end or change the request."""
+        """Whether the user may remove or change the request."""
         if any(administers(self.granted, pool) for pool in request.demand):
             return True
         # A request has no owner if it was made while authentication was off, or before the store format had owners.
@@ -120,7 +120,7 @@ class PoolGrants(Grants):
     def owns_key(self, key: bytes) -> bool:
         """Whether the key represents one of this user's pool requests.
 
-        Users may always see and end their own requests.
+        Users may always see and remove their own requests.
         """
         request = self.request_at(key) if key.startswith(_REQUEST_PREFIXES) else None
         return request is not None and request.user == self.user
@@ -167,7 +167,7 @@ class _Readable(Coverage):
         if not key.startswith(_REQUEST_PREFIXES):
             # `raftkv pool acquire` reads this key to check that it can reach the cluster.
             return key == KEY_PREFIX and self._grants.sees_any
-        # A client learns that its request has ended by finding the key gone. So a user who may see any pool may also
+        # A client learns that its request was removed by finding the key gone. So a user who may see any pool may also
         # read the key of a request that does not exist.
         request = self._grants.request_at(key)
         return self._grants.sees_any if request is None else any(map(self._grants.sees, request.demand))
@@ -182,8 +182,8 @@ class _Readable(Coverage):
 class _Writable(Coverage):
     """The keys that a user may write: the granted ranges, with one exception.
 
-    A request for a pool's capacity is represented by a key. That key is writable exactly if the user may end or change
-    the request (`PoolGrants.controls`).
+    A request for a pool's capacity is represented by a key. That key is writable exactly if the user may remove or
+    change the request (`PoolGrants.controls`).
     """
 
     __slots__ = ("_grants",)

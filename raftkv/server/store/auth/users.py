@@ -6,8 +6,9 @@
     auth/quota/<role>    -> {kind: limit}, since TEAMS_FORMAT
 
 `revision` increases with every change, as in etcd. Logins older than the revision `since` are invalid. A user's `since`
-is its last password change. The `since` in `auth` is the last time authentication was disabled. Changing a role ends no
-login, because permissions are looked up when a command is applied. access.py has the rules for each command.
+is its last password change. The `since` in `auth` is the last time authentication was disabled. Changing a role
+invalidates no login, because permissions are looked up when a command is applied. access.py has the rules for each
+command.
 """
 
 from collections import deque

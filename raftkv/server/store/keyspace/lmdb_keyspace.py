@@ -1,9 +1,9 @@
 """The keyspace on LMDB: one file, crash-safe by copy-on-write pages and a synced commit.
 
-MDB_NOSYNC is never used. A write transaction belongs to its thread, so `commit` starts and ends it in one call. Reads
-use one read transaction, which is renewed after each commit: an older one would keep LMDB from reusing freed pages.
-py-lmdb releases the interpreter lock for every put. So the number of puts, not their size, decides how long a commit
-takes while the event loop is busy.
+MDB_NOSYNC is never used. A write transaction belongs to its thread, so `commit` starts and finishes it in one call.
+Reads use one read transaction, which is renewed after each commit: an older one would keep LMDB from reusing freed
+pages. py-lmdb releases the interpreter lock for every put. So the number of puts, not their size, decides how long a
+commit takes while the event loop is busy.
 """
 
 import errno
@@ -410,8 +410,8 @@ class LmdbKeyspace:
     def stop_commits(self) -> None:
         """Wait for a running commit and block all later ones. Call it before a repair after which the process exits.
 
-        If the commit has not ended after _STOP_SECONDS, this returns and blocks nothing, so that a stalled disk cannot
-        keep the process alive.
+        If the commit has not finished after _STOP_SECONDS, this returns and blocks nothing, so that a stalled disk
+        cannot keep the process alive.
         """
         self._committing.acquire(timeout=_STOP_SECONDS)
 
@@ -741,7 +741,7 @@ def check_whole(path: str, map_bytes: int) -> None:
 
 
 def read_whole(path: str, map_bytes: int) -> None:
-    """Read all records, in the child process of `check_whole`. Ends the process if a page is damaged."""
+    """Read all records, in the child process of `check_whole`. The process exits if a page is damaged."""
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     try:
         environment = _open_environment(path, format_of(path), map_bytes, read_only=True)
@@ -773,7 +773,7 @@ def _store_error(error: Exception, path: str) -> Corruption | NoSpace | DiskFail
 
 
 def disk_error(error: Exception, path: str) -> NoSpace | DiskFailure:
-    """Classify an error of the disk or of LMDB. NoSpace is temporary, DiskFailure ends the process."""
+    """Classify an error of the disk or of LMDB. NoSpace is temporary, DiskFailure stops the process."""
     missing = _what_is_missing(error, path)
     if missing:
         return NoSpace(f"{path} cannot be used for now: {missing}", details={"file": path})

@@ -7,7 +7,7 @@ has grown large.
 When the store is opened, its two meta pages are compared with the copies in the last frame:
 
 - They are the same: all pages must match their checksums.
-- One is from the next commit: the process ended before it wrote that commit's frame. The pages of the previous state
+- One is from the next commit: the process stopped before it wrote that commit's frame. The pages of the previous state
   still exist and are checked. The new pages cannot be checked, so the commit is undone if the Raft log can replay it.
   Otherwise the new pages get their checksums now.
 - Both differ: the store's file was replaced, or a release without checksums wrote to it, or the frames are damaged. All
@@ -95,7 +95,7 @@ class PageSums:
         `flips_back`: repair pages in which one bit has flipped. Damage of several bits is mistaken for one flipped bit
         once in 130,000 cases.
         `can_redo`: says whether the last commit can be undone and replayed from the Raft log. It is called if the
-        process ended before it saved that commit's checksums.
+        process stopped before it saved that commit's checksums.
         `saves`: whether to write the checksum file.
         """
         self._flips_back = flips_back
@@ -244,7 +244,7 @@ class PageSums:
             return
         repaired = self._repaired_pages()
         self._map_all()
-        # If the meta pages differ from the saved ones, the process ended before it saved the last commit's checksums.
+        # If the meta pages differ from the saved ones, the process stopped before it saved the last commit's checksums.
         # That commit may have copied damaged data into its new pages, so it is undone and replayed from the Raft log.
         # Damaged pages are repaired only after the undo. Otherwise a crash in between would keep the commit but remove
         # the evidence that it copied damaged data.

@@ -70,8 +70,8 @@ class Lease:
 class LeaseChanges(NamedTuple):
     """The changes for a commit.
 
-    `leases` maps a lease id to its record, or to None if the lease has ended. `attachments` maps a lease id plus a user
-    key to True if the key was attached, or to False if it was detached.
+    `leases` maps a lease id to its record, or to None if the lease was removed. `attachments` maps a lease id plus a
+    user key to True if the key was attached, or to False if it was detached.
     """
 
     leases: dict[int, tuple[Any, ...] | None]
@@ -93,7 +93,7 @@ class LeaseChanges(NamedTuple):
 
 
 class Leases:
-    """All leases. `granted_or_ended` tells the Lessor which leases were granted (True) or ended (False), in order.
+    """All leases. `granted_or_ended` tells the Lessor which leases were granted (True) or removed (False), in order.
 
     A lease is listed as granted again when its `has_lost_key` changes, because it then needs a new deadline.
 
@@ -153,7 +153,7 @@ class Leases:
             )
 
     def take_granted_or_ended(self) -> Sequence[tuple[int, bool]]:
-        """The leases that were granted or ended since the last call."""
+        """The leases that were granted or removed (expired or revoked) since the last call."""
         granted_or_ended = self.granted_or_ended
         if granted_or_ended:
             self.granted_or_ended = []
@@ -162,7 +162,7 @@ class Leases:
     def take_over(self, other: "Leases") -> None:
         """Take over the pending notifications of `other`, when this store replaces one with the same content.
 
-        These are the grants and ends that the Lessor has not read yet, and the unread `lost_keys`.
+        These are the grants and removals that the Lessor has not read yet, and the unread `lost_keys`.
         """
         self.granted_or_ended = other.granted_or_ended
         self.lost_keys = other.lost_keys

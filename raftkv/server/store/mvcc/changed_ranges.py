@@ -25,7 +25,7 @@ class ChangedCursor(RangeCursor):
     """A range read that wants only the keys modified at or after the revision `min_mod`.
 
     It is not known in advance which is shorter: the range, or the history since `min_mod`. So the cursor reads both
-    alternately, and the one that ends first gives the answer.
+    alternately, and the one that finishes first gives the answer.
     """
 
     def __init__(self, mvcc: Mvcc, command: Sequence[Any], reply_bytes_max: int, at: Revision | None) -> None:

@@ -307,7 +307,7 @@ class Mvcc:
             self.leases.detach(lease, key)
 
     def finish(self) -> Revision:
-        """End the command in progress. Returns the revision, which is increased if the command has changed anything."""
+        """Finish the command in progress. Returns the revision, which is increased if the command changed anything."""
         if self.sub:
             self.revision += 1
             self.sub = 0

@@ -128,7 +128,7 @@ def _plan(mvcc: Mvcc, command: Command, revision: Revision | None = None) -> Ste
 
 
 def _pause(mvcc: Mvcc, revision: Revision | None) -> Steps[None]:
-    """End a step. Raises Compacted if a read's `revision` is compacted before the next one."""
+    """Finish a step. Raises Compacted if a read's `revision` is compacted before the next one."""
     yield
     if revision is not None:
         check_revision(mvcc, revision)

@@ -149,7 +149,7 @@ class WatchHub:
             self.dirty.append(watched)
             self._touched[watched] = None
 
-    # Starting and ending watches.
+    # Starting and cancelling watches.
 
     def create(
         self, command: Sequence[Any], sink: WatchSink, tag: int, user: str | None = None, auth_revision: int = 0
@@ -198,7 +198,7 @@ class WatchHub:
         return watcher, mvcc.revision
 
     def cancel(self, watcher: Watcher) -> None:
-        """End a watch. Does nothing if it has ended already."""
+        """Cancel a watch. Does nothing if it is cancelled already."""
         if watcher not in self.watchers:
             return
         del self.watchers[watcher]
@@ -215,7 +215,7 @@ class WatchHub:
         self._may_answer_progress = True
 
     def cancel_all(self, error: RaftKVError) -> None:
-        """End all watches with this error."""
+        """Cancel all watches with this error."""
         for watcher in list(self.watchers):
             self._cancel_with_error(watcher, error)
 

@@ -145,7 +145,7 @@ class Waits:
         # The last condition that already held when its WAIT arrived. An equal WAIT at the same revision shares it.
         self._last_met: Condition | None = None
         self._last_answer: tuple[Condition, Answer] | None = None  # The further waits of that condition share it.
-        # The waits whose condition has held, and that a later step answers. Ended waits are removed lazily.
+        # The waits whose condition has held, and that a later step answers. Finished waits are removed lazily.
         self._small: deque[Wait] = deque()
         self._large: deque[Wait] = deque()
         self._step_bytes = 0
@@ -153,7 +153,7 @@ class Waits:
         self.has_room: Callable[[], bool] = lambda: True
         self.pending: dict[Wait, None] = {}
         self.by_user = Tally()
-        # A heap of deadlines. The counter breaks ties, so that waits are never compared. Ended waits are removed
+        # A heap of deadlines. The counter breaks ties, so that waits are never compared. Finished waits are removed
         # lazily.
         self._deadlines: list[tuple[Milliseconds, int, Wait]] = []
         self._added = 0
@@ -338,7 +338,7 @@ class Waits:
 
     def _answer_satisfied(self, touched: dict[Condition, None], revision: Revision) -> None:
         for condition in touched:
-            # The condition may have no waits left: they can end between two steps of applying a large entry.
+            # The condition may have no waits left: they can be removed between two steps of applying a large entry.
             if not condition.is_satisfied or not condition.waits:
                 continue
             self._unlist(condition)

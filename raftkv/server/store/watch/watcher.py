@@ -76,7 +76,7 @@ class WatchSink(Protocol):
         ...
 
     def on_canceled(self, tag: int, error: RaftKVError) -> None:
-        """The watch has ended. No more events follow."""
+        """The watch was cancelled. No more events follow."""
         ...
 
 

@@ -3,7 +3,7 @@
 Each response is one line in an HTTP chunk of its own, sent at once; the request body holds any number of JSON objects.
 
 The end of the body only ends the client's messages: a watch continues until the client closes the connection. An error
-in the body before the first message fails the call; a later error only ends the client's side of the stream, as in
+in the body before the first message fails the call; a later error only closes the client's side of the stream, as in
 etcd. The same streams are offered as WebSockets, one message per frame.
 """
 
@@ -122,13 +122,13 @@ class StreamCall(AnswerHolder):
             self.handler.on_half_close()
 
     def abort(self, status: Status = CALL_CANCELED) -> None:
-        """End the call because the client disconnected or its deadline passed. Does nothing if the call has ended."""
+        """Cancel the call because the client disconnected or its deadline passed. Does nothing if the call is over."""
         if not self.has_ended:
             self.handler.on_abort()
             self.end(status)
 
     async def wait(self) -> deque[str]:
-        """Wait for the next responses. There are none if the call has ended and all responses were returned.
+        """Wait for the next responses. There are none if the call has finished and all responses were returned.
 
         Remove each one when sending it. Otherwise an idle stream would keep its last responses in memory.
         """
@@ -230,7 +230,7 @@ async def _read(request: web.BaseRequest, call: StreamCall, procedure: Procedure
         call.abort(http.refusal_status(error))
         return
     except ConnectionError:
-        return  # The client is gone. aiohttp also cancels the request's handler, which ends the call.
+        return  # The client is gone. aiohttp also cancels the request's handler, which cancels the call.
     call.half_close()
 
 

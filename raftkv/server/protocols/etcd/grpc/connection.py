@@ -228,14 +228,14 @@ class ProcedureCall:
             self.abort(DEADLINE_PASSED)
 
     def _run(self, step: Callable[[], None]) -> None:
-        """Run a callback of the handler. An exception ends the call with its status."""
+        """Run a callback of the handler. An exception fails the call with its status."""
         try:
             step()
         except Exception as error:
             self.abort(status_of_exception(error))
 
     def abort(self, status: Status) -> None:
-        """End the call with `status`, and tell the handler that it is over."""
+        """Finish the call with `status`, and tell the handler that it is over."""
         self.end(status)
         self._release()
 
@@ -839,7 +839,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         return 0 if self._reading_paused else self._buffer_budget.bytes
 
     def end_unfinished(self, error: Overloaded) -> None:
-        """End the connection. Most clients open another one at once, and repeat the calls that are safe to retry."""
+        """Close the connection. Most clients open another one at once, and repeat the calls that are safe to retry."""
         self.http2.fail(frames.ENHANCE_YOUR_CALM, error.message)
         self._count_waiting()
         self._write()
@@ -848,7 +848,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
     # Called by GrpcServer.
 
     def end_streams_without_leader(self) -> None:
-        """End the calls that require a leader (metadata `hasleader`), because none has been known for too long."""
+        """Fail the calls that require a leader (metadata `hasleader`), because none has been known for too long."""
         status = status_of(NotLeader())
         for stream in list(self.http2.streams.values()):
             call = stream.context
@@ -858,8 +858,8 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
     def announce_shutdown(self) -> None:
         """Ask the client to open new calls on another connection. Calls that are already on their way are served.
 
-        Watches end at once. If they stayed open and the process were killed after the GOAWAY, Go's client would get the
-        status `Unknown` and never reopen them.
+        Watches are closed at once. If they stayed open and the process were killed after the GOAWAY, Go's client would
+        get the status `Unknown` and never reopen them.
         """
         self.http2.announce_shutdown()
         for stream in list(self.http2.streams.values()):

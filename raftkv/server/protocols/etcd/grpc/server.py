@@ -30,7 +30,7 @@ class GrpcServer:
         buffer_budget: BufferBudget | None = None,
         time_slices: TimeSlices | None = None,
     ) -> None:
-        """Calls that require a leader end after `leader_wait_ms` without one. etcd waits three election timeouts.
+        """Calls that require a leader fail after `leader_wait_ms` without one. etcd waits three election timeouts.
 
         Pass `buffer_budget` and `time_slices` to share them with the connections of other protocols.
         """

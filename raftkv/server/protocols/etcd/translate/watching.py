@@ -1,4 +1,4 @@
-"""Translates etcd's watches: requests, events, and the responses when a watch cannot start or has to end.
+"""Translates etcd's watches: requests, events, and the responses when a watch cannot start or is cancelled.
 
 server/protocols/etcd/watch.py keeps the state of a watch stream. It assigns watch ids, reports progress, and groups
 events into responses by revision.
@@ -82,7 +82,7 @@ def _reason(error: RaftKVError) -> str:
 
 
 def compacted(watch_id: int, error: Compacted, ids: HeaderIds) -> rpc.WatchResponse:
-    """The end of a watch whose history was compacted.
+    """The response that cancels a watch whose history was compacted.
 
     As in etcd, the header has no revision: clients use `compact_revision`.
     """
