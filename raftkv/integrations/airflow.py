@@ -121,7 +121,7 @@ class PoolMixin(BaseOperator):
     RAFTKV_GRANT_MACHINE. The three arguments of this class can be templates, or results of other tasks.
 
     The task fails with NotAcquired after `max_wait`. If the grant is lost, `on_kill` is called, a `SystemExit` stops
-    the task, and the task fails with LockLost. The other operator must not defer itself.
+    the task, and the task fails with LockLost. The other operator must not defer itself: set `deferrable=False`.
 
     Args:
         raftkv_pool: The name of the pool.

@@ -29,12 +29,16 @@ def rendezvous(
     """Make the store for a `raftkv://` URL. torch calls this for `init_process_group` and `init_rpc`.
 
     The first call of the store waits for all ranks, and raises DistStoreError if they do not arrive within `timeout`.
+    `init_rpc` takes the URL as the `init_method` of its options, and needs a `world_size`.
 
     Args:
         url: `raftkv://[USER:PASSWORD@]HOST:PORT,HOST:PORT/RUN`. The options after `?` are `round` (by default
             RAFTKV_ROUND, or 0), `rank` and `world_size` (by default RANK and WORLD_SIZE), `ttl` and `client_timeout`
             (in seconds, by default 30), `cluster_name`, `tls`, `ca_file`, `cert_file` and `key_file`. A login
             and TLS files that it leaves out come from RAFTKV_USER, RAFTKV_PASSWORD and the related variables.
+            `round` and `ttl` are as in `RaftKVStore`, and the client's options as in torchrun's `--rdzv-conf`. An
+            unknown or empty option is refused. So is one with two values, unless `rank` and `world_size` are given as
+            arguments: torch then passes on only the last value.
         timeout: How long to wait for the cluster and the other ranks. The default is that of torch's groups.
         **unused: Further arguments from torch, which are ignored.
 

@@ -37,6 +37,9 @@ class RaftKVStore(dist.Store):
     an empty queue. Other errors of the cluster, and the end of the round, are raised as DistNetworkError. The store is
     not garbage-collected until `close` is called. Its first call waits for the cluster, up to the store's timeout.
 
+    Forked DataLoader workers can use the store while their parent runs; spawned ones must open their own. The
+    constructor sets GLOO_ENABLE_STORE_V2_API=1 unless that variable is set.
+
     Args:
         endpoints: The members of the cluster, as `HOST:PORT,HOST:PORT`.
         run_id: The id of the run, without a slash. It is the same for all ranks.
