@@ -238,7 +238,7 @@ def run_on(cluster: LocalCluster, story: Story, keep: bool) -> int:
 
 
 def show_logs(cluster: LocalCluster) -> None:
-    """The directory goes when the job ends: what the members said last must be seen before."""
+    """Print the members' last log lines, because their directory is deleted on exit."""
     for name, member in cluster.members.items():
         print(f"\nlog of {name}:", file=sys.stderr)
         for line in member.log_tail():
@@ -246,7 +246,7 @@ def show_logs(cluster: LocalCluster) -> None:
 
 
 def interrupt(number: int, frame: FrameType | None) -> None:
-    """SIGTERM ends the job as Ctrl-C does, through every `finally`."""
+    """SIGTERM stops the job as Ctrl-C does, through every `finally`."""
     raise KeyboardInterrupt
 
 

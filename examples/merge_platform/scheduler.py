@@ -3,7 +3,7 @@ explains it.
 
     python scheduler.py platform.toml
 
-Start it on two or three hosts, and again whenever it ends. All submit the same ids, so each job exists only once.
+Start it on two or three hosts, and again whenever it exits. All submit the same ids, so each job exists only once.
 """
 
 import shlex
@@ -40,7 +40,7 @@ def schedule(jobs: Any, platform: dict[str, Any]) -> None:
     known = jobs.list()
     for job in known:
         if not job.has_ended and (folder / job.id).exists():
-            with suppress(JobState):  # it has just ended
+            with suppress(JobState):  # it has just finished
                 jobs.cancel(job.id)  # its command may hang after its work
     ids, busy = {job.id for job in known}, {job.labels.get("model") for job in known if not job.has_ended}
     results = {model: folder / f"{model}.{period}" for model in platform["models"] if model not in busy}
@@ -48,7 +48,7 @@ def schedule(jobs: Any, platform: dict[str, Any]) -> None:
 
 
 def main(platform: dict[str, Any]) -> None:
-    """Any error ends the process, and the other schedulers go on."""
+    """The process exits on any error, and the other schedulers go on."""
     with raftkv.Client(timeout=60) as kv, kv.jobs("merge") as jobs:
         while True:
             schedule(jobs, platform)

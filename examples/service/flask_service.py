@@ -3,7 +3,7 @@
     gunicorn --workers 2 --threads 4 flask_service:app
     uwsgi --http-socket :8000 --master --processes 2 --threads 4 --lazy-apps --die-on-term --module flask_service:app
 
-Each worker imports this module, and so has a candidate of its own: do not use Gunicorn's --preload. The orderly end of
+Each worker imports this module, and so has a candidate of its own: do not use Gunicorn's --preload. The orderly exit of
 a worker releases what it holds, so the next candidate leads at once.
 """
 

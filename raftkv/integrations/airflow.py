@@ -2,7 +2,7 @@
 
 A request belongs to a shared lease, so any process that knows the two ids can continue it: another triggerer, and then
 the worker. Nobody renews the lease between the trigger's event and the start of the task, so its TTL is the time for
-this hand-over. After any failure, and whatever a user does to the task, the grant ends within one TTL.
+this hand-over. After any failure, and whatever a user does to the task, the grant is freed within one TTL.
 """
 
 import asyncio
@@ -59,7 +59,7 @@ class _PoolThatKeepsRequests(AsyncPool):
 class GrantTrigger(BaseTrigger):
     """The trigger in which a deferred task waits for its grant. `PoolMixin` creates it.
 
-    It fires with an empty event when the request is granted, or with an `error` when the cluster has ended or refused
+    It fires with an empty event when the request is granted, or with an `error` when the cluster has dropped or refused
     the request. It keeps waiting through outages, and fires after 10 seconds at the earliest.
 
     Args:
@@ -107,7 +107,7 @@ class GrantTrigger(BaseTrigger):
 
     async def on_kill(self) -> None:
         """Withdraw the request. Airflow calls this when a user has cleared the task, or set its state."""
-        # This ends only a waiting request: a second triggerer may have handed a granted one to the worker already.
+        # This withdraws only a waiting request: a second triggerer may have handed a granted one to the worker.
         with suppress(RaftKVError):
             async with raftkv.connect() as kv:
                 await kv.pool(self.pool).release(self.arguments["request_id"])

@@ -63,7 +63,7 @@ class PoolResource(ConfigurableResource):
     def teardown_after_execution(self, context: Any) -> None:
         """Release the grants of `with` blocks that are still open. Dagster calls this.
 
-        Dagster does not close the generator of a step whose output it has refused, so such a block would never end.
+        Dagster does not close the generator of a step whose output it has refused, so such a block would never exit.
         """
         for blocks in list(self._made):
             blocks._abandon()

@@ -174,7 +174,7 @@ async def _release(name: str, holder: str) -> bool:
 
 async def _expire(name: str, holder: str, hold_s: float) -> None:
     await asyncio.sleep(hold_s)
-    with suppress(RaftKVError):  # if the release fails, the lock ends with its lease
+    with suppress(RaftKVError):  # if the release fails, the lock expires with its lease
         await _release(name, holder)
 
 

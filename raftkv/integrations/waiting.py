@@ -109,7 +109,7 @@ class PoolBlocks(AbstractContextManager[raftkv.Grant]):
         """Release the grants of `with` blocks that will never be resumed."""
         for each in [each for each in self._open if hasattr(each[1], "__exit__")]:
             self._open.remove(each)
-            with suppress(RaftKVError):  # the grant was lost, or ends with its lease
+            with suppress(RaftKVError):  # the grant was lost, or expires with its lease
                 each[1].__exit__(None, None, None)
 
 

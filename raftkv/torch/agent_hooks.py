@@ -1,14 +1,14 @@
 """Patches for torch's agent, which withholds some facts from a rendezvous handler and lacks some behaviour.
 
-- An error while the agents assign ranks ends the agent, also if a node was lost just then and restarts are left.
+- An error while the agents assign ranks crashes the agent, also if a node was lost just then and restarts are left.
 - `shutdown` is called after success and after failure alike, and not after a signal.
 - A node whose workers have succeeded reports success, also if the others have to start again, or have replaced it.
-- Workers that are stopped for a new round have 30 s to end, whatever `--shutdown-timeout` says, and also if another
+- Workers that are stopped for a new round have 30 s to exit, whatever `--shutdown-timeout` says, and also if another
   group is about to start.
-- The handler learns nothing of SIGTERM, and before the first round that signal ends the agent on the spot.
+- The handler learns nothing of SIGTERM, and before the first round that signal kills the agent on the spot.
 - Workers outlive an agent that is killed.
 - A run id with a slash names a folder for logs that nobody creates.
-- A spare that was never needed ends with an AttributeError (pytorch#194710).
+- A spare that was never needed exits with an AttributeError (pytorch#194710).
 
 So some methods of the agent's class are wrapped. With a handler of another backend, they behave as before.
 """
@@ -71,7 +71,7 @@ def _make_log_folder(agent: Any, run_id: str) -> None:
 
 @contextmanager
 def _signals_raise() -> Iterator[None]:
-    """Turn the signals that would end the agent into torch's exception, as torch does from its first workers on."""
+    """Turn the signals that would kill the agent into torch's exception, as torch does from its first workers on."""
 
     def stop(number: int, _: object) -> None:
         raise SignalException(f"Process {os.getpid()} got signal: {number}", sigval=signal.Signals(number))

@@ -60,7 +60,7 @@ def log(line: str) -> None:
 
 
 def without_traceback(error: Error) -> Error:
-    """Return the error. If it ends the program, only its message is printed: its traceback helps no user."""
+    """Return the error. If nothing catches it, only its message is printed: its traceback helps no user."""
     before = sys.excepthook
 
     def print_message(kind: type[BaseException], uncaught: BaseException, trace: Any) -> None:
@@ -177,7 +177,7 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         return self._listener.port
 
     def watch_workers(self, start: Callable[[], dict[int, Any]]) -> dict[int, Any]:
-        """Call `start`, and return its result, the workers' process ids. They are killed when the agent ends."""
+        """Call `start`, and return its result, the workers' process ids. They are killed when the agent exits."""
         if self._watchdog is None and os.name == "posix":
             self._watchdog = Watchdog()
         ids = start()
@@ -214,7 +214,7 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         """Return 1 if the workers have to stop for a new round, otherwise 0. This sends no request.
 
         torch's agent polls this while its workers run, and an error stops them. The workers can continue without the
-        cluster, so an outage raises no error. Raises RendezvousClosedError if the run has ended.
+        cluster, so an outage raises no error. Raises RendezvousClosedError if the run is over.
         """
         with self._as_torch_errors():
             self._agent.check()
@@ -226,7 +226,7 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         return self._agent.end is not None
 
     def set_closed(self) -> None:
-        """End the run on all its nodes."""
+        """Close the run on all its nodes."""
         reason = f"closed by the agent on {self._conf.settings.address}"
         with self._as_torch_errors():
             run(close_torchrun(blocking(self._client), self.get_run_id(), reason))
@@ -240,7 +240,7 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         """Report that the workers have succeeded, and wait up to `timeout` seconds for the workers of the other nodes.
 
         Returns False if the workers have to start again with the other nodes. Raises RendezvousClosedError if the run
-        has ended without them, and RendezvousConnectionError if the cluster cannot say whether the job is finished.
+        is over without them, and RendezvousConnectionError if the cluster cannot say whether the job is finished.
         """
         self._has_workers = False
         if self._watchdog is not None:
@@ -254,7 +254,7 @@ class RaftKVRendezvousHandler(RendezvousHandler):
             self._call(lambda: self._agent.give_up(self._conf.close_s))
 
     def begin_to_leave(self) -> None:
-        """Report that this node was told to end. The workers may still run."""
+        """Report that this node was told to exit. The workers may still run."""
         self._has_workers = False
         self._call(self._agent.begin_to_leave)
 
@@ -328,7 +328,7 @@ class RaftKVRendezvousHandler(RendezvousHandler):
 
 
 class _AgentsStore:
-    """The agents' store of one round, with blocking methods. Each call ends as soon as that round is over."""
+    """The agents' store of one round, with blocking methods. Each call is aborted as soon as that round is over."""
 
     def __init__(self, agent: Agent, call: Callable[[Callable[[], Awaitable[Any]]], Any]) -> None:
         self._agent = agent

@@ -32,7 +32,8 @@ class Lighthouse:
 
     Start one on each host with the same `job`, and pass `address()` to torchft as TORCHFT_LIGHTHOUSE. It runs in a
     background thread, and listens only on the loopback interface. After an outage it rejoins the job, unless the job
-    has ended. The options have the names of torchft's LighthouseServer, and must be the same on all hosts.
+    has finished, expired or been closed. The options have the names of torchft's LighthouseServer, and must be the same
+    on all hosts.
 
     Args:
         endpoints: The members of the cluster, as `HOST:PORT,HOST:PORT`.
@@ -50,7 +51,7 @@ class Lighthouse:
 
     Attributes:
         lost: A `threading.Event` that is set when the lighthouse has stopped. It stops by itself when the job has
-            ended, or when other hosts of the job have different options.
+            finished, expired or been closed, or when other hosts of the job have different options.
         error: Why the lighthouse has stopped by itself, or None.
 
     Raises:
@@ -113,7 +114,7 @@ class Lighthouse:
         The end of a `with` block calls this. The block has succeeded unless it raises; `sys.exit(0)` is a success, too.
 
         Args:
-            succeeded: Whether the work of this host is done. If so, the job ends when its last connected lighthouse
+            succeeded: Whether the work of this host is done. If so, the job finishes when its last connected lighthouse
                 stops, and hosts that are cut off cannot continue it. To record that, the call waits for up to 30
                 seconds if the cluster is unavailable.
         """

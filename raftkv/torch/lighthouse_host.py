@@ -4,7 +4,7 @@ Each lighthouse serves the replicas on its host, on the loopback interface. It r
 send heartbeats, and which wait for a quorum. One lighthouse is elected to form quorums (torchft_quorum.py in
 client/recipes/rendezvous). All lighthouses watch the last quorum, and answer the calls that it lists. The keys of a
 lighthouse are on its lease, so losing a host has the same effect as stopping its replicas. After an outage, a
-lighthouse rejoins unless the job has ended meanwhile (torchft_generation.py).
+lighthouse rejoins unless the job has finished, expired or been closed meanwhile (torchft_generation.py).
 """
 
 import asyncio
@@ -88,7 +88,7 @@ class JobHost:
     async def run(self, kv: AsyncClient, on_started: Callable[[], None]) -> None:
         """Take part in the job until the task is cancelled.
 
-        Raises LockLost when the job has ended, InvalidRequest if it has different options, and ClusterMismatch if
+        Raises LockLost when the job is over, InvalidRequest if it has different options, and ClusterMismatch if
         another cluster has replaced its own. Until `on_started` is called, any other refusal is raised, too, and
         so is the error of an outage that lasts for START_S, or for the timeout that the client was given.
         """
@@ -153,7 +153,7 @@ class JobHost:
                 await asyncio.sleep(RETRY_S)
 
     async def _return(self) -> None:
-        """Wait until this host may join the job again. Raises LockLost if the job has ended."""
+        """Wait until this host may join the job again. Raises LockLost if the job is over."""
         await self._check_closed()
         await self._revoke()  # otherwise the old lease would keep its place in the election until it expires
         while not await self._generation.may_return():
@@ -173,8 +173,8 @@ class JobHost:
             raise self._generation.closed(reason)
 
     async def _leave(self) -> None:
-        """Record whether this host has finished. The last host to leave a finished job ends its generation."""
-        # A host that joined an existing job but never trained must not end it for hosts that are cut off.
+        """Record whether this host has finished. The last host to leave a finished job deletes its generation."""
+        # A host that joined an existing job but never trained must not finish it for hosts that are cut off.
         has_finished = self.has_succeeded and (self._has_trained or self._generation.is_own)
         try:
             async with asyncio.timeout(LEAVE_S):
@@ -200,7 +200,7 @@ class JobHost:
             await asyncio.sleep(RENEW_S)
 
     async def _revoke_ended(self, kv: AsyncClient) -> None:
-        """End the leases of lighthouses that were killed on this host, so that nobody waits for their replicas."""
+        """Revoke the leases of lighthouses that were killed on this host, so that nobody waits for their replicas."""
         for entry in await kv.lock(self._prefix + LEAD).queue():
             process, _, place = entry.owner.decode(errors="replace").partition(" ")
             if place and place == _place() and not _is_running(int(process.rpartition(":")[2])):
@@ -285,7 +285,7 @@ class JobHost:
             await self._has_unwritten.wait()
 
     async def _commit(self, kv: WriteOperations | AsyncClient, writes: Iterable[Operation]) -> None:
-        """Write, unless the generation has ended. Raises LockLost."""
+        """Write, unless the generation is over. Raises LockLost."""
         if not (await kv.txn().if_(self._generation.goes_on).then(*writes).commit()).succeeded:
             raise await self._generation.ended()
 
@@ -340,7 +340,7 @@ class JobHost:
         self.clients.add(client)
 
     def on_disconnect(self, client: ClientConnection) -> None:
-        """Remove the replicas of this connection: their processes have ended."""
+        """Remove the replicas of this connection: their processes have exited."""
         self.clients.discard(client)
         for name in [name for name, replica in self._replicas.items() if replica.client is client]:
             self._replicas.pop(name).stop_waiting()
@@ -474,7 +474,7 @@ class _LocalReplica:
 
 
 async def _until_one_ends(*parts: Coroutine[Any, Any, None]) -> None:
-    """Run the coroutines until the first one ends. Cancel the others, and raise the error of the first, if any."""
+    """Run the coroutines until one finishes. Cancel the others, and raise the error of the first, if any."""
     tasks = [asyncio.ensure_future(part) for part in parts]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

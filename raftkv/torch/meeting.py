@@ -4,9 +4,9 @@ The keys of a run stay for `ttl` seconds after its last rank has stopped, and a 
 not read the stale addresses in them. So the ranks first meet in an *attempt*: all arrive, then all confirm, and the
 last to confirm picks a random name for the store. A process that stopped before the others arrived cannot confirm.
 
-A new process that finds its rank taken ends the attempt, because the other process belongs to an earlier run. It first
+A new process that finds its rank taken aborts the attempt, since the other process belongs to an earlier run. It first
 joins the next attempt, whose name it picks, so that it has the rank there even if the other process is still waiting.
-The processes that wait in the ended attempt move on to the next attempt. Each attempt has its own lease, so that a job
+The processes that wait in the aborted attempt move on to the next one. Each attempt has its own lease, so that a job
 that fails again and again does not accumulate keys.
 """
 

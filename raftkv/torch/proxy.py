@@ -8,7 +8,7 @@ Most writes have no answer, and the client takes them as done. They are executed
 
 A blocking pop of a queue is a WAIT and then a QUEUE_POP, which fails if the queue is empty. So the clients that wait
 for a queue, through any proxy, need a reservation: only one at a time learns that there is an item. A client's
-reservation ends with its next request.
+reservation is released by its next request.
 
 Each rank of a job waits for the addresses of all ranks, and then reads them. The proxy decodes such a list of keys
 once, and clients that ask for it at the same time share their requests to the cluster.
@@ -204,7 +204,7 @@ class _ProxyConnection:
         self._reservation: _PopReservation | None = None
 
     async def run(self) -> None:
-        """Execute requests until the connection has ended and its writes are done, or until one fails."""
+        """Execute requests until the connection is closed and its writes are done, or until one fails."""
         receiving = asyncio.get_running_loop().create_task(self._receive())
         try:
             while self._backlog or not self._has_ended:
@@ -433,7 +433,7 @@ class _ProxyConnection:
                 await lock.acquire()
                 break
             except RaftKVError as error:
-                # LockLost is about the lock's own lease. The wait below notices the end of the round.
+                # LockLost is about the lock's own lease. The wait below notices if the round is gone.
                 if not (is_temporary(error) or isinstance(error, LockLost)):
                     raise
             await asyncio.sleep(PAUSE_S)
@@ -536,7 +536,7 @@ class _PopReservation:
         self._has_ended = False
 
     def limit(self) -> None:
-        """End the reservation after RESERVATION_S at the latest."""
+        """Release the reservation after RESERVATION_S at the latest."""
         self._timer = asyncio.get_running_loop().call_later(RESERVATION_S, self.end)
 
     def end(self) -> None:
@@ -553,7 +553,7 @@ class _PopReservation:
         try:
             await self._lock.release()
         except RaftKVError:
-            pass  # the lock ends with its lease
+            pass  # the lock expires with its lease
 
 
 _HANDLERS: Final[dict[int, Callable[[Any], Awaitable[None]]]] = {

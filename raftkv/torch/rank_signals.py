@@ -1,7 +1,7 @@
 """Has torchrun send a stop signal to a rank alone if the rank handles it, and to its children only afterwards.
 
-torch signals the rank's whole process group. That ends the workers of a DataLoader, whose exit raises an error in the
-middle of the checkpoint that the rank saves. And torch waits only for the rank itself, although a shell ends at once
+torch signals the rank's whole process group. That kills the workers of a DataLoader, whose exit raises an error in the
+middle of the checkpoint that the rank saves. And torch waits only for the rank itself, although a shell exits at once
 while the script that it has started is still saving. So the whole group is awaited, for as long as torch waits.
 """
 
@@ -34,7 +34,7 @@ def install() -> None:
         ends_at = time.monotonic() + timeout
         close(context, death_sig=death_sig, timeout=timeout)
         for rank in saving:
-            with suppress(OSError):  # its children have ended, too
+            with suppress(OSError):  # its children have exited, too
                 os.killpg(rank.proc.pid, death_sig)
         groups = {rank.proc.pid for rank in running}
         while (groups := _running_groups(groups)) and time.monotonic() < ends_at:
@@ -61,7 +61,7 @@ def _signal_alone(rank: Any) -> None:
 
 def _is_python_with_handler(pid: int, number: int) -> bool:
     """Whether the process is Python and handles the signal. Other programs, such as shells, may not pass it on."""
-    with suppress(OSError):  # it has ended, or there is no /proc
+    with suppress(OSError):  # it has exited, or there is no /proc
         is_caught = int(_stat(pid)[31]) >> (number - 1) & 1
         return bool(is_caught) and "python" in os.path.basename(os.readlink(f"/proc/{pid}/exe"))
     return False
@@ -71,7 +71,7 @@ def _running_groups(groups: set[int]) -> set[int]:
     """Those of the process groups that still have a process other than a zombie. Without /proc, none."""
     found = set()
     for name in os.listdir("/proc") if groups and os.path.isdir("/proc/self") else ():
-        with suppress(OSError, ValueError):  # it has ended, or is no process
+        with suppress(OSError, ValueError):  # it has exited, or is no process
             state, _, group = _stat(int(name))[:3]
             if state not in b"ZX":
                 found.add(int(group))

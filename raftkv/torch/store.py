@@ -34,7 +34,7 @@ class RaftKVStore(dist.Store):
 
     The methods are those of TCPStore. Calls that wait for other ranks raise DistStoreError after the store's timeout,
     which is 300 seconds until `set_timeout` changes it. `queue_pop` without blocking raises torch's QueueEmptyError on
-    an empty queue. Other errors of the cluster, and the end of the round, are raised as DistNetworkError. The store is
+    an empty queue. Other errors of the cluster, and the loss of the round, are raised as DistNetworkError. The store is
     not garbage-collected until `close` is called. Its first call waits for the cluster, up to the store's timeout.
 
     Forked DataLoader workers can use the store while their parent runs; spawned ones must open their own. The
@@ -44,7 +44,7 @@ class RaftKVStore(dist.Store):
         endpoints: The members of the cluster, as `HOST:PORT,HOST:PORT`.
         run_id: The id of the run, without a slash. It is the same for all ranks.
         round_: The round of the run. A round never sees the keys of another round.
-        ttl: The seconds after which the round ends once no participant keeps it alive.
+        ttl: The seconds after which the round expires once no participant keeps it alive.
         store: A store from `kv.rendezvous` to wrap, which the caller closes. With it, `endpoints`, `run_id`, `round_`,
             `ttl` and the client's arguments are ignored. None opens a new client.
         **client: Further arguments of `raftkv.Client`. A `timeout` in seconds (here 30 by default) applies to calls

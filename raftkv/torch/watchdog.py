@@ -1,7 +1,7 @@
 """Kills the ranks of an agent that is itself killed. Otherwise they would train on beside the next round.
 
 This file is also the watchdog's program, which imports little so that it starts fast. Its stdin is a pipe from the
-agent, and each line lists the ranks that run from then on. The pipe closes when the agent ends in any way.
+agent, and each line lists the ranks that run from then on. The pipe closes when the agent exits or is killed.
 """
 
 import os
@@ -31,7 +31,7 @@ class Watchdog:
             self._pipe.write(" ".join(map(str, pids)).encode() + b"\n")
 
     def close(self) -> None:
-        """End the watchdog, which first kills the ranks that are still listed."""
+        """Stop the watchdog, which first kills the ranks that are still listed."""
         self._pipe.close()
         self._process.wait()
 
@@ -41,7 +41,7 @@ class Watchdog:
 
 
 def _start_time(pid: int) -> bytes:
-    """When a process has started, or b"" if it has ended or there is no /proc."""
+    """When a process has started, or b"" if it has exited or there is no /proc."""
     with suppress(OSError), open(f"/proc/{pid}/stat", "rb") as file:
         return file.read().rpartition(b")")[2].split()[19]
     return b""

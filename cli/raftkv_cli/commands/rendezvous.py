@@ -1,4 +1,4 @@
-"""`raftkv rendezvous list|show|close`: lists training runs, shows present and missing participants, and ends a run."""
+"""`raftkv rendezvous list|show|close`: lists training runs, shows who is present or missing, and closes a run."""
 
 import getpass
 import os
@@ -116,18 +116,18 @@ ACTIONS = {
     ),
     "close": Action(
         close,
-        "end a run",
+        "stop a run",
         (RUN,),
         (Option("--reason", "text for the logs of the participants", "TEXT"),),
         "The agents of torchrun stop their workers, and log the reason with the user and the host. Others get "
         "lock_lost with it: from a write at once, from a wait within the run's ttl. Exit code 3: no such run.",
-        examples=(("raftkv rendezvous close run-7 --reason 'host b is down'", "ends the job on all nodes"),),
+        examples=(("raftkv rendezvous close run-7 --reason 'host b is down'", "stops the job on all nodes"),),
     ),
 }
 
 VERB = Verb(
     description=(
-        "Shows and ends the runs of torchrun's backend, of torch-lighthouse, of the init method raftkv://, and of "
+        "Shows and closes the runs of torchrun's backend, of torch-lighthouse, of the init method raftkv://, and of "
         "kv.rendezvous or torch-proxy (kind `store`, with unknown participants)."
     ),
     actions=ACTIONS,

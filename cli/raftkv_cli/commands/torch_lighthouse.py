@@ -81,7 +81,7 @@ VERB = Verb(
     options=(
         Option("--job", "id of the job; required, and the same on all its hosts", "ID", is_required=True),
         *NUMBERS,
-        grace_option("the job has ended"),
+        grace_option("the job has finished, expired or been closed"),
         LEFTOVERS,
     ),
     description=(

@@ -40,7 +40,7 @@ class Store(PickledByArguments, BlockingHold):
     def token(self) -> Revision | None:
         """The fencing token of the round, or None while this client is not a participant.
 
-        A round that ends and starts again under the same name gets a new token.
+        A round that starts again under the same name gets a new token.
         """
         return self._async.token
 
@@ -63,7 +63,7 @@ class Store(PickledByArguments, BlockingHold):
             value: The value. Text is stored as UTF-8.
 
         Raises:
-            LockLost: The round has ended.
+            LockLost: The round has expired or was closed.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         run(self._async.set(key, value))
@@ -80,7 +80,7 @@ class Store(PickledByArguments, BlockingHold):
 
         Raises:
             DeadlineExceeded: The key did not appear in time, or the cluster was unavailable until then.
-            LockLost: The round has ended.
+            LockLost: The round has expired or was closed.
             RaftKVError: The cluster has refused the call.
         """
         return run(self._async.get(key, timeout))
@@ -97,7 +97,7 @@ class Store(PickledByArguments, BlockingHold):
 
         Raises:
             NotANumber: The key holds something other than a number.
-            LockLost: The round has ended.
+            LockLost: The round has expired or was closed.
             RaftKVError: The cluster is unavailable, or has refused the call.
 
         Examples:
@@ -115,7 +115,7 @@ class Store(PickledByArguments, BlockingHold):
             value: What to append.
 
         Raises:
-            LockLost: The round has ended.
+            LockLost: The round has expired or was closed.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         run(self._async.append(key, value))
@@ -133,7 +133,7 @@ class Store(PickledByArguments, BlockingHold):
             and the result is `expected`, as with TCPStore.
 
         Raises:
-            LockLost: The round has ended.
+            LockLost: The round has expired or was closed.
             RaftKVError: The cluster is unavailable, or has refused the call.
 
         Examples:
@@ -169,7 +169,7 @@ class Store(PickledByArguments, BlockingHold):
         Raises:
             DeadlineExceeded: A key did not appear in time, or the cluster was unavailable until then. The message names
                 up to ten missing keys.
-            LockLost: The round has ended.
+            LockLost: The round has expired or was closed.
             RaftKVError: The cluster has refused the call.
         """
         run(self._async.wait(keys, timeout))
@@ -187,7 +187,7 @@ class Store(PickledByArguments, BlockingHold):
         Raises:
             DeadlineExceeded: A key did not appear in time, or the cluster was unavailable until then. The message names
                 up to ten missing keys.
-            LockLost: The round has ended.
+            LockLost: The round has expired or was closed.
             RaftKVError: The cluster has refused the call.
 
         Examples:
@@ -210,7 +210,7 @@ class Store(PickledByArguments, BlockingHold):
 
         Raises:
             InvalidRequest: The two lists differ in length.
-            LockLost: The round has ended.
+            LockLost: The round has expired or was closed.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         run(self._async.multi_set(keys, values))
@@ -225,7 +225,7 @@ class Store(PickledByArguments, BlockingHold):
             Whether the key existed.
 
         Raises:
-            LockLost: The round has ended.
+            LockLost: The round has expired or was closed.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return run(self._async.delete_key(key))
@@ -260,7 +260,7 @@ class Store(PickledByArguments, BlockingHold):
             value: The item.
 
         Raises:
-            LockLost: The round has ended.
+            LockLost: The round has expired or was closed.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         run(self._async.queue_push(key, value))
@@ -279,7 +279,7 @@ class Store(PickledByArguments, BlockingHold):
         Raises:
             QueueEmpty: The queue is empty, and `block` is false.
             DeadlineExceeded: No item arrived in time.
-            LockLost: The round has ended.
+            LockLost: The round has expired or was closed.
             RaftKVError: The cluster is unavailable, or has refused the call.
 
         Examples:
@@ -317,7 +317,7 @@ class Store(PickledByArguments, BlockingHold):
 
         Raises:
             DeadlineExceeded: The other ranks did not arrive in time.
-            LockLost: The round has ended.
+            LockLost: The round has expired or was closed.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         run(self._async.barrier(key, world_size, timeout))
@@ -344,7 +344,7 @@ class Store(PickledByArguments, BlockingHold):
     def close(self) -> None:
         """Stop keeping the round alive, also for all clones and prefixed views of this store.
 
-        The round ends `ttl` seconds after its last participant has stopped. The end of a `with` block calls this.
+        The round expires `ttl` seconds after its last participant has stopped. The end of a `with` block calls this.
         It sends no request, so it raises no error during an outage.
         """
         run(self._async.close())

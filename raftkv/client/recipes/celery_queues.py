@@ -57,7 +57,7 @@ class CeleryQueue(NamedTuple):
         held: The number of messages that workers have taken and not acknowledged, including workers that have failed.
         oldest_sent_s: When the oldest waiting message was sent, in seconds since 1970 by its sender's clock. None if no
             message waits.
-        is_temporary: Whether the queue ends with its consumer, as the queues for replies and events do.
+        is_temporary: Whether the queue is deleted when its consumer leaves, like those for replies and events.
     """
 
     prefix: bytes

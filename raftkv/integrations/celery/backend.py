@@ -387,4 +387,4 @@ def _flush(**_: Any) -> None:
     flush()
 
 
-worker_process_shutdown.connect(_flush)  # the processes of a pool end without atexit
+worker_process_shutdown.connect(_flush)  # the processes of a pool exit without atexit

@@ -99,9 +99,9 @@ class Channel(virtual.Channel):
         self._root: bytes = connection.prefix
         self._exchanges = connection.fanout_exchanges
         self._transient: set[str] = set()
-        """Queues that end with this connection."""
+        """Queues that are deleted when this connection closes."""
         self._subscriptions: set[tuple[str, str, str]] = set()
-        """The queue, exchange and routing key of the bindings that end with this channel, such as those of events."""
+        """The queue, exchange and routing key of the bindings that are deleted with this channel, as for events."""
 
     @cached_property
     def puller(self) -> Puller:
@@ -260,7 +260,7 @@ class Channel(virtual.Channel):
     def _refresh_briefly(self, exchange: str) -> None:
         """Refresh the cached bindings with a short timeout. In an outage, keep the cached bindings.
 
-        Events are sent from the worker's event loop, which must not block: it also ends tasks and shuts the worker
+        Events are sent from the worker's event loop, which must not block: it also finishes tasks and shuts the worker
         down.
         """
         if (known := self.connection.tables.get(exchange)) is not None:

@@ -13,7 +13,7 @@ from raftkv.integrations.celery import full_cluster
 from raftkv.integrations.celery.receiver import OUTAGE_S, Delivery, Receiver, lost_error, part
 
 KEYS_MAX: Final = 100  # the most keys that one request takes or deletes
-FOUND_MAX: Final = 200  # a watch ends when it knows of more free messages than this
+FOUND_MAX: Final = 200  # a watch is closed when it knows of more free messages than this
 AHEAD_MAX: Final = 1_000  # without a prefetch count: the most messages that are taken but not yet seen by the consumer
 BACKOFF_S_MIN: Final = 0.002
 BACKOFF_S_MAX: Final = 0.016
@@ -224,7 +224,7 @@ class Puller:
             taken = await self._receiver.take(source.queue, limit, no_ack=source.no_ack)
         except NoSpace as refusal:
             if refusal.may_have_happened:
-                raise lost_error() from refusal  # ending the connection requeues whatever was taken
+                raise lost_error() from refusal  # closing the connection requeues whatever was taken
             await full_cluster.wait(refusal)
             return
         for pair in taken:
@@ -283,6 +283,6 @@ class Puller:
         return self._delivery(queue, taken[0], False) if taken else None
 
     async def finish(self) -> None:
-        """Delete the acknowledged messages, before the end of the connection requeues all others."""
+        """Delete the acknowledged messages, before closing the connection requeues all others."""
         while self._done or self._is_settling:
             await self._settle(gives_back=False)

@@ -10,7 +10,7 @@ Keys below the prefix, with QUEUE quoted and ID ordered by priority and time:
 | o/LEASE | the holder, without a lease. If there is no w/LEASE, the holder failed, and any other one moves its messages back |
 | f/EXCHANGE | the last message of a fanout exchange. Its consumers watch the key |
 | d/QUEUE | a lasting queue was declared |
-| b/EXCHANGE/QUEUE/ROUTING-KEY | a binding. With a lease if the queue ends with its consumer |
+| b/EXCHANGE/QUEUE/ROUTING-KEY | a binding. With a lease if the queue is deleted with its consumer |
 
 `take` moves messages from q/ to u/, guarded by w/LEASE. Each message is moved back by its own nested transaction, so it
 moves if it is still held, whatever has happened to the other messages of the batch.
@@ -93,13 +93,13 @@ class Receiver:
 
     kv: "AsyncClient"
     _alive: "AsyncGuarded"
-    """Operations guarded by the key w/LEASE, so that no message is taken after the lease has ended."""
+    """Operations guarded by the key w/LEASE, so that no message is taken after the lease is lost."""
     held_prefix: bytes
 
     def __init__(self, client: "Client", prefix: bytes, ttl_s: float, deliver: Deliver) -> None:
         """Start the receiver, and wait until it has its lease. Raises RaftKVError and NoRoom.
 
-        `deliver` must be thread-safe. It receives each message, and an exception when the connection has ended.
+        `deliver` must be thread-safe. It receives each message, and an exception when the connection is closed.
         """
         self.prefix = prefix
         self.deliver = deliver
@@ -144,17 +144,17 @@ class Receiver:
         return self._client.start(lambda _: function()).result()
 
     def close(self) -> None:
-        """End the lease, and requeue all messages that were not acknowledged."""
+        """Revoke the lease, and requeue all messages that were not acknowledged."""
         if self.is_inherited or self._ended.done():
             return
         self.wake(self._closing)
         try:
             self._ended.result(END_S)
         except (RaftKVError, TimeoutError):
-            self._ended.cancel()  # other workers move the messages back when the lease has ended
+            self._ended.cancel()  # other workers move the messages back when the lease has expired
 
     def add(self, puller: ChannelMessages) -> None:
-        """Register a puller, whose `finish` is called when the connection ends."""
+        """Register a puller, whose `finish` is called when the connection closes."""
         self._pullers.append(puller)
 
     def subscribe(self, queue: str, exchange: str, start_revision: int = 0) -> None:
@@ -183,7 +183,7 @@ class Receiver:
         return f"{self.lease_id:x}.{next(self._tags)}"
 
     def begin(self, coroutine: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
-        """Run a coroutine as a task until the connection ends. An error in the task ends the connection."""
+        """Run a coroutine as a task until the connection closes. An error in the task closes the connection."""
         task = asyncio.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._on_done)
@@ -232,7 +232,7 @@ class Receiver:
             self._begun.set_exception(error)
 
     async def _renew(self) -> None:
-        """Renew the lease until the cluster says that it has ended.
+        """Renew the lease until the cluster says that it has expired or was revoked.
 
         Unlike `kv.lease`, this does not give up while the cluster has no leader: no lease expires then, and nobody else
         can take the messages.
@@ -283,7 +283,7 @@ class Receiver:
         try:
             try:
                 # A message that is moved to u/ need not be read first. If it is so large that the answer is dropped,
-                # the connection ends, and that requeues the message.
+                # the connection closes, and that requeues the message.
                 return await self._alive._take(command, OUTAGE_S, reads_first=no_ack)
             except NoSpace as refusal:
                 if held is None or refusal.may_have_happened:
@@ -295,7 +295,7 @@ class Receiver:
     # Messages of holders that have failed.
 
     async def _rescue(self) -> None:
-        """Requeue the messages of each holder whose lease has ended, now or later."""
+        """Requeue the messages of each holder whose lease expires or is revoked, now or later."""
         alive, owners = self.prefix + b"w/", self.prefix + b"o/"
         while True:
             with suppress(WatchCompacted):  # a cluster near its quota keeps almost no history

@@ -196,7 +196,7 @@ class Scheduler(beat.Scheduler):
     def _resign(self) -> None:
         locks, self._lock, self._older_lock = (self._older_lock, self._lock), None, None
         for lock in filter(None, locks):
-            with suppress(RaftKVError):  # the lock was lost, or ends with its lease
+            with suppress(RaftKVError):  # the lock was lost, or expires with its lease
                 lock.release()
 
     def _keys(self, name: str) -> list[bytes]:

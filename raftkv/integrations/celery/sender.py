@@ -61,7 +61,7 @@ class Sender:
         return future
 
     def flush(self) -> None:
-        """Wait until all pending writes have ended, for at most FLUSH_S."""
+        """Wait until all pending writes have finished, for at most FLUSH_S."""
         ends_at = monotonic() + FLUSH_S
         taken = 0
         while taken < UNCONFIRMED_MAX and self._places.acquire(timeout=max(0.0, ends_at - monotonic())):
@@ -100,7 +100,7 @@ class Sender:
             for _, future in writes:
                 self._places.release()
                 future.set_exception(error)
-            if not isinstance(error, LeaseNotFound):  # LeaseNotFound: the queue has ended with its consumer
+            if not isinstance(error, LeaseNotFound):  # LeaseNotFound: the queue was deleted with its consumer
                 self._log_failure(writes[0][0].key, len(writes), error)
             if not isinstance(error, Exception):
                 raise

@@ -84,7 +84,7 @@ def _accept(puller: Puller, tag: str, accept: Callable[..., Any], *args: Any) ->
 
 
 def _start_settled(puller: Puller, trace: Callable[..., Any], *args: Any) -> Any:
-    with suppress(RaftKVError):  # the puller tries again, and ends the connection if it fails, too
+    with suppress(RaftKVError):  # the puller tries again, and closes the connection if it fails, too
         puller.flush()
     return trace(*args)
 

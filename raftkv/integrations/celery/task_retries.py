@@ -51,7 +51,7 @@ def _current_task() -> Any:
 
 
 def is_in_task() -> bool:
-    """Whether a worker runs a task in this thread, or reports its end."""
+    """Whether a worker runs a task in this thread, or reports its outcome."""
     task = _current_task()
     return task is not None and not task.request.is_eager
 
@@ -100,8 +100,8 @@ class RetryPolicy(NamedTuple):
         Raises the last error when a limit is reached. In a task during a cold shutdown it raises Reject instead, so
         that Celery records no failure, and a task with `acks_late` runs again.
 
-        A soft time limit does not end the wait once the task's function has returned, so that its result and successors
-        are kept. `before_task` says that the function has not begun yet; then the limit ends the wait.
+        A soft time limit does not abort the wait once the task's function has returned, so its result and successors
+        are kept. `before_task` says that the function has not begun yet; then the limit aborts the wait.
         """
         try:
             return self._repeat(what, attempt)

@@ -93,7 +93,7 @@ class Transport(virtual.Transport):
         """The revision at which such a queue was bound, until it has a consumer."""
         self.tables: dict[str, tuple[float, list[Any]]] = {}
         self.leases: dict[str, int] = {}
-        """The lease of each transient queue. Its messages get the same lease, so that they end with its consumer."""
+        """The lease of each transient queue. Its messages get the same lease, so that they are deleted with it."""
         self._loop: Any = None
 
     def driver_version(self) -> str:
@@ -115,7 +115,7 @@ class Transport(virtual.Transport):
                 self._kv_of_url.ping(timeout=timeout_s / max(len(self.client.alt), 1) or None)
         except CONNECTION_ERRORS as error:
             if task_retries.is_stopping() and not task_retries.is_in_task():
-                # kombu would connect for ever to send a heartbeat, and block the loop that ends the worker.
+                # kombu would connect for ever to send a heartbeat, and block the loop that stops the worker.
                 raise OperationalError(f"the worker shuts down, and the cluster is away: {error}") from error
             raise
         return super().establish_connection()
@@ -132,7 +132,7 @@ class Transport(virtual.Transport):
         return Receiver(self.kv, self.prefix, ttl_s, self.inbox.put)
 
     def put_with_lease(self, key: bytes) -> None:
-        """Write a key that ends with this connection. An idle connection that has lost its lease gets a new lease."""
+        """Write a key on this connection's lease. An idle connection that has lost its lease gets a new lease."""
         try:
             full_cluster.put(self.kv, key, lease_id=self.receiver.lease_id)
         except LeaseNotFound:
@@ -142,12 +142,12 @@ class Transport(virtual.Transport):
             del self.receiver
             for channel in self.channels:
                 channel.__dict__.pop("puller", None)
-            self.inbox.take_all()  # discard the error which says that the old lease has ended
+            self.inbox.take_all()  # discard the error which says that the old lease was lost
             full_cluster.put(self.kv, key, lease_id=self.receiver.lease_id)
 
     def delete_with_lease(self, key: bytes) -> None:
         """Undo `put_with_lease`, unless another connection has written the key since."""
-        with suppress(RaftKVError):  # the key also ends with this connection
+        with suppress(RaftKVError):  # the key is also deleted when this connection closes
             self.kv.txn().if_(Lease(key) == self.receiver.lease_id).then(Delete(key)).commit(timeout=WITHDRAW_S)
 
     def send(self, write: Write, confirmed: bool) -> None:
@@ -166,7 +166,7 @@ class Transport(virtual.Transport):
             else:
                 self.kv.put(write.key, write.value, lease=write.lease_id)
         except LeaseNotFound:
-            pass  # the queue has ended with its consumer
+            pass  # the queue was deleted with its consumer
         except RaftKVError as error:
             if error.may_have_happened:
                 raise OperationalError(f"the message may be published: {error}") from error

@@ -1,12 +1,12 @@
 """The round of a rendezvous and its incarnations, which fence the writes of participants.
 
 All participants keep one lease alive together. Its id follows from the round's name, and no participant owns it. When
-it has ended, the round may start again under the same name with a lease of the same id. A participant that was cut
-off meanwhile could not tell the two incarnations apart by their lease. So the first participant of an incarnation
-creates the key `life` on the lease, and every write is guarded by that key's create revision: a participant of an
-earlier incarnation gets an error, and changes nothing in the later one.
+it has expired or been revoked, the round may start again under the same name with a lease of the same id. A participant
+that was cut off meanwhile could not tell the two incarnations apart by their lease. So the first participant of an
+incarnation creates the key `life` on the lease, and every write is guarded by that key's create revision: a participant
+of an earlier incarnation gets an error, and changes nothing in the later one.
 
-`close_round` ends an incarnation from outside. Its participants find the reason in `rdzv/RUN/closed/ROUND/TOKEN`,
+`close_round` closes an incarnation from outside. Its participants find the reason in `rdzv/RUN/closed/ROUND/TOKEN`,
 which the rights of the run cover. Version 0.3.2 and older use only `rdzv-closed/RUN/ROUND`, so that key is written and
 read too, if the user may.
 """
@@ -47,7 +47,7 @@ class RoundIncarnation(NamedTuple):
     token: Revision
     """The revision at which the incarnation started. It is the fencing token of all its writes."""
     kv: WriteOperations
-    """Write operations that the cluster refuses once this incarnation has ended."""
+    """Write operations that the cluster refuses once this incarnation has expired or been closed."""
 
 
 class Round(PickledByArguments):
@@ -77,7 +77,7 @@ class Round(PickledByArguments):
     async def incarnation(self) -> RoundIncarnation:
         """Enter the current incarnation, or return the one entered before, and keep its lease alive.
 
-        Raises LockLost if the incarnation that this client entered has ended.
+        Raises LockLost if the incarnation that this client entered has expired or been closed.
         """
         incarnation = self.entered
         if incarnation is not None and incarnation.lease.lost.is_set():
@@ -91,7 +91,7 @@ class Round(PickledByArguments):
                 raise
             mine = RoundIncarnation(lease, token, self.kv.guarded(self._life_key, token))
             # Tasks and threads share this object. If two enter at once, both use the lease handle that was stored
-            # first, and `leave` ends that handle.
+            # first, and `leave` closes that handle.
             incarnation = self._incarnation.setdefault(os.getpid(), mine)
             if incarnation is not mine:
                 await lease.end()
@@ -100,7 +100,7 @@ class Round(PickledByArguments):
         return incarnation
 
     async def ended(self, *, may_have_happened: bool = False) -> LockLost:
-        """Make the error for a participant whose incarnation has ended, with the reason if the round was closed."""
+        """Make the error for a participant whose incarnation is gone, with the reason if the round was closed."""
         try:
             reason = await self.closed_because()
         except PermissionDenied as error:
@@ -126,7 +126,7 @@ class Round(PickledByArguments):
         try:
             closed = await self.kv.get_kv(_old_closed_key(self.prefix), timeout=REASON_TIMEOUT_S)
         except PermissionDenied:
-            # A lease that ends while it is still valid has not expired: somebody has revoked it.
+            # A lease that is lost while it is still valid has not expired: somebody has revoked it.
             if not await self._still_exists(current) and current.lease.valid_for > 0:
                 return f"closed by {_OLD_CLIENT}"
             raise
@@ -149,7 +149,7 @@ class Round(PickledByArguments):
         return handle
 
     async def _resume(self, lost: RoundIncarnation) -> RoundIncarnation:
-        """Renew the lease again after this client failed to renew it in time. Returns `lost` if the incarnation ended.
+        """Resume renewing a lease that this client failed to renew in time. Returns `lost` if the incarnation is gone.
 
         An incarnation can outlive an outage that was longer than the TTL: other participants may have renewed the
         lease, and nothing expires while the cluster has no leader.
@@ -157,7 +157,7 @@ class Round(PickledByArguments):
         if not await self._still_exists(lost):
             return lost
         lease = await self._renew()
-        if not await self._still_exists(lost):  # it ended meanwhile, so the lease belongs to the next incarnation
+        if not await self._still_exists(lost):  # it is gone by now, so the lease belongs to the next incarnation
             await lease.end()
             return lost
         # As in `incarnation`: if several resume at once, all use the first lease.
@@ -190,7 +190,7 @@ class Round(PickledByArguments):
 
 
 async def close_round(kv: ClientOperations, prefix: bytes, reason: str) -> bool:
-    """End a round and delete all of its keys. Returns whether the round existed.
+    """Close a round and delete all of its keys. Returns whether the round existed.
 
     Its participants get LockLost with the reason. A write raises it at once, and a wait within the round's TTL. Closing
     also works on a full cluster.
@@ -202,7 +202,7 @@ async def close_round(kv: ClientOperations, prefix: bytes, reason: str) -> bool:
         return False
     token = life.create_revision
     unchanged = [CreateRevision(life.key) == token]
-    # The reason is written before the lease is revoked, so that a participant that notices the end can read it.
+    # The reason is written before the lease is revoked, so that a participant that notices the loss can read it.
     if not await record_close(kv, closed_key(prefix, token), reason.encode(), unchanged):
         return await close_round(kv, prefix, reason)  # the round expired meanwhile, and may have begun again
     with suppress(PermissionDenied):
@@ -250,7 +250,7 @@ def round_prefix(run_id: str, round_: int) -> bytes:
 
 
 def alive_prefix(prefix: bytes) -> bytes:
-    """The prefix of the keys that the ranks of a round keep on leases of their own. They do not end with the round."""
+    """The prefix of the keys that the ranks of a round keep on leases of their own. They can outlive the round."""
     run, _, round_ = prefix[:-1].rpartition(b"/")
     return b"%s/alive/%s/" % (run, round_)
 

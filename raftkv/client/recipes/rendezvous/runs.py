@@ -105,7 +105,7 @@ async def show_run(kv: ClientOperations, run: str) -> list[RendezvousRun]:
 
 
 async def close_run(kv: ClientOperations, run: str, reason: str) -> bool:
-    """End a run of any kind, and tell its participants the reason. Returns whether the run existed.
+    """Close a run of any kind, and tell its participants the reason. Returns whether the run existed.
 
     The agents of torchrun stop their workers. Other participants get LockLost from their next call of the store. Raises
     Unsupported if a lighthouse of an older version has started the job again.
@@ -192,7 +192,7 @@ async def _find(kv: ClientOperations, states: list[Bounds], rounds: list[Bounds]
         # The cases, in order: a round of a torchrun job; a torchft job; a meeting or the ranks' store of an init
         # method; the round that names the attempt of an init method (it sorts after those two); a plain store.
         if part is not None and part[1] in by_round and not is_of_ranks:
-            if name.endswith(_AGENTS):  # the workers keep their store until the agents end them
+            if name.endswith(_AGENTS):  # the workers keep their store until the agents stop them
                 found[by_round[part[1]], TORCHRUN, 0].rounds.append(keys.prefix)
         elif name.endswith(SUFFIX):
             place = name.removesuffix(SUFFIX), TORCHFT, number

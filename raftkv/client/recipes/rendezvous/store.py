@@ -126,7 +126,7 @@ class AsyncStore(PickledByArguments):
     def token(self) -> Revision | None:
         """The fencing token of the round, or None while this client is not a participant.
 
-        A round that ends and starts again under the same name gets a new token.
+        A round that starts again under the same name gets a new token.
         """
         current = self._round.entered
         return None if current is None else current.token
@@ -151,7 +151,7 @@ class AsyncStore(PickledByArguments):
             value: The value. Text is stored as UTF-8.
 
         Raises:
-            LockLost: The round has ended.
+            LockLost: The round has expired or was closed.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         name = self._key(key)
@@ -197,7 +197,7 @@ class AsyncStore(PickledByArguments):
 
         Raises:
             DeadlineExceeded: The key did not appear in time, or the cluster was unavailable until then.
-            LockLost: The round has ended.
+            LockLost: The round has expired or was closed.
             RaftKVError: The cluster has refused the call.
         """
         return (await self.multi_get([key], timeout))[0]
@@ -214,7 +214,7 @@ class AsyncStore(PickledByArguments):
 
         Raises:
             NotANumber: The key holds something other than a number.
-            LockLost: The round has ended.
+            LockLost: The round has expired or was closed.
             RaftKVError: The cluster is unavailable, or has refused the call.
 
         Examples:
@@ -234,7 +234,7 @@ class AsyncStore(PickledByArguments):
             value: What to append.
 
         Raises:
-            LockLost: The round has ended.
+            LockLost: The round has expired or was closed.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         await self._write(
@@ -254,7 +254,7 @@ class AsyncStore(PickledByArguments):
             and the result is `expected`, as with TCPStore.
 
         Raises:
-            LockLost: The round has ended.
+            LockLost: The round has expired or was closed.
             RaftKVError: The cluster is unavailable, or has refused the call.
 
         Examples:
@@ -306,7 +306,7 @@ class AsyncStore(PickledByArguments):
         Raises:
             DeadlineExceeded: A key did not appear in time, or the cluster was unavailable until then. The message names
                 up to ten missing keys.
-            LockLost: The round has ended.
+            LockLost: The round has expired or was closed.
             RaftKVError: The cluster has refused the call.
         """
         check_list(keys, "keys")
@@ -358,7 +358,7 @@ class AsyncStore(PickledByArguments):
         Raises:
             DeadlineExceeded: A key did not appear in time, or the cluster was unavailable until then. The message names
                 up to ten missing keys.
-            LockLost: The round has ended.
+            LockLost: The round has expired or was closed.
             RaftKVError: The cluster has refused the call.
 
         Examples:
@@ -412,7 +412,7 @@ class AsyncStore(PickledByArguments):
 
         Raises:
             InvalidRequest: The two lists differ in length.
-            LockLost: The round has ended.
+            LockLost: The round has expired or was closed.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         check_list(keys, "keys")
@@ -442,7 +442,7 @@ class AsyncStore(PickledByArguments):
             Whether the key existed.
 
         Raises:
-            LockLost: The round has ended.
+            LockLost: The round has expired or was closed.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return bool(await self._write(lambda kv: kv.delete(self._key(key), timeout=self._write_timeout)))
@@ -479,7 +479,7 @@ class AsyncStore(PickledByArguments):
             value: The item.
 
         Raises:
-            LockLost: The round has ended.
+            LockLost: The round has expired or was closed.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         while True:
@@ -502,7 +502,7 @@ class AsyncStore(PickledByArguments):
         Raises:
             QueueEmpty: The queue is empty, and `block` is false.
             DeadlineExceeded: No item arrived in time.
-            LockLost: The round has ended.
+            LockLost: The round has expired or was closed.
             RaftKVError: The cluster is unavailable, or has refused the call.
 
         Examples:
@@ -553,7 +553,7 @@ class AsyncStore(PickledByArguments):
 
         Raises:
             DeadlineExceeded: The other ranks did not arrive in time.
-            LockLost: The round has ended.
+            LockLost: The round has expired or was closed.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         deadline = self._deadline(timeout)
@@ -603,7 +603,7 @@ class AsyncStore(PickledByArguments):
     async def close(self) -> None:
         """Stop keeping the round alive, also for all clones and prefixed views of this store.
 
-        The round ends `ttl` seconds after its last participant has stopped. The end of a `with` block calls this.
+        The round expires `ttl` seconds after its last participant has stopped. The end of a `with` block calls this.
         It sends no request, so it raises no error during an outage.
         """
         await self._round.leave()
@@ -682,7 +682,7 @@ class AsyncStore(PickledByArguments):
         return result
 
     async def _write(self, write: Callable[[WriteOperations], Awaitable[T]]) -> T:
-        """Write in the incarnation of the round that this client is in. Raises LockLost when it has ended."""
+        """Write in the incarnation of the round that this client is in. Raises LockLost when it is gone."""
         current = await self._request(self._round.incarnation)
         try:
             return await self._request(lambda: write(current.kv), is_repeatable=False)
@@ -702,7 +702,7 @@ class AsyncStore(PickledByArguments):
     async def _repeat(self, wait: Callable[[float], Awaitable[T]], deadline: Deadline) -> T | None:
         """Repeat a waiting request until it is answered. Returns None if the deadline passes first.
 
-        Raises LockLost when the incarnation that this client is in ends.
+        Raises LockLost when the incarnation that this client is in expires or is closed.
         """
         lost = None
         while True:
@@ -710,7 +710,7 @@ class AsyncStore(PickledByArguments):
             if self._round.entered is not None and (current := await self._resumed(deadline)) is None:
                 return None
             lease = None if current is None else current.lease
-            # The lease was lost in the last attempt, and could not be resumed. So the incarnation has ended.
+            # The lease was lost in the last attempt, and could not be resumed. So the incarnation is gone.
             if lost is not None and lease in (lost, None):  # None: the store was closed meanwhile
                 raise await self._round.ended()
             try:

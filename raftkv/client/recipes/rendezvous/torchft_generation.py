@@ -1,11 +1,12 @@
 """The generation of a torchft job: the record that tells a host after an outage whether its job still exists.
 
 The round of a job expires 30 s after its last lighthouse was connected. The keys below `rdzv/JOB.torchft/job/` have a
-lease of a day, and the end of the job deletes them. So a host that does not find its generation has to stop.
+lease of a day, and are deleted when the job finishes or is closed. Once they are deleted or have expired, the
+generation is over, and its hosts have to stop.
 
 - `generation`: its create revision is the generation.
 - `finished`: the work of a host has succeeded, and no replica has asked for a quorum since. That host may only have
-  left the job, so the job ends when this key exists and no lighthouse is connected.
+  left the job, so the job finishes when this key exists and no lighthouse is connected.
 
 `rdzv/JOB.torchft/closed/job/GENERATION` says who has closed a generation, and why. For operators,
 `rdzv/JOB.torchft/job/closed` says the same until the next generation begins.
@@ -31,7 +32,7 @@ OWNER_PREFIX: Final = "generation/"
 
 
 ENDED: Final = "ended"
-"""The key in `LockLost.details` that says that the generation has ended. Without it, a host joins the job again."""
+"""The key in `LockLost.details` that says that the generation is over. Without it, a host joins the job again."""
 
 
 class Generation:
@@ -66,7 +67,7 @@ class Generation:
 
     async def begin(self) -> None:
         """Join the current generation as a new host, or begin a generation if there is none."""
-        # A finished job whose last host did not end it is ended first, so that this host starts a new job.
+        # Delete a finished generation that its last host has left behind, so that this host starts a new job.
         if await self.find():
             await self.end_if_finished()
         lease_id = draw_lease_id()
@@ -83,7 +84,7 @@ class Generation:
     async def may_return(self) -> bool:
         """Return whether a host that was cut off may rejoin now. After False, the host has to ask again.
 
-        Raises LockLost if the generation has ended.
+        Raises LockLost if the generation is over.
         """
         hosts = Range(self._lead, prefix_range_end(self._lead), count_only=True)
         reads = Get(self.key), Get(self.finished_key), Get(job_prefix(self._job) + QUORUM), hosts
@@ -99,7 +100,7 @@ class Generation:
         return False
 
     async def follow(self) -> None:
-        """Watch the generation while this host takes part. Raises LockLost when the generation ends."""
+        """Watch the generation while this host takes part. Raises LockLost when the generation is over."""
         found = await self._kv.range(prefix=self.prefix)
         await self._check([one for one in found.kvs if one.key == self.key])
         self.seen_finished = next((one.create_revision for one in found.kvs if one.key == self.finished_key), 0)
@@ -112,7 +113,7 @@ class Generation:
 
     async def renew(self) -> None:
         """Renew the generation's lease for another day. A renewal creates no revision."""
-        with suppress(LeaseNotFound):  # `follow` reports the end
+        with suppress(LeaseNotFound):  # `follow` reports the loss
             await self._kv.lease_keep_alive_once(self._lease_id)
 
     async def ended(self) -> LockLost:
@@ -136,7 +137,7 @@ class Generation:
         await reserve.commit(self._kv, txn, ends_work=True)
 
     async def end_if_finished(self) -> None:
-        """End the generation if a host has finished, and no lighthouse is connected."""
+        """Delete the generation if a host has finished, and no lighthouse is connected."""
         conditions = self.goes_on, exists(self.finished_key), Version(self._lead, prefix=True) == 0
         txn = self._kv.txn().if_(*conditions).then(Delete(self.key), Delete(self.finished_key)).else_(Get(self.key))
         done = await reserve.commit(self._kv, txn, ends_work=True)
@@ -146,7 +147,7 @@ class Generation:
             await self._revoke(self._lease_id)
 
     async def close(self, reason: str, *conditions: Compare) -> None:
-        """End the generation with a reason, unless it has ended or one of the conditions does not hold."""
+        """Close the generation with a reason, unless it is over or one of the conditions does not hold."""
         key, deletes = closed_key(self.prefix, self.number), [Delete(self.key), Delete(self.finished_key)]
         required = [self.goes_on, *conditions]
         if await record_close(self._kv, key, reason.encode(), required, deletes, copies=[self.closed_key]):

@@ -30,7 +30,7 @@ REPLICA: Final = b"replica/"
 QUORUM: Final = b"quorum"
 MEMBERS: Final = b"quorum-members"
 LEAD: Final = b"lead"
-SUCCEEDED: Final = b"succeeded"  # A host has succeeded. Operators can still see this key after the generation ends.
+SUCCEEDED: Final = b"succeeded"  # A host has succeeded. This key outlives the generation, for operators to see.
 NAMES_MAX: Final = 10  # the most replicas that one list in a message names
 
 _REPLICA_ID, _ADDRESS, _STEP, _SHRINK_ONLY, _COMMIT_FAILURES = 1, 2, 4, 6, 8  # protobuf field numbers
@@ -231,7 +231,7 @@ def read_fields(message: bytes) -> dict[int, int | bytes]:
 
 
 def _read_varint(data: bytes, position: int) -> tuple[int, int]:
-    """Return the varint at `position` and the position after it. Raises IndexError if it does not end in time."""
+    """Return the varint at `position` and the position after it. Raises IndexError if it is cut off or too long."""
     number = shift = 0
     while data[position] > 0x7F:
         number |= (data[position] & 0x7F) << shift

@@ -1,4 +1,4 @@
-"""One node's part in a run: it joins rounds, notices when they are over, and reports how its workers have ended."""
+"""One node's part in a run: it joins rounds, notices when they are over, and reports how its workers exited."""
 
 import asyncio
 import os
@@ -50,7 +50,7 @@ T = TypeVar("T")
 
 
 class RunEnded(Exception):
-    """The run has ended, or has continued without this node. The message says how."""
+    """The run has finished, failed, expired or been closed, or has continued without this node."""
 
 
 class NotNeeded(RunEnded):
@@ -96,7 +96,7 @@ class Agent:
         self._last_note = Note()
         """What the coordinator's note said at the last report; empty if there was none."""
         self._has_seen_saving = False
-        """Whether a note has said during this wait that workers of the last round have not ended yet."""
+        """Whether a note has said during this wait that workers of the last round have not exited yet."""
 
     @property
     def rank(self) -> int:
@@ -126,7 +126,7 @@ class Agent:
         return self._record.run is not None and self._record.run.has_vanished_nodes
 
     def check(self) -> None:
-        """Log outages, and raise RunEnded if the run has ended. The thread that monitors the workers calls this."""
+        """Log outages, and raise RunEnded if the run is over. The thread that monitors the workers calls this."""
         self._presence.check()
         if self.end is not None:
             raise self._ended(self.end)
@@ -172,9 +172,9 @@ class Agent:
             self._log(f"{self._title} begins again. This is a new run with its id; the last one is {before}")
 
     def _begins_another_run(self) -> bool:
-        """Whether the run has ended and this node should begin a new run with the same id.
+        """Whether the run has finished or failed, and this node should begin a new run with the same id.
 
-        That is so for a new job that was started just before the old one ended. A node that lost contact with the
+        That is so for a new job that was started just before the old one was over. A node that lost contact with the
         cluster cannot know whether it belongs to the old job.
         """
         run = self._record.run
@@ -185,7 +185,7 @@ class Agent:
     async def _wait_for_place(self, deadline: Deadline) -> Run | None:
         """Wait for a round that includes this node.
 
-        Returns None if the run has ended and this node begins a new one.
+        Returns None if the run is over and this node begins a new one.
         """
         report_at, behind, refuse_at = monotonic() + FIRST_REPORT_S, "", 0.0
         self._last_note, self._has_seen_saving, state_at_timeout = Note(), False, ""
@@ -218,7 +218,7 @@ class Agent:
                 deadline, every_s = Deadline(self.settings.join_s), float("inf")
                 state_at_timeout, is_extended = "", False
             else:
-                if behind:  # the round has just ended, and the coordinator's note may still be that of a running one
+                if behind:  # the round has just stopped, and the coordinator's note may still be that of a running one
                     report_at = max(report_at, monotonic() + FIRST_REPORT_S)
                 behind, every_s, report_at = "", REPORT_EVERY_S, min(report_at, monotonic() + REPORT_EVERY_S)
             # The other nodes have the same timeout, and leave at about the same time. Read who is missing just before,
@@ -266,7 +266,7 @@ class Agent:
             self._last_note = read_note(printable(note.value.decode(errors="replace")))
             self._has_seen_saving |= self._last_note.has_leaving_nodes or self._last_note.has_stopping_nodes
             return self._last_note.text
-        # A coordinator ends a round at once if one of its nodes waits, or if it has room for this one.
+        # A coordinator stops a round at once if one of its nodes waits, or if it has room for this one.
         if run.state == RUNNING and self._node.id not in run.ids and len(run.ids) >= run.size_max:
             return f"round {run.round} has no free place; it runs on {listed(run.names)}"
         return without_note or "the node that counts the others does not answer, and is replaced when it is lost"
@@ -308,7 +308,7 @@ class Agent:
         """Report that the workers have succeeded, and wait up to `timeout` seconds for the workers of all nodes.
 
         Returns False if the other nodes have to restart: the job is not done then, and this node joins them. Raises
-        RunEnded if the run has failed, was closed, or has ended in a later round.
+        RunEnded if the run has failed, was closed, or has finished in a later round.
 
         Workers may also exit with 0 because another node is preempted. So with `must_confirm`, this node leaves after
         the timeout only if the cluster shows that the round is intact. It waits up to `join_timeout` longer for that,
@@ -336,7 +336,7 @@ class Agent:
             if monotonic() >= report_at:
                 report_at = monotonic() + REPORT_EVERY_S
                 self._log(f"{self._title}: this node has finished, and waits; {await self._awaited(run)}")
-                # Workers may exit with 0 when another node is preempted. That node's end then begins a new round.
+                # Workers may exit with 0 when another node is preempted. That node's exit then begins a new round.
                 if self._last_note.has_leaving_nodes:
                     leave_at = monotonic() + timeout
             trouble = self._presence.trouble
@@ -425,7 +425,7 @@ class Agent:
     async def _quit_round(self) -> None:
         """Forget the round, and delete the store of its workers if no worker can need it any more.
 
-        The store ends with the agent of rank 0, as torch's own store does. The coordinator deletes it too, in case rank
+        Like torch's own store, it is deleted when rank 0's agent leaves. The coordinator deletes it too, in case rank
         0 is lost.
         """
         if self.round is None:

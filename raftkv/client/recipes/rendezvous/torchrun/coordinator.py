@@ -65,7 +65,7 @@ class Coordinator:
         self._noted_at = float("-inf")
 
     async def run(self, generation: int) -> None:
-        """Coordinate until the generation ends or the task is cancelled. May be called again after a RaftKVError."""
+        """Coordinate until the generation is over or the task is cancelled. May be called again after a RaftKVError."""
         prefix = self._record.keys.nodes(generation)
         revision = await self._record.refresh()
         found = [entry async for part in pages(self._kv, prefix, revision=revision) for entry in part]
@@ -170,7 +170,7 @@ class Coordinator:
 
     def _following(self, run: Run, census: Census, is_last_call_over: bool) -> Run:
         later = following(run, census, is_last_call_over=is_last_call_over)
-        # The first decision of a node without a rank ends the run: all its agents had left before this node came.
+        # The first decision of a node without a rank finishes the run: all its agents had left before this node came.
         if later.state == ENDED and not self._has_decided and f"{self._key.lease:x}" not in census.ranked:
             return later._replace(was_abandoned=True)
         return later

@@ -13,7 +13,7 @@ class State(StrEnum):
     TRAINING = "training"
     """The node has workers, or is about to start them. If its round is over, it is stopping them."""
     LEAVING = "leaving"
-    """The node was told to end, as by SIGTERM. Its workers may still be saving a checkpoint."""
+    """The node was told to exit, as by SIGTERM. Its workers may still be saving a checkpoint."""
     FINISHED = "finished"
     """The node's workers have succeeded. Its key moves to the lease of the record, so that it outlives the agent."""
     GAVE_UP = "gave up"

@@ -1,7 +1,7 @@
 """The record of a run as versions up to 0.3.2 write and read it: a line of JSON, and torch's pickled state.
 
 Their agents and today's cannot form one group. But they use the same key, so that each side notices the other, and
-`raftkv rendezvous close` of either version ends the runs of both.
+`raftkv rendezvous close` of either version closes the runs of both.
 """
 
 import json
@@ -19,7 +19,7 @@ REFUSING_STATE: Final = (
     b"ca run of raftkv 0.3\n3 or later. Install that version on this node. If the run is over, `raftkv rendezvous "
     b"close` of that version frees its id. The run has a newer format\n."
 )
-"""A pickle with an unknown class. An older agent ends with an error that quotes its module and its name."""
+"""A pickle with an unknown class. An older agent exits with an error that quotes its module and its name."""
 
 
 class TorchrunRecord(NamedTuple):

@@ -80,7 +80,7 @@ class Presence:
         self._tasks = self._tasks or [asyncio.ensure_future(self._repeat(work)) for work in works]
 
     def check(self) -> None:
-        """Raise the exception that has ended a background task, if any. Errors of the cluster never end a task."""
+        """Raise the exception that has stopped a background task, if any. Errors of the cluster never stop a task."""
         for task in self._tasks:
             if task.done() and not task.cancelled():
                 task.result()
@@ -195,7 +195,7 @@ class Presence:
             return self._lead is None or self._lead.create_revision != key.create_revision
 
         if key.key != self._record.keys.coordinator(run.generation):
-            self._lead = None  # the key belongs to a generation that has ended
+            self._lead = None  # the key belongs to a past generation
             return
         coordinator = Coordinator(self._kv, self._settings, self._record, self._changes, key, lambda: self._returned_at)
         await first_of(

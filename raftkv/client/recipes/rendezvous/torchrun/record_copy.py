@@ -1,4 +1,4 @@
-"""An agent's copy of the record of its run, and how a generation begins and ends for that agent."""
+"""An agent's copy of the record of its run, and how that agent enters a generation and learns its outcome."""
 
 import asyncio
 from contextlib import suppress
@@ -28,7 +28,7 @@ class Refused(Exception):
 
 
 class End(NamedTuple):
-    """How a generation has ended."""
+    """The outcome of a generation."""
 
     state: str
     """One of the final states, or empty if the state can no longer be read."""
@@ -86,7 +86,7 @@ class RecordCopy:
         last_round = max(int(stored) if stored.isdigit() else 0, in_record)
         run = Run(generation, self._settings.size_min, self._settings.size_max, round=last_round)
         if ended is not None:
-            if ended.generation == generation:  # this agent began it, the answer was lost, and it has ended since
+            if ended.generation == generation:  # this agent began it, the answer was lost, and it is over by now
                 self._candidate = 0
                 return
             run = run._replace(previous=ended.generation, previous_state=ended.state, previous_cause=ended.cause)
@@ -167,7 +167,7 @@ class RecordCopy:
         self.end = self.end or End(FAILED, cause)
 
     async def revoke(self, lease_id: int) -> None:
-        """End a lease that is not needed any more. If that fails, it expires."""
+        """Revoke a lease that is not needed any more. If that fails, it expires."""
         with suppress(RaftKVError):
             await self._kv.lease_revoke(lease_id, timeout=REVOKE_S)
 

@@ -35,7 +35,7 @@ CLOSED: Final = "closed"
 
 
 class Run(NamedTuple):
-    """The record of one generation of a run. A new generation begins only when the last one has ended or expired."""
+    """The record of one generation of a run. A new generation begins only when the last one is over or has expired."""
 
     generation: int
     size_min: int
@@ -62,9 +62,9 @@ class Run(NamedTuple):
     has_lost_nodes: bool = False
     """Whether a node has disappeared without finishing. It may only be cut off, and read the record much later."""
     was_abandoned: bool = False
-    """Whether all agents of the run were gone when an agent that came later recorded its end."""
+    """Whether all agents of the run were gone when an agent that came later recorded its outcome."""
     previous: int = -1
-    """The generation that this one has replaced, with its state and cause, for agents that have missed its end."""
+    """The generation that this one has replaced, with its state and cause, for agents that missed its outcome."""
     previous_state: str = ""
     previous_cause: str = ""
     stop_s: float = 0.0

@@ -1,4 +1,4 @@
-"""When a round begins and ends, and when a run ends: functions of the record and the keys of the nodes.
+"""When a round begins and stops, and when a run finishes or fails: functions of the record and the keys of the nodes.
 
 A round begins only when every node that can be reached has stopped its earlier workers. So two groups train at the same
 time only while one of them is cut off from the cluster.
@@ -53,7 +53,7 @@ class Census:
 
 
 def following(run: Run, census: Census, *, is_last_call_over: bool) -> Run:
-    """Return the record that follows `run`, or `run` itself if nothing changes. The run must not have ended."""
+    """Return the record that follows `run`, or `run` itself if nothing changes. The run must still be active."""
     if census.finished and len(census.finished) == len(run.ids):
         return run._replace(state=ENDED, cause="all nodes have finished")
     if any(node.id not in run.gave_up for node in census.gave_up):
@@ -79,7 +79,7 @@ def _after_giving_up(run: Run, census: Census) -> Run:
 
 
 def _while_running(run: Run, census: Census) -> Run:
-    """End the running round if a node has stopped its workers or is lost, or if a new node can be added.
+    """Stop the running round if a node has stopped its workers or is lost, or if a new node can be added.
 
     The round goes on beside a leaving node, because all ranks may take part in saving the checkpoint.
     """

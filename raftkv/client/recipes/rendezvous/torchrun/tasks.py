@@ -29,7 +29,7 @@ class Changes:
 
 
 async def first_of(*waits: Awaitable[Any]) -> Any:
-    """Return the result, or raise the error, of the awaitable that ends first. The others are cancelled."""
+    """Return the result, or raise the error, of the awaitable that finishes first. The others are cancelled."""
     tasks = [asyncio.ensure_future(wait) for wait in waits]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -39,7 +39,7 @@ async def first_of(*waits: Awaitable[Any]) -> Any:
 
 
 async def cancel(tasks: "Sequence[asyncio.Future[Any]]") -> None:
-    """Cancel the tasks, and wait until they have ended."""
+    """Cancel the tasks, and wait until they have finished."""
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)

@@ -86,7 +86,7 @@ async def _read_older(kv: ClientOperations, found: FoundRun, key: KeyValue) -> R
 
 
 async def close_torchrun(kv: ClientOperations, run_id: str, reason: str) -> bool:
-    """Mark the run as closed, unless it has ended. Returns whether it exists."""
+    """Mark the run as closed, unless it is already over. Returns whether it exists."""
     key = RunKeys(run_id).record
     while (found := await kv.get_kv(key)) is not None:
         if (run := unpack_run(found.value)) is None:
