@@ -1,6 +1,6 @@
 """The main job, `make run`: three members as real processes, real data, and a leader that is killed in the middle.
 
-It loads the standard library's sources through the client, kills the leader with SIGKILL, goes on, restarts the dead
+It loads the standard library's sources through the client, kills the leader with SIGKILL, goes on, restarts that
 member, and compares what every member holds with what was acknowledged. Exit code 1 when a single acknowledged write is
 missing, damaged or applied twice. No process is left behind; with KEEP=1 (or --keep) the cluster stays up until Ctrl-C.
 """

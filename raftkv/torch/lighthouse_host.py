@@ -125,7 +125,7 @@ class JobHost:
                     await self._agree(kv, current)
                     values, revision = await self._read_quorum(kv)
                     self._on_quorum(values)
-                    # While this host was away, a quorum may have counted a call that still waits here, and a later
+                    # While this host was cut off, a quorum may have counted a call that still waits here, and a later
                     # quorum has replaced that one. So each such call is published again as a new call.
                     for replica in self._replicas.values():
                         replica.renew_call()

@@ -92,7 +92,7 @@ class Generation:
         await self._check(generation.kvs)
         if not finished.kvs or finished.kvs[0].create_revision == self.seen_finished:
             return True
-        # Another host finished while this host was away. If the remaining hosts finish too, this host would train
+        # Another host finished while this host was cut off. If the remaining hosts finish too, this host would train
         # alone. So it rejoins only after a newer quorum has shown that the job continues.
         if connected.count:
             return bool(quorum.kvs) and quorum.kvs[0].mod_revision > finished.kvs[0].mod_revision
