@@ -199,7 +199,11 @@ WORK = Action(
             "(default 300)"
         ),
         grace_option("")._replace(help="time between SIGTERM and SIGKILL when a job is ended (default 30)"),
-        duration_option("--idle-timeout", "end when no job has run for so long (default: never)"),
+        duration_option(
+            "--idle-timeout",
+            "exit when no job has run for this long, but not during an outage. If jobs are queued, wait at least 20 "
+            "seconds, and again after an outage; delayed jobs and delayed retries do not count (default: never)",
+        ),
     ),
     description="It runs as many at once as fit, each with its own GPUs and log file.",
     examples=(("raftkv job work --queue train,eval --logs job-logs", "runs jobs until it is stopped"),),

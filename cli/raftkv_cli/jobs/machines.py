@@ -241,7 +241,7 @@ DRAIN = Action(
         QUEUES,
         Option("--reason", "why; `workers` and the console show it", "TEXT"),
         WAIT._replace(help="wait until the machine has no job, at most so long (default: no limit)", may_be_bare=True),
-        Option("--force", "also a machine that no queue knows, as one that is down"),
+        Option("--force", "drain an unknown machine, such as one that is down, in --queue or else in all queues"),
         WORKER,
     ),
     "Exit code 4: --wait is over first. The machine stays drained then.",

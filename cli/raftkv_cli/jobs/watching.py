@@ -118,7 +118,7 @@ WAIT_FOR_JOBS = Action(
     (ID._replace(required=False),),
     (QUEUE, SWEEP, LABEL, WAIT, CONFLICT),
     "With --sweep or --label, it waits for all such jobs, and shows the progress. Exit code 1: a job has not "
-    "succeeded. Exit code 4: a job has not ended within --wait.",
+    "succeeded. Exit code 3: there is no such job. Exit code 4: a job has not ended within --wait.",
     examples=(
         ("raftkv job wait run-7 --wait 2h && ./start.sh", "only if the job succeeds within two hours"),
         ("raftkv job wait --sweep lr", "exit code 0 if all have succeeded"),

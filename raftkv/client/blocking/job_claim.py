@@ -50,6 +50,7 @@ class JobClaim(ClaimBase):
         """An event that is set when `work` is stopped. The claim is still valid, so the handler can save its state.
 
         If a handler has seen this event set, its job is given back when it ends, unless it has called `complete`.
+        It has seen the event if `is_set()` or `wait()` returned True.
         """
         return cast("threading.Event", self._async.stopping)
 
@@ -58,7 +59,8 @@ class JobClaim(ClaimBase):
         """An event that is set when the work has to stop.
 
         That is the case when the job was cancelled or has exceeded a time limit, when the claim's lease has ended or
-        may have expired, or when `work` was stopped more than `grace` seconds ago.
+        may have expired, or when `work` was stopped more than `grace` seconds ago. For `work`, a `valid_for` of 0 or
+        the error of `heartbeat` counts as having seen this event.
         """
         return cast("threading.Event", self._async.lost)
 

@@ -112,7 +112,7 @@ class Jobs(WorkQueue):
             resources: What the worker must have, such as `{"gpu": "a100", "mem_gb": 40}`. A text must be equal, and a
                 number is a minimum.
             tenant: The owner of the job, for lists, usage reports and the quotas of a pool. With authentication it must
-                be the user, which is the default, or one of the user's roles.
+                be the user, which is the default, or one of the user's roles. The role `root` may name any tenant.
             priority_class: The priority class of the job in the pool of its worker.
             directory: The directory in which `raftkv job work` runs the payload, which is a shell line or a list of
                 words. Other workers would ignore `directory` and `env`, so a job with either of them also asks for the
@@ -360,8 +360,9 @@ class Jobs(WorkQueue):
         Jobs whose state does not allow the action are skipped. The jobs are changed in batches, so some may have been
         changed when the call fails.
 
-        Waiting jobs are cancelled before running ones, so that the workers which become free start none of them. A
-        retry resets the count for `max_failures`, and skips cancelled recurring jobs.
+        Waiting jobs are cancelled before running ones, so that the workers which become free start none of them. Jobs
+        that finish meanwhile still make room for others, unless you `pause` the queue first. A retry resets the count
+        for `max_failures`, and skips cancelled recurring jobs.
 
         Args:
             action: "cancel", "unblock", "retry" or "remove". "release" is the older name of "unblock".
@@ -666,7 +667,8 @@ class Jobs(WorkQueue):
             timeout: Return when no job is running and none has started for this many seconds. With None, the worker
                 waits for jobs through any outage until it is stopped. With 0, it returns when no job is running and
                 none can be claimed.
-            grace: The seconds that running handlers get after a stop, before their claims are lost.
+            grace: The seconds that running handlers get after a stop, before `claim.lost` is set and a handler of
+                asyncio is cancelled. Guarded writes still succeed until the handler returns.
             stop: An event, such as `threading.Event()`, that stops the worker when it is set.
             signals: Whether SIGTERM and Ctrl-C stop the worker. The program's own signal handler gets the signal too.
                 False leaves the signals alone.

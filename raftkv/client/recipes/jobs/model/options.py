@@ -90,7 +90,7 @@ class NewJob:
         resources: What the worker must have, such as `{"gpu": "a100", "mem_gb": 40}`. A text must be equal, and a
             number is a minimum.
         tenant: The owner of the job, for lists, usage reports and the quotas of a pool. With authentication it must be
-            the user, which is the default, or one of the user's roles.
+            the user, which is the default, or one of the user's roles. The role `root` may name any tenant.
         priority_class: The priority class of the job in the pool of its worker.
         directory: The directory in which `raftkv job work` runs the payload, which is a shell line or a list of words.
             Other workers would ignore `directory` and `env`, so a job with either of them also asks for the resource
