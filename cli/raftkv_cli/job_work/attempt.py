@@ -53,7 +53,7 @@ def deadlines_of(now: float, validities: Iterable[tuple[float, float]], grace_se
 
 
 def why_ended(started: Job, now: Job) -> str:
-    """Returns why the attempt was ended, according to the job's history, or "" if the history does not say.
+    """Returns why the attempt was stopped, according to the job's history, or "" if the history does not say.
 
     `started` is the job as it was when the attempt began, and `now` is the job as it is now.
     """
@@ -121,7 +121,7 @@ class Attempt:
         listing = asyncio.create_task(self._store_log() if self._claim.rank < RANKS_LISTED_MAX else asyncio.sleep(0))
         try:
             ending = await self._supervised(words)
-            # Tell the claim now that the work has ended. The log entries are stored before the report, and an outage
+            # Tell the claim now that the work has finished. The log entries are stored before the report, and an outage
             # can delay them.
             tooling.note_work_finished(self._claim)
         finally:
@@ -141,12 +141,12 @@ class Attempt:
             await asyncio.sleep(RENEWAL_POLL_SECONDS)
 
     async def _supervised(self, words: list[str]) -> Ending:
-        """Runs the command under a supervisor process, and returns how it ended once all its processes are gone."""
+        """Runs the command under a supervisor process, and returns how it exited once all its processes are gone."""
         setup, record = self._setup, self._record
         held = Held(self._started.queue, setup.worker, self._started.leases)
         try:
             descriptor = await asyncio.to_thread(record.create, held)
-        except OSError as error:  # go on without a record: the supervisor still ends the job if this worker is killed
+        except OSError as error:  # go on without a record: the supervisor still stops the job if this worker is killed
             self._say(f"cannot write to {setup.state}: {error.strerror}; after a crash, the job waits for --ttl")
             descriptor = -1
         try:
@@ -177,7 +177,7 @@ class Attempt:
             supervisor.stdin.close()
         with suppress(ConnectionError):  # an order may have been sent just as the supervisor exited
             await supervisor.stdin.wait_closed()
-        # Without a complete line the supervisor has failed, so the job's processes must be ended from here.
+        # Without a complete line the supervisor has failed, so the job's processes must be stopped from here.
         if not line.endswith(b"\n"):
             await asyncio.to_thread(record.end_processes, setup.grace_seconds)
             return Ending(problem=f"the process that supervises the job has ended with {await supervisor.wait()}")
@@ -264,7 +264,7 @@ class Attempt:
             self._say("succeeded")
 
     async def _report_claim_ended(self, ending: Ending) -> None:
-        """Reports an attempt that a cancellation, a limit or an outage has ended.
+        """Reports an attempt that a cancellation, a limit or an outage has stopped.
 
         The job is given back if the claim is still valid.
         """

@@ -161,7 +161,7 @@ class Gpus:
             return
         begun = self._checks_begun
         async with self._checking:
-            if self._checks_begun > begun:  # a check that began after this call has ended
+            if self._checks_begun > begun:  # a check that began after this call has finished
                 return
             self._checks_begun += 1
             self._latest = await list_gpus(self._environment) or Listing(complaints=["it is no longer installed"])
@@ -217,7 +217,7 @@ async def list_gpus(environment: Mapping[str, str]) -> Listing | None:
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
-            start_new_session=True,  # otherwise Ctrl-C would end it, and the GPUs would count as lost
+            start_new_session=True,  # otherwise Ctrl-C would kill it, and the GPUs would count as lost
         )
     except FileNotFoundError:
         return None

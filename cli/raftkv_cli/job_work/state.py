@@ -90,7 +90,7 @@ class Record:
         return False
 
     def end_processes(self, grace_seconds: float) -> None:
-        """Ends a job whose supervisor may have been killed, and returns when no process of it is left."""
+        """Stops a job whose supervisor may have been killed, and returns when no process of it is left."""
         Supervisor(self._group(), self.mark).end(grace_seconds)
 
     def _group(self) -> int:

@@ -37,7 +37,7 @@ LAUNCHER_WAITS: Final = (b"do_wait", b"pipe_read", b"poll")
 
 
 class Timing(Enum):
-    """When a process gets SIGTERM at the latest. It also gets it when its parent ends, or gets it without a handler."""
+    """When a process gets SIGTERM at the latest. It also gets it if its parent exits, or gets it without a handler."""
 
     SOON = auto()
     """When its handler has had time to pass the signal on. The process is suspended until then."""
@@ -213,13 +213,13 @@ def is_held_below(pid: int, ancestor: int) -> bool:
 
 
 def is_shell(pid: int) -> bool:
-    with suppress(OSError):  # it has ended, or belongs to another user
+    with suppress(OSError):  # it has exited, or belongs to another user
         return os.path.basename(os.readlink(f"/proc/{pid}/exe")).removesuffix(" (deleted)") in SHELLS
     return False
 
 
 def read_file(pid: int, name: str) -> bytes:
-    """Returns a file of the process in /proc, or nothing if it has ended or belongs to another user."""
+    """Returns a file of the process in /proc, or nothing if it has exited or belongs to another user."""
     with suppress(OSError), open(f"/proc/{pid}/{name}", "rb") as file:
         return file.read()
     return b""

@@ -1,10 +1,10 @@
-"""The process in which a job's `Supervisor` runs, apart from the worker. It ends the job if the worker is killed.
+"""The process in which a job's `Supervisor` runs, apart from the worker. It stops the job if the worker is killed.
 
-The supervisor adopts the job's orphaned processes (Linux: PR_SET_CHILD_SUBREAPER), so the job has ended when the
+The supervisor adopts the job's orphaned processes (Linux: PR_SET_CHILD_SUBREAPER), so the job has finished when the
 supervisor has no children. It also writes the job's log file, so a slow or full disk cannot block the worker.
 
 The first line on stdin is an `Order`. Each further line is `stop SECONDS`, with a grace period, or `term STOP_AT
-KILL_AT`, with new deadlines after a lease renewal. The deadlines end a job in time even if its worker is frozen. The
+KILL_AT`, with new deadlines after a lease renewal. The deadlines stop a job in time even if its worker is frozen. The
 only output is an `Ending`. This module imports little, so that it starts fast.
 """
 
@@ -63,7 +63,7 @@ class Order(NamedTuple):
 
 
 class Ending(NamedTuple):
-    """How a job has ended. None of its processes is left."""
+    """How a job has finished. None of its processes is left."""
 
     code: int = 0
     """The exit code of the command, or the negative number of the signal that has killed it."""
@@ -213,7 +213,7 @@ def supervise(order: Order, signals: int) -> Ending:
         if not reap_children(child) and (is_adopting or not supervisor.running()):
             break
         if child.returncode is not None and not supervisor.is_stopping:
-            # End what the command has left running, which would keep using the devices.
+            # Stop what the command has left running, which would keep using the devices.
             graces.append(order.grace_seconds)
         if graces:
             supervisor.stop(min(graces))

@@ -118,7 +118,7 @@ async def serve(
     idle_timeout: float | None,
     opened: ExitStack,
 ) -> None:
-    # End the old jobs first, because that works without the cluster. The grace period is at most half the TTL, because
+    # Stop the old jobs first, because that works without the cluster. The grace period is at most half the TTL, because
     # the lease of a killed worker lasts for only about two thirds of it.
     records = await end_old_jobs(setup, min(setup.grace_seconds, options["ttl"] / 2))
     async with raftkv.AsyncClient(**arguments, lease_process=False) as kv:
@@ -147,7 +147,7 @@ async def serve(
             if not should_count(number, received):
                 return
             if received:
-                os._exit(exit_codes.SIGNALLED + number)  # the supervisors end the jobs
+                os._exit(exit_codes.SIGNALLED + number)  # the supervisors stop the jobs
             received.append(number)
             setup.say("stopping the jobs to give them back; a second signal ends this process at once")
             setup.stopping.set()
@@ -215,7 +215,7 @@ async def run_jobs(
 
 
 async def end_old_jobs(setup: Setup, grace_seconds: float) -> list[state.Record]:
-    """Ends the processes of the jobs that a previous worker has left, and returns the records of those jobs."""
+    """Stops the processes of the jobs that a previous worker has left, and returns the records of those jobs."""
     records = state.records_in(setup.state)
     if records:
         left = "1 job: waiting until its" if len(records) == 1 else f"{len(records)} jobs: waiting until their"

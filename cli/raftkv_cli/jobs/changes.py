@@ -36,7 +36,7 @@ CHANGED = {
     "retry": "can be retried; a recurring job is retried only by its id",
     "remove": "has ended",
 }
-"""For each bulk action, which jobs it applies to. The text ends the message that no job has matched."""
+"""For each bulk action, which jobs it applies to. The text completes the message that no job has matched."""
 
 
 def change(call: Call) -> int:
@@ -139,18 +139,18 @@ def change_action(summary: str, description: str, *examples: tuple[str, str]) ->
 
 CANCEL = change_action(
     "cancel jobs that wait or run",
-    "A running command is ended.",
+    "A running command is stopped.",
     ("raftkv job cancel run-8 run-9", "two jobs"),
     ("raftkv job cancel --sweep lr", "all jobs of the sweep that wait or run"),
 )
 RETRY = change_action(
-    "queue jobs again that have ended without success",
-    "They have all their attempts again. It also takes a queued job that avoids a suspect machine, which ends that.",
+    "queue jobs again that have finished without success",
+    "They have all their attempts again. A queued job that avoids a suspect machine may then use it again.",
     ("raftkv job retry run-8 run-9", "two jobs"),
     ("raftkv job retry --sweep lr", "all jobs of the sweep that have failed, timed out or were cancelled"),
 )
 REMOVE = change_action(
-    "delete jobs that have ended",
+    "delete jobs that have finished",
     "Their log files stay.",
     ("raftkv job remove --state succeeded", "clears the list of the queue"),
 )

@@ -108,7 +108,7 @@ def work(call: Call) -> int:
 
 
 def reporting_jobs(call: Call) -> Jobs:
-    """Opens the queue for a report that ends a claim, and notes that the shell worker is expected back."""
+    """Opens the queue for a report that releases a claim, and notes that the shell worker is expected back."""
     jobs = jobs_of(call)
     tooling.expect_worker_back(jobs, *id_and_token(call))
     return jobs
@@ -198,7 +198,7 @@ WORK = Action(
             help="time until the jobs of a failed machine run again; they survive an outage of about half of it "
             "(default 300)"
         ),
-        grace_option("")._replace(help="time between SIGTERM and SIGKILL when a job is ended (default 30)"),
+        grace_option("")._replace(help="time between SIGTERM and SIGKILL when a job is stopped (default 30)"),
         duration_option(
             "--idle-timeout",
             "exit when no job has run for this long, but not during an outage. If jobs are queued, wait at least 20 "
@@ -227,7 +227,7 @@ CLAIM = Action(
         "RAFTKV_JOB_RANK in its environment. If it exits with 0, the job is completed; otherwise the attempt has "
         "failed. What it writes to the file RAFTKV_JOB_RESULT_FILE is kept as the job's result, or with its error. If "
         "this process gets SIGTERM, SIGINT, SIGHUP or SIGQUIT, the job is queued again whatever the exit code, once "
-        "all that COMMAND started has ended, and the attempt does not count.\n\n"
+        "all that COMMAND started has exited, and the attempt does not count.\n\n"
         "Without COMMAND, it prints ID TOKEN PAYLOAD. Then run heartbeat at least once per --ttl, and finally "
         "complete or fail."
     ),
@@ -258,7 +258,7 @@ COMPLETE = report_action(
     "report that a claimed job has succeeded",
     Argument("RESULT", "a text that `wait` prints"),
     (),
-    ("'loss 0.07'", "ends the job with a result"),
+    ("'loss 0.07'", "completes the job with a result"),
 )
 FAIL = report_action(
     fail,
@@ -271,6 +271,6 @@ NACK = report_action(
     nack,
     "give a claimed job back, without counting the attempt",
     None,
-    (duration_option("--delay", "let the job wait so long, as 90, 10m, 2h or 7d (default: not at all)"),),
+    (duration_option("--delay", "let the job wait this long, as 90, 10m, 2h or 7d (default: not at all)"),),
     ("--delay 10m", "the job is queued again after ten minutes"),
 )

@@ -67,7 +67,7 @@ def list_(call: Call) -> None:
 
 
 def list_active(call: Call) -> None:
-    """Lists the jobs that have not ended: the running ones first, and then the others in the order of their queues."""
+    """Lists the unfinished jobs: the running ones first, and then the others in the order of their queues."""
     chosen, limit, now = filters(call), call.number("--limit"), time()
     owner = chosen["owner"]
     states = [state for state in ACTIVE_STATES if chosen["state"] in (None, state)]
@@ -211,10 +211,10 @@ LIST = Action(
     list_,
     "list jobs; with --active, what runs and waits in all queues",
     options=(
-        Option("--active", "the jobs that have not ended, in all queues that you may read unless --queue names one"),
+        Option("--active", "the jobs that have not finished, in all queues that you may read unless --queue names one"),
         QUEUE,
         *FILTERS,
-        Option("--limit", "print only the first so many jobs", "NUMBER", convert=integer_at_least(1)),
+        Option("--limit", "print only the first NUMBER jobs", "NUMBER", convert=integer_at_least(1)),
         Option("--summary", "print only how many jobs are in each state"),
     ),
     description="Without --active, it lists the jobs of one queue, the oldest first.",

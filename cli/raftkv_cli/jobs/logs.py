@@ -170,7 +170,7 @@ def chosen_logs(call: Call, job: Job, default_rank: int = 0) -> list[Log]:
 
 
 def failed_rank(job: Job, attempt: int) -> int | None:
-    """The rank whose failure has ended an attempt, if that is known. The ranks that it has stopped keep no lines."""
+    """The rank whose failure has stopped an attempt, if that is known. The ranks that it has stopped keep no lines."""
     return next((log["rank"] for log in job.logs[::-1] if log["attempt"] == attempt and "last_lines" in log), None)
 
 
@@ -225,7 +225,7 @@ def why_no_log(call: Call, job: Job) -> str:
 
 
 def follow(call: Call, reader: Reader) -> Job:
-    """Prints the latest log and all later ones as they grow. Returns the job when it has ended."""
+    """Prints the latest log and all later ones as they grow. Returns the job when it has finished."""
     while True:
         job, log = wait_for_log(call, reader)
         if log is None:
@@ -237,7 +237,7 @@ def follow(call: Call, reader: Reader) -> Job:
 
 
 def wait_for_log(call: Call, reader: Reader) -> tuple[Job, Log | None]:
-    """Returns the job and the log that follows the reader's. The log is None if the job has ended without one."""
+    """Returns the job and the log that follows the reader's. The log is None if the job has finished without one."""
     jobs, job_id = jobs_of(call), call.arguments["ID"]
     printed_token = token_of(reader.log["path"]) if reader.log else -1
     quiet, is_explained = Deadline(QUIET_S), False
@@ -254,7 +254,7 @@ def wait_for_log(call: Call, reader: Reader) -> tuple[Job, Log | None]:
 
 
 def follow_log(call: Call, reader: Reader) -> None:
-    """Prints the reader's file until its command has ended."""
+    """Prints the reader's file until its command has exited."""
     from raftkv.client.recipes.jobs.fleet.log_transfer import is_written
 
     job_id, problem = call.arguments["ID"], ""
@@ -266,7 +266,7 @@ def follow_log(call: Call, reader: Reader) -> None:
             time.sleep(RETRY_S)
         else:
             time.sleep(POLL_S if reader.is_local else next_request.remaining_s)
-    # The command has ended, so this read gets the rest, and the job's entry has its last lines.
+    # The command has exited, so this read gets the rest, and the job's entry has its last lines.
     problem = reader.retrying(reader.print_new)
     entries = reader.retrying(partial(jobs_of(call).show, job_id)).logs
     reader.log = next((each for each in entries if each["path"] == reader.log["path"]), reader.log)
@@ -279,8 +279,8 @@ LOGS = Action(
     (ID,),
     (
         QUEUE,
-        Option("--follow", "go on until the job has ended, also through further attempts", short="-f"),
-        Option("--tail", "print only so many lines at the end", "LINES", convert=integer_at_least(0, 10**9)),
+        Option("--follow", "continue until the job has finished, also through further attempts", short="-f"),
+        Option("--tail", "print only the last LINES lines", "LINES", convert=integer_at_least(0, 10**9)),
         Option(
             "--attempt",
             "which attempt, from 1; after a stop or a retry, all logs with that number (default: the latest log)",
@@ -300,7 +300,7 @@ LOGS = Action(
     "attempt are printed, with exit code 1. With --follow, the exit code is 0 if the job has succeeded, and "
     "otherwise 1.",
     examples=(
-        ("raftkv job logs run-7 --follow", "prints the output as it comes, and ends with the job"),
+        ("raftkv job logs run-7 --follow", "prints the output as it comes, until the job finishes"),
         ("raftkv job logs run-7 --attempt 1 --tail 20", "the end of the first attempt"),
     ),
 )

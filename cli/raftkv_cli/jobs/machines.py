@@ -213,7 +213,7 @@ def workers(call: Call) -> None:
 
 
 def silent_workers(call: Call, job: Job) -> list[str]:
-    """For a job that runs under `job work`: its workers whose presence lease has ended, as they do not answer."""
+    """For a job that runs under `job work`: its workers whose presence lease is gone, as they do not answer."""
     if job.state != RUNNING or not job.history or "amounts" not in job.history[-1]:
         return []
     records = run(read_machines(blocking(call.client), prefix_of(queue_of(call))))
@@ -240,7 +240,7 @@ DRAIN = Action(
     (
         QUEUES,
         Option("--reason", "why; `workers` and the console show it", "TEXT"),
-        WAIT._replace(help="wait until the machine has no job, at most so long (default: no limit)", may_be_bare=True),
+        WAIT._replace(help="wait until the machine has no job, at most SECONDS (default: no limit)", may_be_bare=True),
         Option("--force", "drain an unknown machine, such as one that is down, in --queue or else in all queues"),
         WORKER,
     ),

@@ -160,7 +160,7 @@ def show_state(call: Call, job: Job) -> None:
 
 
 def check_succeeded(job: Job) -> None:
-    """Raises Failed with the outcome of a job that has ended without success."""
+    """Raises Failed with the outcome of a job that has finished without success."""
     if job.state != "succeeded":
         raise Failed(f"job {job.id} is {job.state}" + (f": {job.error}" if job.error else ""))
 

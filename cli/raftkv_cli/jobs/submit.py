@@ -150,7 +150,7 @@ def submit(call: Call) -> None:
     tooling.set_account(jobs, own_name(call))
     found = submit_or_explain(call, jobs, new)
 
-    # A job that existed already may have ended. A sweep gets one message for all such jobs.
+    # A job that existed already may have finished. A sweep gets one message for all such jobs.
     if sweep_name and (ended := [job.state for job in found if job.has_ended]):
         again = "" if {*ended} == {"succeeded"} else f"; {run_again(call, '--sweep', sweep_name)}"
         write_message("job", f"{len(ended)} of the {len(found)} jobs have already ended, and stay so{again}")
@@ -280,10 +280,10 @@ OPTIONS = (
     duration_option("--run-limit", "maximum time of one attempt, as 90, 10m, 2h or 7d (default: no limit)"),
     Option("--retry-timed-out", "after an attempt that took longer than --run-limit, make another one"),
     duration_option(
-        "--progress-limit", "an attempt has failed if its worker reports no progress for so long (default: no limit)"
+        "--progress-limit", "an attempt has failed if its worker reports no progress for this long (default: no limit)"
     ),
-    duration_option("--keep", "remove the job so long after it has succeeded or was cancelled (default: never)"),
-    duration_option("--keep-failed", "remove the job so long after it has failed or timed out (default: never)"),
+    duration_option("--keep", "remove the job this long after it has succeeded or was cancelled (default: never)"),
+    duration_option("--keep-failed", "remove the job this long after it has failed or timed out (default: never)"),
     # Many jobs.
     Option(
         "--sweep",
@@ -294,7 +294,7 @@ OPTIONS = (
     Option("--lines", "a job for each line of standard input; --id ID names them ID.1, ID.2 ..."),
     Option(
         "--max-failures",
-        "when so many jobs with the same labels have failed, cancel those that wait (default: no limit)",
+        "when this many jobs with the same labels have failed, cancel those that wait (default: no limit)",
         "NUMBER",
         convert=integer_at_least(1),
     ),
@@ -308,12 +308,10 @@ OPTIONS = (
         convert=local_time,
     ),
     Option("--needs", "queue the job when these jobs have succeeded", "ID,..."),
-    Option("--follows", "queue the job when these jobs have ended, also without success", "ID,..."),
+    Option("--follows", "queue the job when these jobs have finished, also without success", "ID,..."),
     Option("--needs-label", "queue the job when all jobs that have these labels now have succeeded", "NAME=VALUE,..."),
-    Option("--follows-label", "as --needs-label, but they may also end without success", "NAME=VALUE,..."),
-    duration_option(
-        "--every", "make a new job with this payload each time so much time has passed, and the last one has ended"
-    ),
+    Option("--follows-label", "as --needs-label, but they may also finish without success", "NAME=VALUE,..."),
+    duration_option("--every", "make a new job with this payload at this interval, unless the last one is unfinished"),
     Option("--cron", "make a new job with this payload at these times, as '0 6 * * mon-fri'", "TIMES"),
     Option("--zone", "time zone of --cron, as Europe/Berlin (default UTC)", "ZONE"),
     Option(

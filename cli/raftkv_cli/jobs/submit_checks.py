@@ -42,7 +42,7 @@ def warn_if_unrunnable(call: Call, job: Job) -> None:
 
 
 def why_pool_refuses(call: Call, job: Job) -> str:
-    """Returns "" if the job needs no grant, or could get one once other grants have ended.
+    """Returns "" if the job needs no grant, or could get one once other grants are released.
 
     Raises RaftKVError, also if the user may not see the pool.
     """

@@ -20,7 +20,7 @@ BAR_WIDTH = 24
 COLUMNS_MAX = 8
 """The advice for a table shows this many of its columns."""
 LINES = 10
-"""Without a terminal, a line is printed each time another 1/LINES of the jobs has ended."""
+"""Without a terminal, a line is printed each time another 1/LINES of the jobs has finished."""
 IDLE_S = 5.0
 """When no job has run for this long, the reason is printed."""
 
@@ -94,7 +94,7 @@ def summary_line(summary: JobSummary) -> str:
 
 
 def with_bar(summary: JobSummary) -> str:
-    """The summary line after a progress bar, which has # for successes, x for other ends, and > for running jobs."""
+    """The summary line after a progress bar with # for successes, x for other outcomes, and > for running jobs."""
     total = max(summary.total, 1)
     ended = BAR_WIDTH * summary.ended // total
     # Round up, so that one failure among thousands of jobs still shows in the bar.
@@ -166,7 +166,7 @@ class ProgressReport:
                     return
 
     def _show(self, summary: JobSummary) -> None:
-        # A plain line is printed at each new step, and when the first job has ended without success.
+        # A plain line is printed at each new step, and when the first job has finished without success.
         step = LINES * summary.ended // summary.total, summary.ended > summary.succeeded
         if self._is_redrawn:
             self._draw(with_bar(summary))

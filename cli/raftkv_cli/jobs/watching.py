@@ -39,7 +39,7 @@ def watch(call: Call) -> None:
 
 
 def wait(call: Call) -> None:
-    """Waits for the end of a job. Raises Failed unless it has succeeded, and JobNotFound if it was removed before."""
+    """Waits for a job to finish. Raises Failed unless it has succeeded, and JobNotFound if it was removed before."""
     call.opened.enter_context(warnings_on_stderr(call.verb))
     if bool(chosen := labels(call)) == ("ID" in call.arguments):
         raise UsageError("wait needs either ID, or --sweep or --label for all such jobs")
@@ -65,13 +65,13 @@ def wait(call: Call) -> None:
 def in_time(call: Call, waiting: Callable[[], T], unfinished: Callable[[], str]) -> T:
     """Returns the result of `waiting`, or raises NotAcquired when --wait is over.
 
-    `unfinished` is called at that time. It says what has not ended, or returns "" if `waiting` is about to return.
+    `unfinished` is called at that time. It says what has not finished, or returns "" if `waiting` is about to return.
     """
     if WAIT.name not in call.options:
         return waiting()
     from concurrent.futures import Future  # imported late, because it imports logging
 
-    # A watch of the blocking client has no timeout, so another thread waits. It ends with the client.
+    # A watch of the blocking client has no timeout, so another thread waits. It exits when the client closes.
     result: Future[T] = Future()
 
     def wait_there() -> None:
@@ -114,11 +114,11 @@ def wait_all(call: Call, chosen: dict[str, str]) -> None:
 
 WAIT_FOR_JOBS = Action(
     wait,
-    "wait for the end of a job, and print its result",
+    "wait for a job to finish, and print its result",
     (ID._replace(required=False),),
     (QUEUE, SWEEP, LABEL, WAIT, CONFLICT),
     "With --sweep or --label, it waits for all such jobs, and shows the progress. Exit code 1: a job has not "
-    "succeeded. Exit code 3: there is no such job. Exit code 4: a job has not ended within --wait.",
+    "succeeded. Exit code 3: there is no such job. Exit code 4: a job has not finished within --wait.",
     examples=(
         ("raftkv job wait run-7 --wait 2h && ./start.sh", "only if the job succeeds within two hours"),
         ("raftkv job wait --sweep lr", "exit code 0 if all have succeeded"),
@@ -129,5 +129,5 @@ WATCH = Action(
     "print each change of a job, or of all jobs",
     (ID._replace(help="id of the job (default: all jobs of the queue)", required=False),),
     (QUEUE,),
-    examples=(("raftkv job watch run-7", "goes on until the job has ended"),),
+    examples=(("raftkv job watch run-7", "continues until the job has finished"),),
 )

@@ -12,8 +12,8 @@ from raftkv.client.recipes.jobs.worker.claim import AsyncJobClaim
 class JobClaim(ClaimBase):
     """A worker's claim on a running job, returned by `claim` and passed to the handler of `work`.
 
-    Unless the worker has reported already, the end of the claim's `with` block does so. A normal end or `sys.exit(0)`
-    completes the job, and any other exception fails the attempt. An interruption (Ctrl-C, a signal that ends the
+    Unless the worker has reported already, the end of the claim's `with` block does so. A normal exit or `sys.exit(0)`
+    completes the job, and any other exception fails the attempt. An interruption (Ctrl-C, a signal that terminates the
     program, or a cancelled task) gives the job back. A timeout around the whole block cancels the task too, so
     limit a job's time with `run_limit` instead.
 
@@ -21,7 +21,7 @@ class JobClaim(ClaimBase):
     with its type and message, and numbers, lists and dictionaries become JSON.
 
     Reports are retried through an outage for as long as the claim is valid. After the claim is lost, the next attempt
-    of the job starts only when this block or this worker's lease has ended.
+    of the job starts only when this block exits, or this worker's lease expires or is revoked.
 
     Attributes:
         job: The job as it was when this attempt started.
@@ -49,7 +49,7 @@ class JobClaim(ClaimBase):
     def stopping(self) -> "threading.Event":
         """An event that is set when `work` is stopped. The claim is still valid, so the handler can save its state.
 
-        If a handler has seen this event set, its job is given back when it ends, unless it has called `complete`.
+        If a handler has seen this event set, its job is given back when it returns, unless it has called `complete`.
         It has seen the event if `is_set()` or `wait()` returned True.
         """
         return cast("threading.Event", self._async.stopping)
@@ -58,7 +58,7 @@ class JobClaim(ClaimBase):
     def lost(self) -> "threading.Event":
         """An event that is set when the work has to stop.
 
-        That is the case when the job was cancelled or has exceeded a time limit, when the claim's lease has ended or
+        That is the case when the job was cancelled or has exceeded a time limit, when the claim's lease was revoked or
         may have expired, or when `work` was stopped more than `grace` seconds ago. For `work`, a `valid_for` of 0 or
         the error of `heartbeat` counts as having seen this event.
         """
@@ -88,7 +88,7 @@ class JobClaim(ClaimBase):
         return run(self._async.heartbeat(progress, link=link))
 
     def complete(self, result: object = "") -> Job:
-        """Report success, which ends the claim.
+        """Report success, which releases the claim.
 
         A job for several workers has succeeded when all of them have completed it.
 
@@ -108,7 +108,7 @@ class JobClaim(ClaimBase):
         return run(self._async.complete(result))
 
     def fail(self, error: object, *, retry: bool = True) -> Job:
-        """Report that the attempt has failed, which ends the claim. The job is tried again if an attempt is left.
+        """Report that the attempt has failed, which releases the claim. The job is tried again if an attempt is left.
 
         Args:
             error: The cause, as a text or an exception.

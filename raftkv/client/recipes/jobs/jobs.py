@@ -141,7 +141,7 @@ class AsyncJobs(AsyncWorkQueue):
             payload: Text, or a JSON value such as a dict. A JSON value is stored as its JSON text, and the worker reads
                 it with `claim.job.json()`.
             job_id: The id of the job, without "/". Submitting the same job with the same id again returns the existing
-                job, and starts nothing if that has ended. By default an id is generated.
+                job, and starts nothing if that has finished. By default an id is generated.
             priority: Jobs with a larger priority are claimed first.
             attempts: The maximum number of attempts.
             run_limit: The maximum duration of one attempt, in seconds.
@@ -151,7 +151,7 @@ class AsyncJobs(AsyncWorkQueue):
                 jobs.
             delay: The seconds that the job waits before it is queued. By default it does not wait.
             every: Makes the job recurring: it does not run itself, but a new job (a run) is created from it at this
-                interval in seconds. A run is skipped while the previous one has not ended.
+                interval in seconds. A run is skipped while the previous one has not finished.
             cron: Like `every`, but runs are created at the times of an expression such as "0 6 * * mon-fri". This needs
                 the package's extra `cron`.
             zone: The time zone of `cron`. The default is "UTC".
@@ -159,7 +159,7 @@ class AsyncJobs(AsyncWorkQueue):
                 run, and "skip" creates none.
             needs: The ids of the jobs that must succeed before this job is queued. For a job with `cron`, they are
                 other jobs with `cron`, and each of its runs needs their latest runs.
-            follows: The ids of the jobs that must end, with or without success, before this job is queued.
+            follows: The ids of the jobs that must finish, with or without success, before this job is queued.
             needs_labels: Like `needs`, for all jobs that have these labels when this job is submitted.
             follows_labels: Like `follows`, for all jobs that have these labels when this job is submitted.
             max_failures: When this many jobs with this option and the same `labels` have failed or timed out, the ones
@@ -169,7 +169,7 @@ class AsyncJobs(AsyncWorkQueue):
             keep: The job is removed this many seconds after it has succeeded or was cancelled. By default it stays.
             keep_failed: The job is removed this many seconds after it has failed or timed out. By default it stays.
             retry_timed_out: If True, an attempt that exceeds `run_limit` is followed by another one, if any is left. By
-                default the job ends as "timed_out".
+                default the job finishes as "timed_out".
             progress_limit: An attempt fails when its worker reports no progress for this many seconds.
             resources: What the worker must have, such as `{"gpu": "a100", "mem_gb": 40}`. A text must be equal, and a
                 number is a minimum.
@@ -294,7 +294,7 @@ class AsyncJobs(AsyncWorkQueue):
 
         Raises:
             JobNotFound: The job does not exist, or a job that it still needs was removed.
-            JobState: The job has succeeded or has not ended, or it is a run and another run has not ended.
+            JobState: The job has succeeded or has not finished, or it is a run and another run has not finished.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         while True:
@@ -320,7 +320,7 @@ class AsyncJobs(AsyncWorkQueue):
 
         Raises:
             JobNotFound: The queue has no job with this id.
-            JobState: The job has already ended.
+            JobState: The job has already finished.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return await self._table.change(job_id, lambda job: job.cancelled(self._worker))
@@ -409,14 +409,14 @@ class AsyncJobs(AsyncWorkQueue):
             yield job
 
     async def remove(self, job_id: str) -> None:
-        """Delete a job that has ended. If it has not succeeded, the jobs that still wait for its success fail.
+        """Delete a job that has finished. If it has not succeeded, the jobs that still wait for its success fail.
 
         Args:
             job_id: The id of the job.
 
         Raises:
             JobNotFound: The queue has no job with this id.
-            JobState: The job has not ended. Cancel it first.
+            JobState: The job has not finished. Cancel it first.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         while True:
@@ -479,7 +479,7 @@ class AsyncJobs(AsyncWorkQueue):
 
         Raises:
             JobNotFound: The queue has no job with this id.
-            JobState: The job has ended.
+            JobState: The job has finished.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         priority = checked_priority(priority)
@@ -585,7 +585,7 @@ class AsyncJobs(AsyncWorkQueue):
     async def usage(
         self, *, since: date | str | None = None, until: date | str | None = None, by: Grouping = "tenant"
     ) -> Sequence[Usage]:
-        """Report the resources that the ended attempts of this queue have used, including those of removed jobs.
+        """Report the resources that the finished attempts of this queue have used, including those of removed jobs.
 
         Args:
             since: The first day in UTC, as a date or a text such as "2026-01-31". None means no limit.
@@ -619,8 +619,8 @@ class AsyncJobs(AsyncWorkQueue):
         If the history was compacted during an outage, only the last of the missed changes of a job is yielded.
 
         Args:
-            job_id: Yield this job now, and after each change until it ends. By default, every job is yielded whenever
-                it changes from now on.
+            job_id: Yield this job now, and after each change until it finishes. By default, every job is yielded
+                whenever it changes from now on.
 
         Yields:
             A job as it is after a change.
@@ -635,18 +635,18 @@ class AsyncJobs(AsyncWorkQueue):
                 yield job
 
     async def wait(self, job_id: str) -> Job:
-        """Wait until a job has ended, with or without success. The wait has no limit, and continues through outages.
+        """Wait until a job has finished, with or without success. The wait has no limit, and continues through outages.
 
         Args:
             job_id: The id of the job.
 
         Returns:
-            The ended job. Its `state` says whether it has succeeded.
+            The finished job. Its `state` says whether it has succeeded.
 
         Raises:
             JobNotFound: The queue has no job with this id.
-            JobState: The job cannot start, because a job that it needs, directly or through others, has ended without
-                success. `details["needed"]` is the id of that job.
+            JobState: The job cannot start, because a job that it needs, directly or through others, has finished
+                without success. `details["needed"]` is the id of that job.
             RaftKVError: The cluster has refused the call.
 
         Examples:
@@ -678,7 +678,7 @@ class AsyncJobs(AsyncWorkQueue):
     async def wait_all(
         self, *, labels: Mapping[str, str], on_progress: Callable[[JobSummary], object] | None = None
     ) -> JobSummary:
-        """Wait until every job with these labels has ended or cannot start.
+        """Wait until every job with these labels has finished or cannot start.
 
         The wait has no limit, and continues through outages. Jobs that are submitted or removed meanwhile count too.
 
@@ -714,7 +714,7 @@ class AsyncJobs(AsyncWorkQueue):
             timeout: The most seconds to wait. None means no limit, and 0 takes only a job that can start now.
 
         Returns:
-            The claim. Use it in a `with` block, or end it with `complete`, `fail` or `nack`.
+            The claim. Use it in a `with` block, or report with `complete`, `fail` or `nack`.
 
         Raises:
             NotAcquired: No job has started within `timeout`.
@@ -736,7 +736,7 @@ class AsyncJobs(AsyncWorkQueue):
         """Claim one job after the other, as repeated calls of `claim` do.
 
         Args:
-            timeout: End the iteration when no job has started for this many seconds. None means never.
+            timeout: Stop the iteration when no job has started for this many seconds. None means never.
 
         Yields:
             The next claim. Use each one in a `with` block.
@@ -767,12 +767,12 @@ class AsyncJobs(AsyncWorkQueue):
 
         The worker is stopped by the event `stop`, by `close` of this object or of its client, and in the main thread by
         SIGTERM or Ctrl-C. It then claims no more jobs and sets `claim.stopping`, and `grace` seconds later it sets
-        `claim.lost`. The call returns when all handlers have ended. A job is given back if its handler has seen one of
-        these two events set, was cancelled, or has failed after the signal.
+        `claim.lost`. The call returns when all handlers have finished. A job is given back if its handler has seen one
+        of these two events set, was cancelled, or has failed after the signal.
 
         A thread cannot be cancelled. So when a handler of asyncio is cancelled or raises, the worker keeps the job
-        until the handler's calls of `asyncio.to_thread` have ended. The handler has to wait for other threads and for
-        processes itself. A child that a handler creates with `os.fork()`, in its own thread or task, exits when it
+        until the handler's calls of `asyncio.to_thread` have returned. The handler has to wait for other threads and
+        for processes itself. A child that a handler creates with `os.fork()`, in its own thread or task, exits when it
         leaves the handler. That child reports nothing, and runs no `atexit` functions.
 
         Args:
@@ -806,9 +806,9 @@ class AsyncJobs(AsyncWorkQueue):
         await work_async(self._job_worker, self, AsyncJobClaim, handler, concurrency, timeout, grace, stop, signals)
 
     async def close(self) -> None:
-        """Stop `work` and wait for its end, then revoke the lease of the claims. Unfinished jobs can be claimed again.
+        """Stop `work` and wait until it returns, then revoke the claims' lease. Unfinished jobs can be claimed again.
 
-        Called in a handler, it returns at once, and `work` revokes the lease when it ends. It raises no error if the
+        Called in a handler, it returns at once, and `work` revokes the lease when it returns. It raises no error if the
         cluster is unavailable: the lease then expires.
         """
         await self._job_worker.close()
@@ -816,11 +816,11 @@ class AsyncJobs(AsyncWorkQueue):
     async def reap(self) -> Sequence[str]:
         """Do the upkeep of the queue now. Programs rarely need this, because `claim` and the leader do it too.
 
-        The jobs of failed workers are queued again or fail, attempts that have exceeded their run limit end, and
+        The jobs of failed workers are queued again or fail, attempts that have exceeded their run limit time out, and
         delayed jobs whose time has come are queued.
 
         Returns:
-            The ids of the jobs whose attempts this call has ended.
+            The ids of the jobs whose attempts this call has terminated.
 
         Raises:
             RaftKVError: The cluster is unavailable, or has refused the call.

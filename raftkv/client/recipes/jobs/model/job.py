@@ -75,7 +75,7 @@ TRACE: Final = frozenset({"traceparent", "tracestate"})
 
 _QUEUE_NAME: Final = re.compile(rb"\d{10}/\d{20}/.", re.DOTALL)
 _DELAY_NAME: Final = re.compile(rb"\d{15}/.", re.DOTALL)
-# The allowed state changes. A retry, which leaves an ended state, is checked by `Job.retried` instead.
+# The allowed state changes. A retry, which leaves a final state, is checked by `Job.retried` instead.
 _NEXT: Final[Mapping[str, frozenset[str]]] = {
     SUBMITTED: frozenset({QUEUED, FAILED, CANCELLED}),
     QUEUED: frozenset({RUNNING, CANCELLED}),
@@ -141,8 +141,8 @@ class Job:
         runs: How many runs were created from a recurring job.
         link: Where to see more, such as the URL of a log, as a worker has reported it.
         returns: How often the job was given back since its last attempt that counts.
-        unmet: The dependencies that the job still waited for when it ended.
-        follows: The ids of the jobs that must end first, with or without success.
+        unmet: The dependencies that the job still waited for when it finished.
+        follows: The ids of the jobs that must finish first, with or without success.
         retry_timed_out: Whether an attempt that exceeds `run_limit` is followed by another one.
         progress_limit: How long an attempt may go without a report of progress.
         keep_failed: How long the job is kept after it has failed or timed out.
@@ -378,13 +378,13 @@ class Job:
         return self.moved(QUEUED, who, starts=0.0, waits_for=[])
 
     def without_wait(self, who: str, note: str, **changes: Any) -> "Job":
-        """Apply `changes`, which end one of the job's waits, and queue the job if it waits for nothing else."""
+        """Apply `changes`, which complete one of the job's waits, and queue the job if it waits for nothing else."""
         changed = replaced(self, **changes)
         return changed.moved(QUEUED, who, note) if changed.is_on_hold else changed
 
     @_named_as_state
     def cancelled(self, who: str, note: str = "") -> "Job":
-        """The job after `cancel`. Raises JobState when it has ended."""
+        """The job after `cancel`. Raises JobState when it has finished."""
         return self.moved(CANCELLED, who, note, owners=[], starts=0.0, waits_for=[], unmet=self.waits_for)
 
     def without_need(self, needed: str, who: str) -> "Job":
@@ -395,7 +395,7 @@ class Job:
     def retried(self, who: str, waits_for: Sequence[str] = ()) -> "Job":
         """The job after `retry`: it has all its attempts again, and waits for the jobs `waits_for`.
 
-        Raises JobState unless the job has ended without success.
+        Raises JobState unless the job has finished without success.
         """
         if self.state not in RETRYABLE:
             raise JobState(
@@ -417,7 +417,7 @@ class Job:
         return self._noted(state, who, "retried", {**changes, "waits_for": list(waits_for)})
 
     def prioritized(self, priority: int) -> "Job":
-        """The job with another priority, from its next attempt on. Raises JobState when it has ended."""
+        """The job with another priority, from its next attempt on. Raises JobState when it has finished."""
         if self.has_ended:
             raise JobState(f"job {self.id!r} has ended: it is {self.state}", details={"state": self.state})
         before = self.priority if self.priority_before is None else self.priority_before
@@ -566,7 +566,7 @@ def lost_machines(job: Job) -> set[str]:
 
 
 def backdate(job: Job, ended_at: float) -> None:
-    """Set the time of the newest history entry, in place, to the time at which the work ended."""
+    """Set the time of the newest history entry, in place, to the time at which the work finished."""
     job.history[-1]["when"] = round(ended_at, 3)
 
 

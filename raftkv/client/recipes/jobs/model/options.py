@@ -67,7 +67,7 @@ class NewJob:
         hold: If True, the job waits until `unblock` is called for it. It cannot also wait for a time or for other jobs.
         delay: The seconds that the job waits before it is queued. By default it does not wait.
         every: Makes the job recurring: it does not run itself, but a new job (a run) is created from it at this
-            interval in seconds. A run is skipped while the previous one has not ended.
+            interval in seconds. A run is skipped while the previous one has not finished.
         cron: Like `every`, but runs are created at the times of an expression such as "0 6 * * mon-fri". This needs the
             package's extra `cron`.
         zone: The time zone of `cron`. The default is "UTC".
@@ -75,7 +75,7 @@ class NewJob:
             and "skip" creates none.
         needs: The ids of the jobs that must succeed before this job is queued. For a job with `cron`, they are other
             jobs with `cron`, and each of its runs needs their latest runs.
-        follows: The ids of the jobs that must end, with or without success, before this job is queued.
+        follows: The ids of the jobs that must finish, with or without success, before this job is queued.
         needs_labels: Like `needs`, for all jobs that have these labels when this job is submitted.
         follows_labels: Like `follows`, for all jobs that have these labels when this job is submitted.
         max_failures: When this many jobs with this option and the same `labels` have failed or timed out, the ones that
@@ -85,7 +85,7 @@ class NewJob:
         keep: The job is removed this many seconds after it has succeeded or was cancelled. By default it stays.
         keep_failed: The job is removed this many seconds after it has failed or timed out. By default it stays.
         retry_timed_out: If True, an attempt that exceeds `run_limit` is followed by another one, if any is left. By
-            default the job ends as "timed_out".
+            default the job finishes as "timed_out".
         progress_limit: An attempt fails when its worker reports no progress for this many seconds.
         resources: What the worker must have, such as `{"gpu": "a100", "mem_gb": 40}`. A text must be equal, and a
             number is a minimum.

@@ -1,7 +1,7 @@
 """Computes the times of a cron expression in a time zone. upkeep/cron.py creates the runs.
 
 The parser is cronsim, from the extra `cron`. It is imported at its first use, because most clients do not need it.
-It gets only readings of a clock, without a zone: its own search through some clock changes never ends.
+It gets only readings of a clock, without a zone: its own search through some clock changes never terminates.
 """
 
 import math

@@ -1,8 +1,8 @@
-"""Counts jobs by state, and waits until all jobs with some labels have ended.
+"""Counts jobs by state, and waits until all jobs with some labels have finished.
 
-The wait reads the jobs once and then follows their changes, so it knows how a job has ended even after its removal. It
-also tracks which jobs of the queue wait for others and which have ended without success. From that it can tell, without
-reading them again, when the remaining jobs are blocked and can never start.
+The wait reads the jobs once and then follows their changes, so it knows how a job has finished even after its removal.
+It also tracks which jobs of the queue wait for others and which have finished without success. From that it can tell,
+without reading them again, when the remaining jobs are blocked and can never start.
 """
 
 import re
@@ -33,8 +33,8 @@ from raftkv.common.units import Revision
 from raftkv.errors import Compacted, JobNotFound, RaftKVError
 
 UNKNOWN: Final = "unknown"
-# Matches the end of a document whose job neither waits for others nor has ended without success, and so blocks no job.
-# The keys of a document are sorted, so only `workers` follows `state`.
+# Matches the end of a document whose job neither waits for others nor has finished without success, and so blocks no
+# job. The keys of a document are sorted, so only `workers` follows `state`.
 _BLOCKS_NO_JOB: Final = re.compile(rb'"state": "(?:queued|running|succeeded)", "workers": \d+}\Z')
 
 
@@ -48,10 +48,10 @@ class JobSummary:
         running: Jobs that are running.
         succeeded: Jobs that have succeeded.
         failed: Jobs that have failed.
-        timed_out: Jobs that have ended because they exceeded their run limit.
+        timed_out: Jobs that have finished because they exceeded their run limit.
         cancelled: Jobs that were cancelled.
-        blocked: Jobs that cannot start, because a job that they need has ended without success.
-        unknown: Jobs that were removed before `wait_all` could see how they had ended, as during an outage.
+        blocked: Jobs that cannot start, because a job that they need has finished without success.
+        unknown: Jobs that were removed before `wait_all` could see how they had finished, as during an outage.
     """
 
     submitted: int = 0
@@ -71,7 +71,7 @@ class JobSummary:
 
     @property
     def ended(self) -> int:
-        """The number of jobs that have ended, with or without success."""
+        """The number of jobs that have finished, with or without success."""
         return self.succeeded + self.failed + self.timed_out + self.cancelled + self.unknown
 
     @property
@@ -102,7 +102,7 @@ class Progress:
         self._counts: Counter[str] = Counter()
         self._waiting: dict[str, _Waiting] = {}
         self._unsuccessful: dict[str, str] = {}
-        """The state of each job that has ended without success, by id. Like `_waiting`, it covers the whole queue."""
+        """The state of each job that finished without success, by id. Like `_waiting`, it covers the whole queue."""
         # A cache of the job ids that each wait for labels stands for.
         self._awaited: dict[LabelWait, frozenset[str]] = {}
         self.causes: dict[str, tuple[str, str]] = {}
@@ -132,7 +132,7 @@ class Progress:
         return sum([await self._is_blocked(job_id, free) for job_id in submitted])
 
     async def wait(self, on_change: Callable[[], None]) -> None:
-        """Wait, through any outage, until every chosen job has ended or is blocked."""
+        """Wait, through any outage, until every chosen job has finished or is blocked."""
         kv, deadline = self._table.kv, Deadline(None)
         seen: Revision = 0
         while True:
@@ -187,7 +187,7 @@ class Progress:
         self._note_gone(job_id)
 
     def _note_gone(self, job_id: str) -> None:
-        """Handle a job that is gone. If it was chosen and its end was not seen, count it as unknown."""
+        """Handle a job that is gone. If it was chosen and its outcome was not seen, count it as unknown."""
         if job_id in self._chosen and self._chosen[job_id] not in ENDED:
             self._set_state(job_id, UNKNOWN)
 
@@ -216,7 +216,7 @@ class Progress:
         self._has_changed = True
 
     async def _is_over(self) -> bool:
-        """Whether every chosen job has ended or is blocked."""
+        """Whether every chosen job has finished or is blocked."""
         if self._counts[QUEUED] or self._counts[RUNNING]:
             return False
         if not self._counts[SUBMITTED]:
@@ -242,7 +242,7 @@ class Progress:
         return True
 
     async def _is_blocked(self, job_id: str, free: set[str]) -> bool:
-        """Whether the job needs a job that has ended without success, or waits for a job that is blocked.
+        """Whether the job needs a job that has finished without success, or waits for a job that is blocked.
 
         `free` collects the jobs that are known not to be blocked. The depth-first search uses a stack, because a chain
         of dependencies can be too long for recursion.

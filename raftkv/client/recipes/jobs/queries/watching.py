@@ -1,4 +1,4 @@
-"""Watching jobs: the changes of one job or of all jobs, and waiting for a job to end.
+"""Watching jobs: the changes of one job or of all jobs, and waiting for a job to finish.
 
 Each function reads the jobs, and then watches from the revision of that read. It cannot start at the job's last change,
 because that revision may be compacted. If the history is compacted during an outage, it reads again.
@@ -48,7 +48,7 @@ async def changes_of_all(table: JobTable) -> AsyncIterator[Job]:
 
 
 async def changes_of(table: JobTable, job_id: str) -> AsyncIterator[Job]:
-    """Yield the job now and after each change, until it ends or is removed. Raises JobNotFound if it does not exist."""
+    """Yield the job now and after each change, until it finishes or is removed. Raises JobNotFound if it is unknown."""
     deadline = Deadline(None)
     seen: Revision = 0
     while True:
@@ -143,7 +143,7 @@ async def _with_dependencies(table: JobTable, job: Job, revision: Revision) -> d
 
 
 async def _follow(table: JobTable, job_id: str, known: dict[str, Job], revision: Revision) -> Job | None:
-    """Keep `known` up to date until the job has ended, and return the job.
+    """Keep `known` up to date until the job has finished, and return the job.
 
     Returns None if the jobs have to be read again.
     """
@@ -173,7 +173,7 @@ async def _follow(table: JobTable, job_id: str, known: dict[str, Job], revision:
 
 
 def _check_can_start(job: Job, known: Mapping[str, Job]) -> None:
-    """Raise JobState if the job, or one of its dependencies, needs a job that has ended without success."""
+    """Raise JobState if the job, or one of its dependencies, needs a job that has finished without success."""
     waiting, visited = [job], {job.id}
     for each in waiting:
         needs = set(each.needs)

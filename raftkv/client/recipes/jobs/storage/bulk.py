@@ -101,9 +101,9 @@ class BulkChange:
         if self._action != "cancel":
             # Oldest first: the dependencies of a job must be retried before the job itself.
             return 0, job.order
-        # Ending a job queues the jobs that follow it. Those were submitted later, so the newest jobs go first. Ending a
-        # job also frees its workers to claim queued jobs, so jobs that hold workers go last: running jobs, and before
-        # them queued jobs for several workers, which some workers may have claimed already.
+        # Finishing a job queues the jobs that follow it. Those were submitted later, so the newest jobs go first.
+        # Finishing a job also frees its workers to claim queued jobs, so jobs that hold workers go last: running jobs,
+        # and before them queued jobs for several workers, which some workers may have claimed already.
         return {SUBMITTED: 0, QUEUED: 1 if job.workers == 1 else 2}.get(job.state, 3), -job.order
 
     async def _change(self, ids: Sequence[str], *, spares_running: bool) -> list[str]:
@@ -131,7 +131,7 @@ class BulkChange:
         changes = await self._changes(jobs)
         size = self._batch_jobs
         for batch in (full[first : first + size] for full in batches(changes) for first in range(0, len(full), size)):
-            # If a dependent job cannot be cancelled now, the jobs that it follows must not end either.
+            # If a dependent job cannot be cancelled now, the jobs that it follows must not finish either.
             dependent = [change.old for change in batch[:-1] if change.old and change.old.waits_for]
             guards = map(self._table.unchanged, dependent if self._action == "cancel" else ())
             done = await self._table.write_batch(batch, *guards, *self._conditions)

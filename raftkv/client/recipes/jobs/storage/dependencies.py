@@ -1,4 +1,4 @@
-"""Which jobs a job has to wait for when it is submitted or retried. table.py notifies the job when they end."""
+"""Which jobs a job has to wait for when it is submitted or retried. table.py notifies the job when they finish."""
 
 from typing import Container, Iterable, Mapping, Sequence
 
@@ -42,7 +42,7 @@ def check_chain(job: Job, known: Mapping[str, Job]) -> None:
 
 
 async def check_needed_labels(table: JobTable, job: Job) -> None:
-    """Raise JobNotFound if an ended job was still waiting, by label, for a job that has been removed."""
+    """Raise JobNotFound if a finished job was still waiting, by label, for a job that has been removed."""
     for entry in job.unmet:
         if is_label_entry(entry) and entry in job.needs:
             states = await table.states(await label_waits.awaited_ids(table, label_waits.wait_of(job, entry)))
@@ -67,7 +67,7 @@ def retried(job: Job, known: Mapping[str, Job], who: str, *, is_held_back: bool 
 
 
 async def recheck_dependencies(table: JobTable, jobs: Sequence[Job]) -> list[Job]:
-    """A dependency may have ended before a job was registered as its waiter. Returns the jobs as they are now."""
+    """A dependency may have finished before a job was registered as its waiter. Returns the jobs as they are now."""
     states = await table.states(sorted({other for job in jobs for other in job.waits_for}))
     checked = []
     for job in jobs:

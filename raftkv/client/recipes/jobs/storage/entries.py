@@ -2,7 +2,7 @@
 
 These keys do not follow from a document, and are written where their cause is known:
 - Claims (`c/`, `u/`) belong to the lease of a worker, of which the document knows nothing.
-- Timers (`t/`, `p/`, `d/`, `e/`, `raftkv.cron/new/`) end with their leases, while the document stays as it is.
+- Timers (`t/`, `p/`, `d/`, `e/`, `raftkv.cron/new/`) expire with their leases, while the document stays as it is.
   table.py starts and stops them.
 - The keys by which a job waits for labels name the awaited jobs, which are too many for a document (label_waits.py).
 - Usage records outlive their jobs (usage.py).

@@ -4,7 +4,7 @@ No other file spells the name of a table or of a key. entries.py says which of t
 
 | key | is |
 |---|---|
-| `j/ID` | the job's document. After a job with `keep` has ended, it is on a lease that expires after that time |
+| `j/ID` | the job's document. After a job with `keep` has finished, it is on a lease that expires after that time |
 | `q/PRIORITY/ORDER/ID` | the job is queued. The value is the number of its workers, or empty for one |
 | `r/ID` | the job is running. The value says how many workers have not completed it, and whether it has a run limit |
 | `c/ID/WORKER` | a claim, on the worker's lease. Its create revision is the fencing token. One of several workers that is stopped writes it again, so a version above 1 announces the stop |
@@ -12,8 +12,8 @@ No other file spells the name of a table or of a key. entries.py says which of t
 | `t/ID` | the run limit has not passed: a key on a lease that is never renewed |
 | `p/ID`, `h/ID` | `h/ID`: the running job has a progress limit. `p/ID`: the limit has not passed. Progress reports renew the lease of `p/ID` |
 | `s/TIME/ID`, `d/ID` | the job waits for a time. `d/ID` exists until that time. TIME only sorts the keys |
-| `e/` | the index that says when `d/ID` ends, unless that key is on a lease of its own (delays.py) |
-| `w/NEEDED/ID` | job ID waits for job NEEDED to succeed, or only to end if the value is `end` |
+| `e/` | the index that says when `d/ID` expires, unless that key is on a lease of its own (delays.py) |
+| `w/NEEDED/ID` | job ID waits for job NEEDED to succeed, or only to finish if the value is `end` |
 | `is/STATE/ORDER/ID`, `is/indexed` | the job is submitted, has failed, has timed out or was cancelled: see entries.py and older_clients/indexes.py |
 | `is/needing/`, `is/scanned` | the queued jobs by the resources that they need: see entries.py, needs_index.py and kinds.py |
 | `raftkv.awaited/`, `raftkv.followed/`, `raftkv.failed/`, `raftkv.sweeps/` | the jobs that a job waits for by label (label_waits.py), the failed jobs of a sweep (sweep_failures.py), and what the upkeep has to check for both |
@@ -31,8 +31,8 @@ No other file spells the name of a table or of a key. entries.py says which of t
 Version 0.1 has the same `j`, `q`, `r`, `c`, `t`, `n` and `bell`, so its clients work on the same jobs. Clients up to
 version 0.3.0 neither write nor read `u`: they delay no later attempt, and do not wait for a previous worker.
 
-Every claim writes `u`, although it matters only if an attempt is ended while its worker lives. The key cannot be
-written at that end instead: members and clients of earlier releases, which also end attempts, would not write it.
+Every claim writes `u`, although it matters only if an attempt is terminated while its worker runs. The key cannot be
+written then instead: members and clients of earlier releases, which also terminate attempts, would not write it.
 """  # noqa: E501 (a row of a table cannot be wrapped)
 
 import re

@@ -1,14 +1,14 @@
 """Lets a job wait (`needs` or `follows`) for all jobs with some labels, however many they are.
 
 The waiting job's document has one label entry for all of them, such as `label/run=7`, which cannot be a job id. So the
-document stays small and is written only once, when the last job ends. Older clients leave such a job waiting.
+document stays small and is written only once, when the last job finishes. Older clients leave such a job waiting.
 
-Each awaited job gets two keys, which are written before the waiting job. The entry in `w/` makes the end of the job
+Each awaited job gets two keys, which are written before the waiting job. The entry in `w/` makes the outcome of the job
 call `tell`. The key in `raftkv.awaited/` is authoritative: the wait is over when no such key is left. Clients up to
 version 0.3.1 do not know these keys, so the upkeep checks the waits listed in `raftkv.sweeps/waiting/`
 (upkeep/sweeps.py).
 
-A followed job also has a key in `raftkv.followed/` until it succeeds, because a retry can undo any other end.
+A followed job also has a key in `raftkv.followed/` until it succeeds, because a retry can undo any other outcome.
 """
 
 import re
@@ -118,7 +118,7 @@ async def _ids(table: Table, prefix: bytes) -> list[str]:
 
 
 async def follow_again(table: Table, job: Job) -> list[str]:
-    """Return the entries of `job.follows` that have to be awaited again, because a job was retried after its end.
+    """Return the entries of `job.follows` that have to be awaited again, because a job was retried after it finished.
 
     Retried jobs that are followed by label are also registered again.
     """
@@ -168,7 +168,7 @@ async def tell(table: Table, wait: LabelWait, awaited: str, state: str | None) -
 
 
 async def check(table: Table, wait: LabelWait, start: bytes = b"", *, to_the_end: bool = True) -> bytes:
-    """Notify a wait of the awaited jobs that have ended without notifying it, beginning at the key `start`.
+    """Notify a wait of the awaited jobs that have finished without notifying it, beginning at the key `start`.
 
     Without `to_the_end`, it stops after a page that has no such job. Returns the next `start`, or b"" at the end.
     """
@@ -208,7 +208,7 @@ async def _waiting(table: Table, wait: LabelWait) -> tuple[Job, str] | None:
 
 
 async def _end(table: Table, wait: LabelWait, is_over: Sequence[Compare], deletions: Sequence[Operation]) -> None:
-    """End the wait, under the conditions `is_over`.
+    """Complete the wait, under the conditions `is_over`.
 
     A job that is not waiting yet, because it is being submitted or retried, calls `check` itself later.
     """

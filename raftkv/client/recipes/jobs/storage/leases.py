@@ -1,4 +1,4 @@
-"""The leases that a job queue grants for itself: for time limits, for delays, and for the removal of ended jobs.
+"""The leases that a job queue grants for itself: for time limits, for delays, and for the removal of finished jobs.
 
 The upkeep revokes such leases and attaches keys to them, often with more rights than the user who has written the
 queue's keys. A key must therefore prove that its lease belongs to the queue. Neither a lease id in a value nor the
@@ -38,7 +38,7 @@ Without rounding, a program that computes a different `keep` for each job would 
 """
 KEEP_S_MIN: Final = 0.001  # the unit of a TTL
 KEEP_WINDOWS: Final = 15
-"""Jobs that end within 1/KEEP_WINDOWS of their `keep` share a lease.
+"""Jobs that finish within 1/KEEP_WINDOWS of their `keep` share a lease.
 
 Together with the rounding, a job is removed at most a tenth of its `keep` late.
 """

@@ -88,7 +88,7 @@ class JobReader(JobKeys):
         return self.claims_among(first.kvs)
 
     async def at_work(self, job_id: str) -> Sequence[KeyValue]:
-        """The keys of the workers that have claimed a job and not ended their work, even if their claims are lost.
+        """The keys of the workers that have claimed a job and not stopped their work, even if their claims are lost.
 
         The value of each key is the worker's name, and its create revision is the token of the claim.
         """

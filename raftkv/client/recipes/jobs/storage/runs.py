@@ -1,7 +1,8 @@
-"""The runs of a recurring job, `ID.1`, `ID.2` and so on, of which at most one has not ended.
+"""The runs of a recurring job, `ID.1`, `ID.2` and so on, of which at most one has not finished.
 
-A run begins when it is created or retried. Both first check that all other runs have ended. Only the last run and the
-one in `raftkv.retried/ID` have to be read for that. A job that was submitted again knows no last run, and reads all.
+A run begins when it is created or retried. Both first check that all other runs have finished. Only the last run and
+the one in `raftkv.retried/ID` have to be read for that. A job that was submitted again knows no last run, and reads
+all.
 """
 
 from typing import NamedTuple, Sequence
@@ -21,7 +22,7 @@ class Runs(NamedTuple):
     """The highest number of a run. An earlier job with the same id may have made it."""
     unfinished: Sequence[Job]
     stopping: Sequence[str]
-    """The ids of the runs that have ended, as by a cancel, but on which a worker is still at work."""
+    """The ids of the runs that have finished, as by a cancel, but on which a worker is still at work."""
     none_retried: Compare
     """The condition that no run was retried since."""
     at_next_run: Sequence[Operation]
@@ -67,7 +68,7 @@ def recurring_id(job: Job) -> str:
 
 
 async def retry_change(table: JobTable, job: Job, retried: Job) -> Change:
-    """The change that retries a job. Raises JobState if it is a run, and another run has not ended."""
+    """The change that retries a job. Raises JobState if it is a run, and another run has not finished."""
     if not (job_id := recurring_id(job)):
         return Change(job, retried)
     key = table.job_key(job_id)

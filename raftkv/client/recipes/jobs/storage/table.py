@@ -92,7 +92,7 @@ class Attempt(NamedTuple):
 
 
 class Change(NamedTuple):
-    """One change of a job: its document, its indexes, and the end of its claims."""
+    """One change of a job: its document, its indexes, and the release of its claims."""
 
     old: Job | None
     """The job as it was read, or None for a new job. The change is not made if the job has changed since."""
@@ -102,12 +102,12 @@ class Change(NamedTuple):
     claims: Sequence[KeyValue] | None = None
     """The claims of `old`, if the caller knows all of them."""
     ends_claim: bool = False
-    """Whether the change belongs to the end of a claim, for example because `also` deletes one.
+    """Whether the change belongs to the release of a claim, for example because `also` deletes one.
 
     Such a change may use the reserve of a full cluster (reserve.py).
     """
     unless_needed: bool = False
-    """Whether the job is ended only on the condition that no job waits for it.
+    """Whether the job is finished only on the condition that no job waits for it.
 
     That saves a read, and the time to notify waiters.
     """
@@ -134,7 +134,7 @@ class _Plan(NamedTuple):
     granted: list[int]
     """The leases of the new timers. They are revoked if the change is not made."""
     afterwards: list[Callable[[], Awaitable[object]]]
-    """The steps that follow if the change is made. An error in one of them ends them."""
+    """The steps that follow if the change is made. An error in one of them skips the rest."""
 
 
 class _Shared:
@@ -177,7 +177,7 @@ class JobTable(JobReader):
         return Attempt(job, claim, unfinished, [*limit.kvs, *progress.kvs], is_stopping)
 
     async def announce_stop(self, claim: KeyValue) -> None:
-        """Set `is_stopping` for the attempt of a claim, unless the claim has ended."""
+        """Set `is_stopping` for the attempt of a claim, unless the claim is gone."""
         again = Put(claim.key, claim.value, lease=claim.lease)
         await reserve.commit(self.kv, self.kv.txn().if_(is_claim(claim)).then(again), ends_work=True)
 
@@ -212,7 +212,7 @@ class JobTable(JobReader):
         claims: Sequence[KeyValue] | None = None,
         ends_claim: bool = False,
     ) -> Job | None:
-        """Write one change of a job: its document, its indexes, and the end of its claims.
+        """Write one change of a job: its document, its indexes, and the release of its claims.
 
         Returns the written job, or None if the job has changed meanwhile or one of `conditions` does not hold. `old` is
         None for a new job. `claims` and `ends_claim` are as in Change.
@@ -275,8 +275,8 @@ class JobTable(JobReader):
         """Turn a change into conditions and operations. This grants the leases that the operations need."""
         old, wanted = change.old, change.new
         again: Sequence[str] = ()
-        # Before the job is queued, check the jobs that it follows again, whichever of its waits ends last. One of them
-        # may have been retried meanwhile, and the two must not run at the same time.
+        # Before the job is queued, check the jobs that it follows again, whichever of its waits completes last. One of
+        # them may have been retried meanwhile, and the two must not run at the same time.
         if wanted.follows and old and _ends_first_wait(old, wanted):
             again = await label_waits.follow_again(self, wanted)
             wanted = replaced(wanted, state=SUBMITTED, history=old.history, waits_for=list(again)) if again else wanted
@@ -284,7 +284,7 @@ class JobTable(JobReader):
         if len(document := new.pack()) > DOCUMENT_BYTES_MAX:  # there is no room for the name of the user
             new, document = wanted, wanted.pack()
         ends_attempt = old is not None and RUNNING == old.state != new.state
-        # A cluster over its quota accepts the end of a job, of an attempt, or of one worker's part, but no new work.
+        # A cluster over its quota accepts the outcome of a job, an attempt, or one worker's part, but no new work.
         ends_work = old is not None and (change.ends_claim or ends_attempt or new.has_ended)
         shared.ends_work &= ends_work
         shared.wakes_workers |= new.state == QUEUED or (new.workers > 1 and new.state == RUNNING)
@@ -394,9 +394,9 @@ class JobTable(JobReader):
         found = [await self.kv.get_kv(key) for key in before if before[key] != after.get(key)]
         ended = [timer for timer in found if timer is not None]
         # The leases of older clients cannot be told from those of others, and are left to expire. This step comes
-        # first, because a step that fails ends the others.
+        # first, because a step that fails skips the others.
         plan.afterwards.insert(0, partial(revoke_all, self.kv, [kv.lease for kv in ended if has_own_lease(kv)]))
-        # The key of `cron` has to end with its lease, because that makes the leader check the queue.
+        # The key of `cron` has to expire with its lease, because that makes the leader check the queue.
         operations += [Delete(key) for key in before if key not in after and key != cron]
         begun = {key: seconds for key, seconds in after.items() if seconds != before.get(key)}
         shared.wakes_workers |= delay in begun or cron in begun
@@ -417,14 +417,14 @@ class JobTable(JobReader):
             plan.granted.append(timer.id)
 
     async def _check_followed(self, job: Job, other: str) -> None:
-        """Check a job that is followed again, because it may have ended before `job` was registered as its waiter."""
+        """Check a job that is followed again: it may have finished before `job` was registered as its waiter."""
         if is_label_entry(other):
             await label_waits.check(self, label_waits.wait_of(job, other))
         elif (state := (await self.states([other]))[other]) is None or state in ENDED:
             await self.tell(job.id, other, state)
 
     async def confirm_end(self, job_id: str, token: Revision) -> None:
-        """Record that the worker of a lost claim has ended its work, so that the next attempt may start."""
+        """Record that the worker of a lost claim has stopped its work, so that the next attempt may start."""
         for entry in await self.at_work(job_id):
             if entry.create_revision == token:
                 await self.end_work(entry.key)
@@ -437,17 +437,17 @@ class JobTable(JobReader):
             await self.kv.delete(at_work_key)  # no wake-up is needed: workers poll while they skip a job
 
     async def time_out(self, job: Job, who: str) -> Job | None:
-        """End the attempt of a running job whose run limit has passed."""
+        """Terminate the attempt of a running job whose run limit has passed."""
         return await self.write(job, job.timed_out(who), missing(self.timer_key(job.id)))
 
     async def end_stalled(self, job: Job, who: str) -> Job | None:
-        """End the attempt of a running job whose progress limit has passed."""
+        """Terminate the attempt of a running job whose progress limit has passed."""
         return await self.write(job, job.stalled(who), missing(self.progress_key(job.id)))
 
     async def notify_dependents(self, needed: str, state: str | None) -> None:
         """Notify the jobs that wait for `needed` of its final state, which is None if it no longer exists.
 
-        If it has ended without success, the jobs that need its success keep waiting, because a retry may still succeed.
+        If it has finished without success, the jobs that need its success keep waiting, as a retry may still succeed.
         """
         if state is not None and state not in ENDED:
             return
@@ -495,7 +495,7 @@ class JobTable(JobReader):
         return False
 
     def removal(self, job: Job) -> Sequence[Operation]:
-        """The operations that delete an ended job and its entries. Commit them only under the condition `unchanged`."""
+        """The operations that delete a finished job and its entries. Commit them only on the condition `unchanged`."""
         return [Delete(self.job_key(job.id)), *entry_changes(self.prefix, job, None)]
 
     async def end_claims_except(self, job_id: str, kept: set[bytes]) -> tuple[Sequence[Compare], Sequence[Operation]]:
@@ -532,7 +532,7 @@ def _has_usage(running: Job) -> bool:
 
 
 def _ends_first_wait(old: Job, new: Job) -> bool:
-    """Whether the change queues the job for its first attempt because a wait has ended, and not by `unblock`."""
+    """Whether the change queues the job for its first attempt because a wait has completed, and not by `unblock`."""
     is_queued = old.state == SUBMITTED and new.state == QUEUED
     return is_queued and not (old.attempt or old.returns) and new.history[-1]["who"] == NO_WORKER
 

@@ -2,16 +2,16 @@
 
 | key below `NAME/raftkv.usage/` | is |
 |---|---|
-| `new/REVISION-HASH` | the record of an ended attempt that is not in the sums yet. HASH is that of the job's id |
+| `new/REVISION-HASH` | the record of an finished attempt that is not in the sums yet. HASH is that of the job's id |
 | `day/DATE/HASH` | the sums of one tenant on one day in UTC. HASH is that of the tenant |
 
 If a pool has chosen another tenant than the job's owner (model/tenants.py), the record also has the `owner`. Each such
 owner has sums of its own within the tenant, and HASH covers both names.
 
-The transaction that ends an attempt also writes its record, so each attempt has exactly one. It cannot add to the sums
-itself, because the ends of different jobs would conflict. From time to time, the client that has written a record folds
-the records into the sums: one conditional transaction adds them and deletes them. A reader adds up sums and records at
-one revision, so its result does not depend on whether a fold has happened.
+The transaction that finishes an attempt also writes its record, so each attempt has exactly one. It cannot add to the
+sums itself, because the reports of different jobs would conflict. From time to time, the client that has written a
+record folds the records into the sums: one conditional transaction adds them and deletes them. A reader adds up sums
+and records at one revision, so its result does not depend on whether a fold has happened.
 """
 
 import json
@@ -48,7 +48,7 @@ DAY_S: Final = 86_400
 ATTEMPT_DAYS_MAX: Final = 366
 """Only this many days at the end of an attempt count, which limits the effect of a clock that was never set."""
 RESOURCES_MAX: Final = 32
-"""Only this many resources of a job count, because the record must fit into the request that ends the attempt."""
+"""Only this many resources of a job count, because the record must fit into the request that finishes the attempt."""
 AMOUNT_MAX: Final = 1e30
 """A larger amount counts as this one, so that no sum becomes infinite."""
 FOLDED_RECORDS_MAX: Final = 32
@@ -115,7 +115,7 @@ def _names(tenant: str, owner: str) -> dict[str, str]:
 
 
 def record_of(prefix: bytes, old: Job, new: Job) -> tuple[Sequence[Operation], bool]:
-    """Return the operations that record the attempt which ends with this change, and whether `fold` is then due."""
+    """Return the operations that record the attempt which finishes with this change, and whether `fold` is then due."""
     try:
         begin = old.history[-1]
         wanted = begin.get("amounts", old.resources)
@@ -126,7 +126,7 @@ def record_of(prefix: bytes, old: Job, new: Job) -> tuple[Sequence[Operation], b
         tenant, owner = (shortened(name, 4 * NAME_BYTES_MAX) for name in (tenant_of(old), old.owner))
         record = _checked(tenant, begin["when"], new.history[-1]["when"], amounts, owner)
     except _UNDECODABLE:
-        # Another program has written the document. The attempt still has to end, so it gets no record.
+        # Another program has written the document. The attempt still has to finish, so it gets no record.
         return (), False
     if begin.get("state") != RUNNING or not amounts or record.begin_s >= record.end_s:
         return (), False

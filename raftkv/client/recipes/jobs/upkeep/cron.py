@@ -8,10 +8,10 @@ checked the jobs in time. A worker whose clock disagrees with the one used last 
 
 | key below `raftkv.cron/` | is |
 |---|---|
-| `job/ID` | the job creates runs. After the job has ended, the next check deletes the key |
+| `job/ID` | the job creates runs. After the job has finished, the next check deletes the key |
 | `new/ID` | no check has seen the job yet. The lease measures the job's age, so the submitter's clock does not matter |
-| `timer` | on a lease that ends when the next check is due, which wakes the leader |
-| `clock` | whose clock decides: the leader's, or any clock that shows the stored time when the timer ends. The key outlives the timer |
+| `timer` | on a lease that expires when the next check is due, which wakes the leader |
+| `clock` | whose clock decides: the leader's, or any clock that shows the stored time when the timer expires. The key outlives the timer |
 | `beacon` | on a long lease, because a new leader finds queues by their keys on leases |
 """  # noqa: E501 (a row of a table cannot be wrapped)
 
@@ -49,7 +49,7 @@ It is limited because the timer's lease notices neither a step of the wall clock
 LATE_S: Final = 300.0
 """A scheduled time counts as missed if it is more than this many seconds ago."""
 TAKEOVER_S: Final = 30.0
-"""After the timer has ended, the check is reserved for this long for the clock that was used last."""
+"""After the timer has expired, the check is reserved for this long for the clock that was used last."""
 CLOCKS_DIFFER_S: Final = 60.0
 SUBMIT_S: Final = 2.0
 """The submitter's timestamp is used if it is this close to the time measured by the lease.
@@ -228,9 +228,9 @@ class CronCheck:
         return _Run(replaced(run, order=order, scheduled=due))
 
     async def _cancel_if_blocked(self, run: Job) -> bool:
-        """Cancel a run that still waits for a dependency that has ended without success.
+        """Cancel a run that still waits for a dependency that has finished without success.
 
-        Returns whether the run has ended.
+        Returns whether the run has finished.
         """
         table = self._table
         while run.state == SUBMITTED:
@@ -275,7 +275,7 @@ def _may_worker_check(timers: Sequence[KeyValue], clocks: Sequence[KeyValue]) ->
         return False
     if not clocks:
         return True
-    # A submit ends the timer early, so a clock that agrees can be up to CHECK_S before the stored time.
+    # A submit cancels the timer early, so a clock that agrees can be up to CHECK_S before the stored time.
     ends = clocks[0].value
     return ends.isdigit() and -CHECK_S - CLOCKS_DIFFER_S < time() - int(ends) < CLOCKS_DIFFER_S
 

@@ -1,4 +1,4 @@
-"""The background work of a job queue: it ends the attempts of lost workers, and queues the jobs that are due.
+"""The background work of a job queue: it terminates the attempts of lost workers, and queues the jobs that are due.
 
 The leader does this work (server/upkeep.py). The expiry of a lease tells it which job to `settle`, or when to
 `queue_indexed`. Workers do it too, one of them every few seconds, because the cluster may be etcd or have an older
@@ -63,7 +63,7 @@ from raftkv.errors import RaftKVError
 
 DUE_MAX: Final = 64
 NEEDED_MAX: Final = 8
-"""Each upkeep checks this many dependencies, round robin. Usually the worker that ends a job notifies its waiters."""
+"""Each upkeep checks this many dependencies, round robin. Usually a finished job's worker notifies its waiters."""
 WAITS_READ: Final = 16
 QUEUED_AT_ONCE: Final = 16
 """This many delayed jobs are queued in one transaction, which a member plans and applies without yielding."""
@@ -180,7 +180,7 @@ class Upkeep:
     async def reconcile_all(self) -> Sequence[str]:
         """Do everything that is due in this queue, whatever its size.
 
-        Returns the ids of the jobs whose attempts ended.
+        Returns the ids of the jobs whose attempts finished.
         """
         await self._queue_indexed_for(math.inf)
         await self._check_cron()
@@ -255,7 +255,7 @@ class Upkeep:
                 return changed
 
     async def end_lost(self) -> Sequence[str]:
-        """End the attempts that have lost a worker or exceeded their run or progress limit.
+        """Terminate the attempts that have lost a worker or exceeded their run or progress limit.
 
         Returns the ids of the jobs.
         """
@@ -392,7 +392,7 @@ class Upkeep:
         return begun
 
     async def _repeat(self, job: Job) -> Job | None:
-        """Create the next run of a job with `every`. The run is skipped while another run has not ended.
+        """Create the next run of a job with `every`. The run is skipped while another run has not finished.
 
         Returns the recurring job, or None if it has changed meanwhile.
         """
@@ -407,7 +407,7 @@ class Upkeep:
         return (await table.write_batch(changes, *conditions, also=runs.at_next_run)).jobs[0]
 
     async def check_dependencies(self, cursor: str) -> str:
-        """Check some dependencies, because a job can end or be removed without its waiters being notified.
+        """Check some dependencies, because a job can finish or be removed without its waiters being notified.
 
         It begins after the id `cursor`, and returns the next cursor, or "" at the end.
         """

@@ -1,7 +1,7 @@
 """The upkeep of sweeps, which are sets of jobs with the same labels.
 
 It cancels the waiting jobs of a sweep that has reached `max_failures`, and catches up the jobs that wait for labels on
-ends that were not propagated to them. The client that records a failure checks the count at once. The keys below
+outcomes that were not propagated to them. The client that records a failure checks the count at once. The keys below
 `raftkv.sweeps/` list the checks that are still outstanding.
 """
 

@@ -38,7 +38,7 @@ class Slots(Protocol):
 
     @property
     def free(self) -> int:
-        """The number of free slots. It is negative while a job that has ended and its successor are both counted."""
+        """The number of free slots. It is negative while a job that has finished and its successor are both counted."""
 
     @property
     def is_idle(self) -> bool:
@@ -48,7 +48,7 @@ class Slots(Protocol):
         """Reserve up to `wanted` slots, and return how many were reserved.
 
         Besides the free slots, `lent` more may be used. The caller has reserved those already, or their jobs are about
-        to end.
+        to finish.
         """
 
     def release(self, count: int) -> None:
@@ -69,7 +69,7 @@ class _Part:
     """What one task or thread contributes to the next batch, and the outcome for that task or thread."""
 
     end: Change | None
-    """The change that reports the end of a job. None if the caller only asks for new jobs."""
+    """The change that reports the outcome of a job. None if the caller only asks for new jobs."""
     lends_slot: bool
     is_done: bool = False
     written: Job | None = None
@@ -111,13 +111,13 @@ class Batcher:
         Returns False if the caller has to read the queue first.
         """
         while self._ahead is not None:
-            # If no slot was free, the batch has claimed nothing, and the caller has to wait for a job to end.
+            # If no slot was free, the batch has claimed nothing, and the caller has to wait for a job to finish.
             if (await self._join(_Part(None, lends_slot=True))).has_claimed or self._slots.free < 0:
                 return True
         return False
 
     async def report(self, end: Change, *, frees_slot: bool) -> Job | None:
-        """Write the end of a job in the next batch.
+        """Write the outcome of a job in the next batch.
 
         Returns the changed job, or None if the change was not made. With `frees_slot`, the same batch claims the next
         job for the slot.
@@ -141,7 +141,7 @@ class Batcher:
         return part
 
     async def _send_in_task(self) -> None:
-        # The task starts in the next iteration of the event loop, so it includes all handlers that end in this
+        # The task starts in the next iteration of the event loop, so it includes all handlers that finish in this
         # iteration.
         if self.task is None or self.task.done():
             self.task = started = ASYNCIO.spawn(self._send(), "raftkv-batch")
@@ -273,7 +273,7 @@ class Batcher:
 
 
 def _event_at_end(task: "asyncio.Task[None]") -> "asyncio.Event":
-    """Return an event that is set when the task ends.
+    """Return an event that is set when the task finishes.
 
     With many waiters, one shared event is cheaper than an `asyncio.wait` in each waiter.
     """

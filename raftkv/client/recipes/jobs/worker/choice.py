@@ -80,7 +80,7 @@ class SkippedJobs:
     def add(self, entry: bytes, workers: int) -> None:
         """Skip this job, and every job that needs more than `workers` workers.
 
-        Skipping them one by one might never end, because new ones can be submitted at any time.
+        Skipping them one by one might never finish, because new ones can be submitted at any time.
         """
         self._entries.add(entry)
         self._workers = workers
@@ -142,7 +142,8 @@ class JobChoice(EntryChoice):
 
         The same request reads the jobs that were next so far, because usually they still are. Without `from_start`, the
         field `others` of the result may include jobs that were claimed since an earlier read. `woken_at` is the
-        revision at which a wait for work has just ended. Any state of the queue from that revision on is recent enough.
+        revision at which a wait for work has just returned. Any state of the queue from that revision on is recent
+        enough.
         """
         start = b"" if from_start else self._start
         kv, likely = self._table.kv, self.take(self._jobs_read)

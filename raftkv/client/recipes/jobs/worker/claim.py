@@ -42,8 +42,8 @@ if TYPE_CHECKING:
 class AsyncJobClaim(AsyncClaimBase):
     """A worker's claim on a running job, returned by `claim` and passed to the handler of `work`.
 
-    Unless the worker has reported already, the end of the claim's `with` block does so. A normal end or `sys.exit(0)`
-    completes the job, and any other exception fails the attempt. An interruption (Ctrl-C, a signal that ends the
+    Unless the worker has reported already, the end of the claim's `with` block does so. A normal exit or `sys.exit(0)`
+    completes the job, and any other exception fails the attempt. An interruption (Ctrl-C, a signal that terminates the
     program, or a cancelled task) gives the job back. A timeout around the whole block cancels the task too, so
     limit a job's time with `run_limit` instead.
 
@@ -51,7 +51,7 @@ class AsyncJobClaim(AsyncClaimBase):
     with its type and message, and numbers, lists and dictionaries become JSON.
 
     Reports are retried through an outage for as long as the claim is valid. After the claim is lost, the next attempt
-    of the job starts only when this block or this worker's lease has ended.
+    of the job starts only when this block exits, or this worker's lease expires or is revoked.
 
     Attributes:
         job: The job as it was when this attempt started.
@@ -85,7 +85,7 @@ class AsyncJobClaim(AsyncClaimBase):
     def stopping(self) -> "asyncio.Event":
         """An event that is set when `work` is stopped. The claim is still valid, so the handler can save its state.
 
-        If a handler has seen this event set, its job is given back when it ends, unless it has called `complete`.
+        If a handler has seen this event set, its job is given back when it returns, unless it has called `complete`.
         It has seen the event if `is_set()` or `wait()` returned True.
         """
         return self._stopping
@@ -94,7 +94,7 @@ class AsyncJobClaim(AsyncClaimBase):
     def lost(self) -> "asyncio.Event":
         """An event that is set when the work has to stop.
 
-        That is the case when the job was cancelled or has exceeded a time limit, when the claim's lease has ended or
+        That is the case when the job was cancelled or has exceeded a time limit, when the claim's lease was revoked or
         may have expired, or when `work` was stopped more than `grace` seconds ago. For `work`, a `valid_for` of 0 or
         the error of `heartbeat` counts as having seen this event.
         """
@@ -130,7 +130,7 @@ class AsyncJobClaim(AsyncClaimBase):
         )
 
     async def complete(self, result: object = "") -> Job:
-        """Report success, which ends the claim.
+        """Report success, which releases the claim.
 
         A job for several workers has succeeded when all of them have completed it.
 
@@ -152,7 +152,7 @@ class AsyncJobClaim(AsyncClaimBase):
         return await self._end(self._reporter.success(self.id, self.token, result, self._known))
 
     async def fail(self, error: object, *, retry: bool = True) -> Job:
-        """Report that the attempt has failed, which ends the claim. The job is tried again if an attempt is left.
+        """Report that the attempt has failed, which releases the claim. The job is tried again if an attempt is left.
 
         Args:
             error: The cause, as a text or an exception.
@@ -192,7 +192,7 @@ class AsyncJobClaim(AsyncClaimBase):
     """The older name of `nack`."""
 
     async def _end(self, report: Report) -> Job:
-        """Send the report that ends the claim. If this is interrupted, `_withdraw` finishes the report later."""
+        """Send the report that releases the claim. If this is interrupted, `_withdraw` finishes the report later."""
         self._own.become(REPORTING, report)
         try:
             job = await self._reporter.send(self.job.id, self.token, report)
@@ -231,7 +231,7 @@ class AsyncJobClaim(AsyncClaimBase):
             else:
                 await self.fail(failure(error))
         except RaftKVError as refusal:
-            # If the claim was valid when the block ended and has expired since, only an outage has delayed the report.
+            # If the claim was valid when the block exited and has expired since, only an outage has delayed the report.
             # That is logged instead of raised.
             is_late = was_held and self._lease.valid_for <= 0
             if error is None and not is_late:
@@ -279,7 +279,7 @@ class AsyncJobClaim(AsyncClaimBase):
         await lost.wait_unseen()
 
     def _take_back(self) -> None:
-        """Tell the handler that the claim is lost. In the cluster, the claim stays until the block ends."""
+        """Tell the handler that the claim is lost. In the cluster, the claim stays until the block exits."""
         self._is_taken_back = True
         self._watch.lose()
 
@@ -294,7 +294,7 @@ class AsyncJobClaim(AsyncClaimBase):
 
     @property
     def _was_stopped(self) -> bool:
-        """Whether a stop may have ended the handler early. A handler that never saw the stop has run in full."""
+        """Whether a stop may have stopped the handler early. A handler that never saw the stop has run in full."""
         has_seen_loss = self._is_taken_back and _was_seen_set(self._watch.lost)
         return self._own.state == CUT_SHORT or has_seen_loss or _was_seen_set(self._stopping)
 

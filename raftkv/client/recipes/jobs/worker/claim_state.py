@@ -1,13 +1,13 @@
-"""The state of a worker's claim on a job, from the start of the attempt to the end of the claim.
+"""The state of a worker's claim on a job, from the start of the attempt until the claim is released or lost.
 
 | state | means | the end of the claim's block then |
 |---|---|---|
 | claimed | the program has the claim, and has not entered a `with` block | |
-| working | the block runs | reports how the block has ended |
+| working | the block runs | reports how the block has exited |
 | returned | the handler of `work` has returned its result | reports that result, even if the worker stops meanwhile |
 | cut short | `work` has cancelled the handler, or has not run it | gives the job back |
 | reporting | the report is being sent, or has failed | finishes an interrupted report, or gives the job back |
-| closed | the claim has ended | does nothing |
+| closed | the claim was released or lost | does nothing |
 
 Only the thread or task that works on the job changes the state. A worker that stops tells it by setting events.
 """
@@ -48,7 +48,7 @@ class ClaimState:
     report: Report | None = None
     """The report that is prepared or under way, in the states "returned" and "reporting"."""
     ended_at: float | None = None
-    """When the work ended, in seconds since 1970. It is set only if other requests are made before the report."""
+    """When the work finished, in seconds since 1970. It is set only if other requests are made before the report."""
 
     def become(self, state: State, report: Report | None = None) -> None:
         """Change the state if the table allows it. Otherwise the claim is past that state, and nothing changes."""
@@ -66,5 +66,5 @@ class ClaimState:
 
     @property
     def may_be_worked_on(self) -> bool:
-        """Whether the program is in the claim's block, and has not said that the work has ended."""
+        """Whether the program is in the claim's block, and has not said that the work has finished."""
         return self.state in (WORKING, RETURNED, CUT_SHORT)

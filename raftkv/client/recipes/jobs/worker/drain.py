@@ -160,7 +160,7 @@ async def _held_by(table: JobTable, machine: str) -> dict[bytes, str]:
     if not ranges_of(done)[0].kvs:
         raise JobState(f"{machine} is not drained, or was reinstated: it may start further jobs")
     held: list[bytes] = []
-    # The claim of a cancelled job ends at once, but the key in `u/` stays until its worker has stopped the work.
+    # The claim of a cancelled job is deleted at once, but the key in `u/` stays until its worker has stopped the work.
     for part in (CLAIM_TABLE, AT_WORK_TABLE):
         async for entries in pages(table.kv, table.prefix + part, revision=done.revision):
             own = [kv for kv in entries if kv.lease and machine_of(kv.value.decode(errors="replace")) == machine]

@@ -2,7 +2,7 @@
 
 A failed attempt alone says nothing about its machine, because the job itself may be faulty. So a failure is counted
 only when the same job has then succeeded on another machine. Attempts that ran at the same time count as one failure,
-because one reboot ends all of them.
+because one reboot terminates all of them.
 
 A machine with a counted failure is *suspect* (placement/avoidance.py). A success elsewhere can take hours, so `examine`
 counts the first failure sooner if the job's sweep runs well elsewhere.
@@ -216,7 +216,7 @@ def _failed_attempts(job: Job, machine: str) -> list[Period]:
     """The periods of the job's attempts that have failed on a machine, since the job was submitted or retried."""
     periods: list[Period] = []
     for begin, end in zip(job.history, job.history[1:], strict=False):
-        # An attempt that is given back ends with a lower number. Of several workers, the one that reports counts.
+        # An attempt that is given back is left with a lower number. Of several workers, the one that reports counts.
         has_failed = begin["state"] == RUNNING and begin["attempt"] == end["attempt"]
         if has_failed and machine_of(begin["who"] if job.workers == 1 else end["who"]) == machine:
             periods.append(Period(begin["when"], end["when"]))

@@ -52,7 +52,7 @@ class JobWorker:
             started = await self._wait(idle)
         try:
             return AsyncJobClaim(self.reporter, started)
-        # A signal handler can raise here. The job must not stay claimed without an object that ends the claim.
+        # A signal handler can raise here. The job must not stay claimed without an object that releases the claim.
         except BaseException:
             await self._give_back(started)
             raise
@@ -63,7 +63,7 @@ class JobWorker:
         async def run_next(idle: IdleWorker) -> None:
             while True:
                 started = await self._wait(idle)
-                # Start the handler first, so that it need not wait for the write that ends this worker's idle state.
+                # Start the handler first, so that it need not wait for the write that clears this worker's idle state.
                 if started is not None and not slots.run(started):
                     return await self._give_back(started)
                 # One turn of the event loop starts the task of the job, and the second starts the task of its handler.

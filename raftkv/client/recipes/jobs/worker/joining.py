@@ -195,7 +195,7 @@ class JobJoiner:
             drained, claimed, *free = ranges_of(done)[len(reads) :]
             idle = sum(found.count for found in free)
             workers = await self._workers.count(job.resources, job.workers, claimed.count + idle)
-            if workers >= job.workers:  # enough workers exist, so the rest will join when their jobs have ended
+            if workers >= job.workers:  # enough workers exist, so the rest will join when their jobs have finished
                 patience = Deadline(PATIENCE_S)
             is_over = deadline.has_passed or patience.has_passed or is_claiming_stopped()
             if is_over or drained.kvs or await self._is_needed_by_earlier_jobs(job, workers, idle):

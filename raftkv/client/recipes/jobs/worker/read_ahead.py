@@ -3,7 +3,7 @@
 Each request is one step of a pipeline: it claims the jobs whose documents the previous request has read, and reads the
 documents of the next entries. More entries are read when the known ones run out or are stale. That is a request of its
 own, because every member executes the reads inside a write. The pipeline takes only jobs of one priority for which
-`starts_in_batch` holds. It ends at any other job, and after a few seconds. Then waiting.py reads the queue and decides
+`starts_in_batch` holds. It stops at any other job, and after a few seconds. Then waiting.py reads the queue and decides
 again.
 
 Competing workers divide the jobs into partitions by order number. A worker that loses much of a batch moves to the
@@ -39,7 +39,7 @@ BATCHES_IN_VIEW: Final = 6
 
 
 def is_plain(job: Job) -> bool:
-    """Whether one transaction with a few small keys starts or ends an attempt of this job."""
+    """Whether one transaction with a few small keys starts or finishes an attempt of this job."""
     return _is_small(job) and job.workers == 1 and not (job.run_limit or job.progress_limit)
 
 
@@ -121,7 +121,7 @@ class ReadAhead:
         self._reads_entries = len(self._own) + len(self._others) == len(queued)
         """Whether more entries may be read.
 
-        False if a job of another kind or priority was seen. The pipeline then ends before that job.
+        False if a job of another kind or priority was seen. The pipeline then stops before that job.
         """
         self._is_outdated = False
         """Whether another worker has taken one of the jobs since the entries were read."""
@@ -205,7 +205,7 @@ class ReadAhead:
     def _divide(self, found: Sequence[KeyValue]) -> None:
         """Keep the leading entries that a batch can claim, except those already taken.
 
-        An entry with a value ends them, because its job needs several workers or resources. So does another priority.
+        They stop at another priority, or at an entry with a value, whose job needs several workers or resources.
         """
         self._own, self._others, name_start = [], [], len(self._queue)
         for kv in found:

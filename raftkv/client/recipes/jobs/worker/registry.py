@@ -45,7 +45,7 @@ from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, RaftKVError
 
 BACK_S: Final = 15.0
-"""How long a shell worker is still counted after its job has ended."""
+"""How long a shell worker is still counted after its job has finished."""
 DECODED_WORKERS_MAX: Final = 64
 """Every worker of a job counts the available workers. For larger jobs they count keys, because decoding is slow."""
 

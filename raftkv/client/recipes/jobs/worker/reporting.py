@@ -1,4 +1,4 @@
-"""How a worker reports on a job that it has claimed: the job's progress, and how the work has ended.
+"""How a worker reports on a job that it has claimed: the job's progress, and how the work has finished.
 
 Each report is retried for as long as the worker's lease is valid (base/outages.py). A write that got no answer may have
 been applied, and then the retry finds no claim. The job's history distinguishes that case from a lost claim.
@@ -128,7 +128,7 @@ class Reporter:
         def failed(attempt: Attempt, who: str) -> Job:
             if not retry:
                 return attempt.job.failed(who, text)
-            # A worker that stops closes its connections, so the job's other workers often fail before it has ended.
+            # A worker that stops closes its connections, so the job's other workers often fail before it has exited.
             return (
                 attempt.job.given_back(who)
                 if attempt.is_stopping
@@ -182,7 +182,7 @@ class Reporter:
         *,
         is_failure: bool = False,
     ) -> Report:
-        """Build the report that ends a claim.
+        """Build the report that releases a claim.
 
         `change` computes the new job from the attempt and the worker's name. `is_failure` says that the report
         counts for the failures in a row of this worker's machine.
@@ -206,7 +206,7 @@ class Reporter:
                     written = await self._find_written(job_id, unanswered)
                     if written is not None:
                         break
-                    # The claim is lost, so the report is refused. But the work has ended, and the next attempt may
+                    # The claim is lost, so the report is refused. But the work has finished, and the next attempt may
                     # start.
                     await self.table.confirm_end(job_id, token)
                     open_claims.pop((job_id, token), None)
@@ -236,7 +236,7 @@ class Reporter:
     async def _write_end(
         self, attempt: Attempt, changed: Job, also: list[Operation], batcher: Batcher | None, frees_slot: bool
     ) -> Job | None:
-        """Write the end of a claim. Returns None if the write has to be tried again."""
+        """Write the final report of a claim. Returns None if the write has to be tried again."""
         table = self.table
         job, claim, unfinished, timers, _ = attempt
         conditions = [is_claim(claim), *(exists(timer.key) for timer in timers)]
@@ -266,12 +266,12 @@ class Reporter:
             return None
         job = await self.table.find(job_id)
         if job is None:
-            return unanswered[-1]  # only a job that has ended is removed, so nothing is left to report
+            return unanswered[-1]  # only a job that has finished is removed, so nothing is left to report
         for changed in unanswered:
             since = entries_from(job.history, changed.history[-1])  # it has the worker, time and attempt
-            # A worker that completes only its own part adds no history entry. But if its claim had ended in any other
-            # way, the attempt would have ended. The attempt's number does not show that, because a job that is given
-            # back gets the same number again.
+            # A worker that completes only its own part adds no history entry. But if its claim had been deleted in any
+            # other way, the attempt would have finished. The attempt's number does not show that, because a job that is
+            # given back gets the same number again.
             is_same_attempt = all(line["state"] in (RUNNING, SUCCEEDED) for line in since)
             if since and (changed.state != RUNNING or is_same_attempt):
                 return job

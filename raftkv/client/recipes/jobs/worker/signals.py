@@ -31,10 +31,10 @@ class _Handler:
         for listener in listeners:
             listener()
         if listeners and _is_default(self.former):
-            return  # the default handler would end the program before its jobs have ended
+            return  # the default handler would kill the program before its jobs have finished
         if callable(self.former):
             self.former(number, frame)
-        elif self.former == signal.SIG_DFL:  # the program saved this handler and set it again after `work` ended
+        elif self.former == signal.SIG_DFL:  # the program saved this handler and set it again after `work` returned
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
 
@@ -56,7 +56,7 @@ def listening(listener: Callable[[], None]) -> Iterator[None]:
     try:
         for number in SIGNALS if is_main else ():
             former = signal.getsignal(number)
-            # A shell starts background commands with SIGINT ignored, so that Ctrl-C does not end them.
+            # A shell starts background commands with SIGINT ignored, so that Ctrl-C does not kill them.
             if not isinstance(former, _Handler) and former != signal.SIG_IGN:
                 signal.signal(number, _Handler(former))
         yield

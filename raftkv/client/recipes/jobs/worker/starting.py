@@ -1,7 +1,7 @@
 """The writes by which a worker claims a job, and withdraws a claim that nobody works on.
 
 A job does not start while a worker of its previous attempt is still working on it, for example after a time limit. That
-worker has been notified, and either confirms that its work has ended or loses its lease.
+worker has been notified, and either confirms that its work has stopped or loses its lease.
 """
 
 import os
@@ -55,7 +55,7 @@ class JobStarter:
         self.has_failures = False
         """Whether failures were counted for this machine when the queue was last read. A success resets the count."""
         self.open_claims: dict[tuple[str, Revision], ClaimState] = {}
-        """The claims that have not ended yet, by job id and token.
+        """The claims that are still open, by job id and token.
 
         The token alone would not be unique, because the claims of one batch share it.
         """
@@ -190,7 +190,7 @@ class JobStarter:
             own = self.open_claims.get((job.id, entry.create_revision))
             if own is not None and not own.may_be_worked_on:
                 # The claim is this worker's own. A program that uses no `with` block need not report on a lost claim:
-                # by asking for more work, it shows that the old work has ended.
+                # by asking for more work, it shows that the old work has stopped.
                 await self._table.end_work(entry.key)
             else:
                 is_worked_on = True

@@ -63,7 +63,7 @@ class JobWaiter:
         """Claim the next job and wait until it starts.
 
         Returns None only within `work`, if a batch has started jobs in the slots of that call. Raises NotAcquired at
-        the deadline of `idle`, and LockLost or LeaseNotFound when the worker's lease has ended.
+        the deadline of `idle`, and LockLost or LeaseNotFound when the worker's lease has expired or was revoked.
         """
         lease, deadline = idle.lease, idle.deadline
         skipped, races, woken_at = SkippedJobs(), 0, 0
@@ -80,7 +80,7 @@ class JobWaiter:
 
             view = await self._choice.read_queue(skipped, from_start=idle.is_coordinator, woken_at=woken_at)
             woken_at = 0
-            _check_not_stopped()  # a later stop writes the wake-up key after this read, which ends the wait below
+            _check_not_stopped()  # a later stop writes the wake-up key after this read, which interrupts the wait below
             queued = [] if view.is_paused else view.queued
             self._starter.has_failures = view.failures > 0
 

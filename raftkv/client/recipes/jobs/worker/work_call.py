@@ -35,9 +35,9 @@ class WorkCall:
         self.process_id = os.getpid()
         self.ended = runtime_of(kv).event()
         self.closes = is_blocking(kv)
-        """Whether the call revokes the worker's lease when it ends."""
+        """Whether the call revokes the worker's lease when it returns."""
         self.closes_client = False
-        """Whether the call closes the client when it ends, on behalf of a `close` that could not wait for it."""
+        """Whether the call closes the client when it returns, on behalf of a `close` that could not wait for it."""
         self.idle: IdleWorker | None = None
         """The call's latest wait for a job."""
         self.slots: Slots | None = None
@@ -60,7 +60,7 @@ class WorkCall:
         self.stop()
 
     def begin(self) -> None:
-        """Register the call, so that closing the client ends the call first."""
+        """Register the call, so that closing the client stops the call first."""
         self.client._end_work = _end_calls_blocking if is_blocking(self._kv) else _end_calls
         _calls.add(self)
 
@@ -75,7 +75,7 @@ class WorkCall:
 
     @property
     def waits_for_caller(self) -> bool:
-        """Whether the call cannot end before the caller returns.
+        """Whether the call cannot return before the caller returns.
 
         That is so if the caller is one of its job handlers, or a signal handler that has interrupted the call's own
         thread.
@@ -83,7 +83,7 @@ class WorkCall:
         return handling_for.get() is self or (is_blocking(self._kv) and threading.current_thread() is self._thread)
 
     async def wait(self) -> None:
-        """Wait until the call ends, unless the caller is a signal handler in the call's own thread."""
+        """Wait until the call returns, unless the caller is a signal handler in the call's own thread."""
         if not is_blocking(self._kv):
             await self.ended.wait()
         elif threading.current_thread() is not self._thread:
@@ -99,9 +99,10 @@ handling_for: ContextVar[WorkCall | None] = ContextVar("handling_for", default=N
 
 
 async def _end_calls(client: object) -> bool:
-    """Stop the calls of a client that is being closed, and wait until they end.
+    """Stop the calls of a client that is being closed, and wait until they return.
 
-    Returns False if one of them cannot end before the caller returns. That call then closes the client when it ends.
+    Returns False if one of them cannot return before the caller returns. That call then closes the client when it
+    returns.
     """
     calls = [call for call in list(_calls) if call.client is client and call.is_reachable]
     for call in calls:

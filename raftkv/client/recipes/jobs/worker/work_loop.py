@@ -6,7 +6,7 @@ thread or task. While the queue has plain jobs, the report of one job also claim
 The calling thread or task only supervises, so that it can always react to a stop. A stop has four steps:
 1. No more jobs are claimed. The stop is announced for jobs with several workers, and `stopping` is set on each claim.
 2. If a handler still runs after `grace` seconds, `lost` is set on its claim, and an asyncio handler is cancelled.
-3. The job of a handler that has stopped early is given back, but only when that handler has ended.
+3. The job of a handler that has stopped early is given back, but only when that handler has finished.
 4. `work` returns.
 """
 
@@ -72,7 +72,7 @@ C = TypeVar("C", bound=AbstractContextManager[object])
 
 
 class _WrongHandler(TypeError):
-    """Raised for a handler with which no job could succeed. It ends the worker instead of failing every job."""
+    """Raised for a handler with which no job could succeed. It stops the worker instead of failing every job."""
 
 
 def _check(handler: object, concurrency: int, grace: float, stop: object) -> None:
@@ -120,7 +120,7 @@ def _as_failure(error: BaseException) -> BaseException:
 def _on_raised(claim: AsyncJobClaim, error: BaseException, call: WorkCall) -> None:
     """Give the job back, instead of failing it, if its handler has raised an error after a signal.
 
-    A signal to the whole process group also ends the handler's child processes, which is not the job's fault.
+    A signal to the whole process group also kills the handler's child processes, which is not the job's fault.
     """
     if call.is_signalled and claim._own.is_unreported and not (is_success(error) or claim._was_stopped):
         claim._own.become(CUT_SHORT)
@@ -128,7 +128,7 @@ def _on_raised(claim: AsyncJobClaim, error: BaseException, call: WorkCall) -> No
 
 
 def _log(claim: AsyncJobClaim, error: BaseException, was_stopped: bool) -> None:
-    """`was_stopped` says that the work was stopped before its claim ended, so that an error is to be expected."""
+    """`was_stopped` says that the work was stopped before its claim was closed, so that an error is to be expected."""
     if not (is_success(error) or is_interrupt(error) or was_stopped or claim._was_stopped):
         import logging
 
@@ -244,7 +244,7 @@ class _Threads(Generic[C]):
         self._running: set[AsyncJobClaim] = set()
         self._reserved = 0
         self._ended = 0
-        """How many jobs have ended."""
+        """How many jobs have finished."""
         self._is_claiming = True
         self._wake_ups: Queue[None] = Queue()
         """An item in this queue wakes the supervisor."""
@@ -325,7 +325,7 @@ class _Threads(Generic[C]):
     def _check_signals(self, claim: AsyncJobClaim) -> None:
         """Wait until the supervisor has run, so that a pending signal is handled before the handler's error is judged.
 
-        Python handles a signal only when the main thread runs. That can be after the same signal has ended a child
+        Python handles a signal only when the main thread runs. That can be after the same signal has killed a child
         process of the handler.
         """
         with self._changed:
@@ -340,7 +340,7 @@ class _Threads(Generic[C]):
                 self._changed.notify_all()
 
     def _start(self, name: str, target: Callable[..., None], *arguments: object) -> None:
-        # The threads are daemons, so that a second Ctrl-C ends the program.
+        # The threads are daemons, so that a second Ctrl-C kills the program.
         fork.new_thread(name, self._context.copy().run, target, *arguments).start()
 
     def _stop(self, grace: float) -> None:
@@ -358,13 +358,13 @@ class _Threads(Generic[C]):
             if not self._changed.wait_for(lambda: not self._running, grace):
                 _take_back(self._running, grace)
                 self._changed.wait_for(lambda: not self._running)
-        # A job that is being claimed just now has to be given back before the lease ends, or it would lose an attempt.
+        # A job that is being claimed just now must be given back before the lease is revoked, or it loses an attempt.
         while self._is_claiming and (left_s := gives_up_at - monotonic()) > 0:
             self._wait(left_s)
         run(_close_if_last(self._worker, self._call))
 
     async def _wake_claimer(self) -> None:
-        """End the claimer's wait.
+        """Interrupt the claimer's wait.
 
         A coordinator waits for the wake-up key, and any other worker waits for its own key.
         """
@@ -405,7 +405,7 @@ class _Threads(Generic[C]):
             return True
         except RaftKVError as error:
             with changed:
-                # Keep trying while jobs run: the end of a job can queue its next attempt, or the jobs that need it.
+                # Keep trying while jobs run: a job that finishes can queue its next attempt, or the jobs that need it.
                 is_busy = bool(self._running) or self._ended != ended
                 if not _may_try_again(error, is_busy):
                     raise
@@ -566,7 +566,7 @@ class _Tasks:
                 await asyncio.wait(tasks)
         except asyncio.CancelledError:
             self._call.stop()
-            with suppress(asyncio.CancelledError):  # after a second cancellation, the jobs are ended at once
+            with suppress(asyncio.CancelledError):  # after a second cancellation, the jobs are stopped at once
                 await _announce_stop([*self._running])
             for claim in self._running:
                 claim._stopping.set()
@@ -577,7 +577,7 @@ class _Tasks:
             await wait_to_end([*self._claimers, *self._job_tasks])
             raise
         finally:
-            # Jobs that are being claimed just now have to be given back before the lease ends.
+            # Jobs that are being claimed just now have to be given back before the lease is revoked.
             if self._call.batcher is not None and self._call.batcher.task is not None:
                 await wait_to_end([self._call.batcher.task])
         if self._error is not None:
@@ -622,7 +622,7 @@ class _Tasks:
                 else:
                     self._start_handler(claim)
         except RaftKVError as error:
-            # Keep trying while jobs run: the end of a job can queue its next attempt, or the jobs that need it.
+            # Keep trying while jobs run: a job that finishes can queue its next attempt, or the jobs that need it.
             is_busy = bool(self._running) or next_end.done()
             if not _may_try_again(error, is_busy):
                 raise
@@ -659,7 +659,7 @@ class _Tasks:
         self._add_claimers()
 
     async def _do(self, claim: AsyncJobClaim) -> None:
-        """Run the handler, and wait for its end even if the claim is lost or this task is cancelled.
+        """Run the handler, and wait until it finishes even if the claim is lost or this task is cancelled.
 
         Raises what the handler has raised.
         """
@@ -678,7 +678,7 @@ class _Tasks:
             if not task.done():
                 lost = asyncio.create_task(claim._until_lost())
                 await asyncio.wait([task, lost], return_when=asyncio.FIRST_COMPLETED)
-                if not claim._own.is_unreported:  # the handler's own report has ended the claim
+                if not claim._own.is_unreported:  # the handler's own report has released the claim
                     await asyncio.wait([task])
         finally:
             if lost is not None:
@@ -703,7 +703,7 @@ class _Tasks:
     async def _handle(self, claim: AsyncJobClaim, mark: object) -> BaseException | None:
         """Call the handler, and return the exception that it has raised, if any.
 
-        A SystemExit that escaped from the task would end the event loop before the job is reported.
+        A SystemExit that escaped from the task would stop the event loop before the job is reported.
         """
         handler_mark.set(mark)
         claiming_for.set(None)
@@ -752,7 +752,7 @@ class _EndingChildren:
 
 
 def _exit_child(error: BaseException | None) -> NoReturn:
-    """Exit with the code and the output that Python gives a program which ends with `error`.
+    """Exit with the code and the output that Python gives a program which exits with `error`.
 
     The `atexit` functions do not run, because they belong to the parent.
     """
