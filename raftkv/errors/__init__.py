@@ -4,8 +4,7 @@ Check `may_have_happened` before you retry a write. If it is False, the request 
 it is True, the outcome is unknown: read before you write again.
 
 Protocols carry the code, and `from_code` turns it back into an error. Two classes with the same code fail at import.
-The first paragraph of a class's docstring is its default message, so changing that paragraph changes what programs
-print.
+A class's `default_message` is what programs print, so keep it when you reword the docstring.
 """
 
 from raftkv.errors.auth import *  # noqa: F403

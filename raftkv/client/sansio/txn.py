@@ -302,6 +302,7 @@ class Txn(Generic[Result_co]):
 
     `if_`, `then` and `else_` add to the transaction and can be called repeatedly; `commit` sends it. A transaction can
     also be an operation of another transaction. Its guards then protect the whole outer one, whichever branch runs.
+    Its comparisons see the state before the outermost transaction.
     """
 
     def __init__(self, submit: Callable[[Command, float | None], Result_co], guards: Sequence[Guard] = ()) -> None:
