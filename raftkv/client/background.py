@@ -87,7 +87,7 @@ class Background:
         return asyncio.run_coroutine_threadsafe(self._run(call), self._loop)
 
     def close(self) -> None:
-        """End all calls that still run, and close the client."""
+        """Cancel all calls that still run, and close the client."""
         if self._loop.is_closed():
             return
         # A callback of a future runs in the loop's own thread, which cannot wait for itself.

@@ -40,7 +40,7 @@ STALL_S: Final = 60.0
 SLOWEST_BYTES_PER_S: Final = 5_000_000
 OLDER_MEMBER_TIMEOUT_S: Final = 3600.0  # up to version 0.3.0, a member reports no progress
 
-# These errors end the backup at once, because every other member would give the same answer.
+# These errors abort the backup at once, because every other member would give the same answer.
 _FINAL_CODES: Final = REFUSED_LOGINS | STALE_LOGINS | {"permission_denied", "unsupported", "client_closed"}
 
 

@@ -89,7 +89,7 @@ class AsyncClient(AsyncBaseClient):
             call: A function that gets this client and returns a coroutine.
 
         Returns:
-            The task that runs the call. Its `cancel()` ends a call that is waiting.
+            The task that runs the call. Its `cancel()` aborts a call that is waiting.
 
         Examples:
             >>> counting = kv.start(lambda kv: kv.increment("steps"))

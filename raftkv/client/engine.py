@@ -5,7 +5,7 @@ threads/), etcd, in memory (raftkv.testing), and inside a member for its console
 
 Each Protocol has an asyncio form and a blocking form, and the docstrings of the asyncio form apply to both. Times are
 in seconds; a timeout of None means the client's timeout. The kinds of commands are defined in retry.py. Every command
-ends with an answer or a RaftKVError.
+completes with an answer or a RaftKVError.
 """
 
 from typing import AsyncContextManager, Awaitable, Callable, ContextManager, Protocol, Sequence, TypeAlias, TypeVar
@@ -85,7 +85,7 @@ class AsyncEngine(Protocol[AsyncWatch_co]):
         """
 
     def open_watch(self, state: WatchState, timeout_s: float, reconnect_timeout_s: float | None) -> AsyncWatch_co:
-        """Make a watch, which starts at its first use and ends when the engine closes at the latest.
+        """Make a watch, which starts at its first use and stops when the engine closes at the latest.
 
         Raises ClientClosed.
         """
@@ -100,7 +100,7 @@ class AsyncEngine(Protocol[AsyncWatch_co]):
         """Raise InvalidRequest if this is not the engine's event loop."""
 
     async def close(self, idle_leases: Sequence[int]) -> None:
-        """End all calls and watches, and revoke the leases that are kept alive and those with these ids.
+        """Fail all calls, close all watches, and revoke the leases that are kept alive and those with these ids.
 
         A second call does nothing.
         """

@@ -3,7 +3,7 @@
 A program that takes a lock repeatedly would grant and revoke a lease each time. To save that, a released lock leaves
 its lease idle, without keys and without renewals, and the client reuses it when it next acquires the same lock. A
 lease serves only one lock name, and one holder at a time. So revoking a lease, however late, never releases a
-different lock, and a lock whose release has failed still ends with its lease.
+different lock, and a lock whose release has failed is still freed with its lease.
 
 `blocking/kept_lease.py` is generated from this file.
 """

@@ -123,7 +123,7 @@ class Client(BaseClient):
                 not this one.
 
         Returns:
-            A future, whose `result()` returns or raises what the call does. Its `cancel()` ends a call that is waiting.
+            A future, whose `result()` returns or raises what the call does. Its `cancel()` aborts a waiting call.
 
         Raises:
             ClientClosed: The client was closed.
@@ -145,9 +145,9 @@ class Client(BaseClient):
     def close(self) -> None:
         """Release what the client still holds, such as locks and leases, and close all connections.
 
-        Calls of other threads end with ClientClosed. If `work` is running on this client's jobs, `close` first stops
+        Calls of other threads fail with ClientClosed. If `work` is running on this client's jobs, `close` first stops
         it and waits for its handlers. Called from such a handler, `close` returns at once, and `work` closes the
-        client when it ends.
+        client when it returns.
         """
         super().close()
         if not self._is_closed:

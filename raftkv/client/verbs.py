@@ -104,7 +104,7 @@ class AsyncWrites:
     _write_kind: int
     _guards: tuple[tuple[bytes, Revision], ...] = ()
     _void_reasons: tuple[list[str], ...] = ()
-    """For each guard that the client itself can end, a list that then gets the reason (recipes/base/claims.py)."""
+    """For each guard that the client itself can invalidate, a list that gets the reason (recipes/base/claims.py)."""
 
     async def put(
         self,
@@ -125,8 +125,8 @@ class AsyncWrites:
         Args:
             key: The key. Text is sent as UTF-8.
             value: The value, by default at most 1 MiB. Text is sent as UTF-8.
-            lease: A lease or its id. The key is deleted when that lease ends. 0 detaches the key from any lease that
-                it had.
+            lease: A lease or its id. The key is deleted when that lease expires or is revoked. 0 detaches the key from
+                any lease that it had.
             ttl: Seconds after which the key is deleted, also if this program has exited. It excludes `lease`. Each put
                 replaces the key's expiry, and None removes it. The key uses one of the cluster's leases.
             prev_kv: Also return the key as it was before the write.
@@ -1188,7 +1188,7 @@ class AsyncVerbs(AsyncWrites):
         return granted_lease(await self._write(requests.lease_grant(ttl, lease_id), timeout))
 
     async def lease_revoke(self, lease_id: LeaseId, *, timeout: float | None = None) -> int:
-        """End a lease and delete all of its keys, at one revision.
+        """Revoke a lease and delete all of its keys, at one revision.
 
         Args:
             lease_id: The lease or its id.
@@ -1536,7 +1536,7 @@ class AsyncVerbs(AsyncWrites):
         await self._write(builders.auth_enable(), timeout)
 
     async def auth_disable(self, *, timeout: float | None = None) -> None:
-        """Disable authentication, so that everything is permitted without a login. This ends all logins.
+        """Disable authentication, so that everything is permitted without a login. This invalidates all logins.
 
         Args:
             timeout: The deadline of the call in seconds. None uses the client's timeout.
@@ -1579,7 +1579,7 @@ class AsyncVerbs(AsyncWrites):
         await self._write(auth_requests.user_add(name, password_hash), timeout)
 
     async def user_delete(self, name: str, *, timeout: float | None = None) -> None:
-        """Delete a user, and end the user's logins.
+        """Delete a user, and invalidate the user's logins.
 
         Args:
             name: The name of the user.
@@ -1595,7 +1595,7 @@ class AsyncVerbs(AsyncWrites):
             await self._write(builders.user_delete(name), timeout)
 
     async def user_change_password(self, name: str, password: str, *, timeout: float | None = None) -> None:
-        """Change the password of a user, and end the user's logins.
+        """Change the password of a user, and invalidate the user's logins.
 
         Args:
             name: The name of the user.

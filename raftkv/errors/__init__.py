@@ -343,7 +343,7 @@ class WatchCompacted(Compacted):
     """Events that the watch has not received yet have been compacted: read the keys again, then watch from that
     revision.
 
-    The watch started too far in the past, or fell behind, and has ended. After the new read, start a watch at the
+    The watch started too far in the past, or fell behind, and is closed. After the new read, start a watch at the
     revision of that read plus one. `details` has `compact_revision`, the oldest revision that is kept, and
     `wanted_revision`.
     """

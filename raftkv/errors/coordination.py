@@ -62,7 +62,7 @@ class PoolExists(RaftKVError):
 class PoolBusy(RaftKVError):
     """The pool cannot be deleted: it has grants or waiting requests.
 
-    Wait until the grants are released and the requests have ended, then delete the pool.
+    Wait until the grants are released and no request is waiting, then delete the pool.
     """
 
     code = "pool_busy"
@@ -92,7 +92,8 @@ class PoolRequestExists(RaftKVError):
 class PoolRequestNotFound(RaftKVError):
     """There is no request with this id.
 
-    The request was released or withdrawn, has waited too long, or its lease has ended. Make a new request.
+    The request was released or withdrawn, has waited too long, or its lease has expired or was revoked. Make a new
+    request.
     """
 
     code = "pool_request_not_found"

@@ -75,7 +75,7 @@ class Cluster:
 
     Args:
         limits: The limits of the store. None means a member's defaults, with a store of 64 MiB.
-        upkeep: Whether the cluster does the leader's upkeep of jobs. If False, only workers end the attempts of
+        upkeep: Whether the cluster does the leader's upkeep of jobs. If False, only workers finish the attempts of
             jobs and queue the jobs that are due, as on etcd.
         paced: Whether time passes fast only while the whole program waits. If False, it does so whenever a client
             waits, whatever the rest of the program does.
@@ -226,7 +226,7 @@ class Cluster:
         patch(clock, "source", _VirtualClock(self))
 
     def close(self) -> None:
-        """End the calls that are still waiting, for example in other threads.
+        """Fail the calls that are still waiting, for example in other threads.
 
         Leases that clients still hold are lost.
         """
@@ -479,7 +479,7 @@ class _Line:
         return min(times_s.get(None, NEVER), times_s.get(self._factory, NEVER), self.cluster.now_s)
 
     def call(self, command: Command, kind: int, timeout_s: float | None) -> Answer:
-        """Run one call to its end. Raises RaftKVError."""
+        """Run one call to completion. Raises RaftKVError."""
         for answer in self.answers(command, timeout_s):
             if answer is not None:
                 return answer
@@ -726,7 +726,7 @@ class _MemoryWatches(Watches):
             self._ticking = asyncio.get_running_loop().create_task(self._tick())
 
     def _serve(self, watch: Feed) -> None:
-        """Start a watch when its client is connected, and end one whose client was disconnected for too long."""
+        """Start a watch when its client is connected, and fail one whose client was disconnected for too long."""
         cluster = self._line.cluster
         try:
             if self._line.is_connected:

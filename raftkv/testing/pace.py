@@ -32,8 +32,8 @@ ROUND_S_MAX: Final = 1.0
 class Pace:
     """The pace of one cluster's time. Its methods are called under the cluster's lock.
 
-    A new round begins with each change that may end a wait. Time passes fast only when every waiting thread has checked
-    its condition in the current round.
+    A new round begins with each change that may complete a wait. Time passes fast only when every waiting thread has
+    checked its condition in the current round.
     """
 
     def __init__(self, *, follows_program: bool) -> None:
@@ -49,7 +49,7 @@ class Pace:
         self._unrelated.discard(threading.current_thread())
 
     def on_change(self) -> None:
-        """Begin a new round, because a wait may have ended. Time is slow until all waiting threads have checked."""
+        """Begin a new round, because a wait may have completed. Time is slow until all waiting threads have checked."""
         self._round += 1
 
     def begin_pause(self) -> float:
@@ -95,7 +95,7 @@ class Pace:
         return elapsed_s
 
     def is_waiting(self, thread: threading.Thread) -> bool:
-        """Whether a thread has ended, or has checked its condition in this round and goes on waiting."""
+        """Whether a thread has exited, or has checked its condition in this round and goes on waiting."""
         if self._waiting.get(thread) == self._round or not thread.is_alive():
             return True
         frames = innermost_frames()
@@ -131,7 +131,7 @@ def _waits_for_a_thread(frame: FrameType | None, frames: dict[int, FrameType]) -
 
 
 def _has_sleeping_task(loop: asyncio.AbstractEventLoop) -> bool:
-    """Whether a task waits for real time, a stream or a subprocess. Advancing virtual time does not end such a wait."""
+    """Whether a task waits for real time, a stream or a subprocess. Virtual time does not complete such a wait."""
     return any(
         (frame.f_code is asyncio.sleep.__code__ and frame.f_locals["delay"] > 0)
         or frame.f_globals.get("__name__") in ("asyncio.streams", "asyncio.subprocess")

@@ -39,7 +39,7 @@ class MemoryUpkeep(JobUpkeep):
         """Do nothing: there is no event loop to yield to."""
 
     def look_at(self, lost_keys: list[tuple[bytes, str]], now_s: float) -> float:
-        """Do the upkeep that is due, including that for keys whose leases have ended.
+        """Do the upkeep that is due, including that for keys whose leases have expired or were revoked.
 
         Returns when to call this again.
         """

@@ -4,8 +4,8 @@ MemberConnection connects, does the handshake and logs in. Connection carries ca
 Connection is the hot path of the asyncio client: all requests of one event loop iteration are sent in one write, after
 one session acknowledgement, and a lone request is sent at once. Answers are matched to calls by request id. A call is a
 slotted object and a future, without a task or a timer. A cancelled call stays in `waiters` until its answer arrives or
-its attempt ends, because only then is its sequence number finished. links.py and dispatcher.py decide where a call is
-sent next.
+its attempt times out or fails, because only then is its sequence number finished. links.py and dispatcher.py decide
+where a call is sent next.
 """
 
 import asyncio
@@ -77,7 +77,7 @@ class AsyncCall:
             self.sequence = 0
 
     def fail(self, error: BaseException) -> None:
-        """End the call with an error, unless it was cancelled."""
+        """Fail the call with an error, unless it was cancelled."""
         self.finish()
         if not self.future.done():
             self.future.set_exception(error)
@@ -221,7 +221,7 @@ class ConnectionOwner(Protocol):
         """The connection may take calls again."""
 
     def on_closed(self, connection: "Connection", calls: list[AsyncCall], error: RaftKVError) -> None:
-        """The connection has ended. These calls had been sent on it."""
+        """The connection was closed. These calls had been sent on it."""
 
 
 class Connection(MemberConnection):

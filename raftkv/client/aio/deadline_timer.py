@@ -13,7 +13,7 @@ TICK_S_MIN: Final = 0.001
 
 
 class DeadlineTimer:
-    """Calls `sweep(now)`, which ends overdue calls and returns the earliest remaining deadline, or NEVER.
+    """Calls `sweep(now)`, which times out overdue calls and returns the earliest remaining deadline, or NEVER.
 
     If the timer fires more than a tick late, the event loop was stalled and has not read the answers that arrived
     meanwhile. The timer then calls `on_stall` instead, and sweeps one tick later.

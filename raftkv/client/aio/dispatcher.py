@@ -93,7 +93,7 @@ class AsyncNativeDispatcher:
     def submit(self, command: Command, kind: int, timeout_s: float | None) -> asyncio.Future[Answer]:
         """Start a call.
 
-        The future ends with the answer or with a RaftKVError; cancelling it does not affect other calls.
+        The future completes with the answer or with a RaftKVError; cancelling it does not affect other calls.
 
         Raises InvalidRequest in another event loop than the client's.
         """
@@ -152,7 +152,7 @@ class AsyncNativeDispatcher:
         return call.future
 
     async def close(self) -> None:
-        """End all calls with ClientClosed, close all connections, and leave nothing pending in the loop."""
+        """Fail all calls with ClientClosed, close all connections, and leave nothing pending in the loop."""
         if self._closed:
             return
         self._closed = True
@@ -446,7 +446,7 @@ class AsyncNativeDispatcher:
     # Deadlines.
 
     def _sweep_all(self, now: float) -> float:
-        """End the attempts that have timed out. Returns the earliest remaining deadline."""
+        """Fail the attempts that have timed out. Returns the earliest remaining deadline."""
         earliest = NEVER
         for link in list(self._links.values()):
             for connection in link.connections():
@@ -467,7 +467,7 @@ class AsyncNativeDispatcher:
             link.ping_busy_connections()
 
     def _sweep(self, link: Link, connection: Connection, now: float) -> float:
-        """End or extend the timed-out attempts on one connection. Returns its earliest remaining deadline."""
+        """Fail or extend the timed-out attempts on one connection. Returns its earliest remaining deadline."""
         waiters = connection.waiters
         if not waiters:
             return NEVER

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from raftkv.client.threads.dispatcher import Dispatcher
 
 ANY_FAILURE: Final = (Exception, asyncio.CancelledError)
-"""The exceptions that can end a call. KeyboardInterrupt is not among them, because it ends the event loop."""
+"""The exceptions that a call can raise. KeyboardInterrupt is not among them, because it stops the event loop."""
 JOIN_POLL_S: Final = 0.001
 
 clock: Final = lease_clock
@@ -167,7 +167,7 @@ class AsyncLeaseRenewer:
         self._renewer.disconnect()
         revoking = [submit(requests.lease_revoke(lease), WRITE_WITHOUT_SESSION, LanTimeout(REVOKE_S)) for lease in held]
         await asyncio.gather(*revoking, return_exceptions=True)
-        # Limit the wait: a thread that is connecting ends only at its timeout, and it holds nothing.
+        # Limit the wait: a thread that is connecting exits only at its timeout, and it holds nothing.
         ends_at = monotonic() + REVOKE_S
         while self._renewer.thread.is_alive() and monotonic() < ends_at:
             await asyncio.sleep(JOIN_POLL_S)

@@ -14,7 +14,7 @@ class StallTolerantTimeout:
     counts only while the loop runs.
 
     A loop is stalled when its process is stopped, or when a callback computes for long. The time is divided into steps.
-    A step that ends late is repeated, so that answers which arrived during the stall are read before the timeout.
+    A step that finishes late is repeated, so that answers which arrived during the stall are read before the timeout.
     """
 
     __slots__ = ("_ends_at", "_loop", "_seconds", "_step_s", "_steps_left", "_timeout", "_timer")

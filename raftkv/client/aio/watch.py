@@ -51,7 +51,7 @@ class AsyncWatch:
     Iterating over the watch yields each `Event` once, in order. When a member fails, the watch continues on another one
     without a gap. Iteration raises the same errors as `poll`. A watch is for a single consumer.
 
-    The watch starts when its `async with` block is entered, or else when it is first read. It ends when the block is
+    The watch starts when its `async with` block is entered, or else when it is first read. It stops when the block is
     left, when it is closed, or when the program drops it, for example by a `break` out of
     `async for event in kv.watch("k")`.
 
@@ -183,7 +183,7 @@ class AsyncWatch:
             yield batch
 
     async def close(self) -> None:
-        """End the watch. Its iteration stops after the events that were already received.
+        """Close the watch. Its iteration stops after the events that were already received.
 
         A second call does nothing.
 
@@ -253,7 +253,7 @@ class Feed:
         return self.state.began and self.lost_at is not None and now - self.lost_at > self.reconnect_timeout_s
 
     def receive(self, answer: Answer) -> None:
-        """Queue the events of an answer. Raises an error that either ends the watch or moves it to another member."""
+        """Queue the events of an answer. Raises an error that either closes the watch or moves it to another member."""
         batches = self.state.receive(answer)
         if self.state.began and self.began is not None and not self.began.done():
             self.began.set_result(None)
@@ -276,7 +276,7 @@ class Feed:
         return self._queued_events > QUEUE_EVENTS_MAX or self._queued_bytes > QUEUE_BYTES_MAX
 
     def fail(self, error: RaftKVError) -> None:
-        """End the watch with an error, after the events that were received."""
+        """Fail the watch with an error, after the events that were received."""
         self.error = error
         if self.began is not None and not self.began.done():
             self.began.set_exception(error)
@@ -338,7 +338,7 @@ class Watches(ABC):
 
     @abstractmethod
     async def close(self) -> None:
-        """End all watches."""
+        """Close all watches."""
 
     def time_limit(self, seconds: float) -> asyncio.Timeout:
         """Return the timeout for a waiting consumer. The cluster in memory overrides this to use virtual time."""
@@ -443,7 +443,7 @@ class AsyncWatches(Watches):
                 self._on_failed(selector, address, ended)
 
     async def _keep_alive(self, connection: _WatchConnection, selector: MemberSelector) -> RaftKVError:
-        """Ping the member when it is silent, until the connection ends. Returns the reason."""
+        """Ping the member when it is silent, until the connection is closed. Returns the reason."""
         every_s = max(self._options.attempt_timeout_s, connection.route.round_trip_s)
         while not connection.closed.done():
             waited_since = self._loop.time()
@@ -476,11 +476,11 @@ class AsyncWatches(Watches):
         if not task.cancelled() and (error := task.exception()) is not None:
             self._loop.call_exception_handler({"message": "raftkv client: the watches failed", "exception": error})
         elif task.cancelled() and not self._closed:
-            # This client did not cancel the task. Most likely asyncio.run is ending. It cancels each task only once, so
-            # a task that was started right now would be left pending.
+            # This client did not cancel the task. Most likely asyncio.run is shutting down. It cancels each task only
+            # once, so a task that was started right now would be left pending.
             self._loop.call_later(RESTART_S, self._restart)
         else:
-            self._restart()  # a watch may have been added while the task was ending
+            self._restart()  # a watch may have been added while the task was finishing
 
     def _restart(self) -> None:
         if self._task is None and self._watches and not self._closed:

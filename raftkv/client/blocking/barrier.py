@@ -20,7 +20,7 @@ class Barrier(Blocking):
         """Close the barrier, so that `wait` blocks from now on.
 
         Args:
-            lease: The id of a lease at whose end the barrier opens by itself. With 0 it stays closed until `open`.
+            lease: The id of a lease whose expiry or revocation opens the barrier. With 0 it stays closed until `open`.
 
         Returns:
             True if this call has closed the barrier. False if it was closed already, and then `lease` has no effect.

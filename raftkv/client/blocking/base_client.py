@@ -187,7 +187,7 @@ class Recipes(Verbs):
         timeout: float | None = None,
         lease: LiveLease | None = None,
     ) -> "DoubleBarrier":
-        """Create a double barrier, whose participants begin and end a step together.
+        """Create a double barrier, whose participants begin and finish a step together.
 
         Its block begins when `count` participants have entered, and ends when all of them have left or failed. The same
         name can be used for one round after another.
@@ -224,7 +224,7 @@ class Recipes(Verbs):
 
         Args:
             name: The name of the queue. Its keys are stored below `NAME/`.
-            ttl: Seconds after which the claims of a worker that has failed end.
+            ttl: Seconds after which the claims of a worker that has failed expire.
             lease: A lease from `kv.lease` to use instead of one that the object creates with `ttl`. The object never
                 revokes it.
             attempts: After this many claims without an acknowledgement, this object moves an item to the list of
@@ -361,7 +361,7 @@ class Recipes(Verbs):
 
         Args:
             name: The name of the queue. Its keys are stored below `NAME/`.
-            ttl: Seconds after which the claims of a worker that has failed end.
+            ttl: Seconds after which the claims of a worker that has failed expire.
             lease: A lease from `kv.lease` to use instead of one that the object creates with `ttl`. The object never
                 revokes it.
             worker: The name of this worker in the history of its jobs. The default is HOST:PID.
@@ -445,9 +445,9 @@ class BaseClient(PickledByArguments, Recipes):
     def close(self) -> None:
         """Release everything that the client still holds, and close all its connections.
 
-        Calls in flight end with ClientClosed. If `work` is running on a queue of jobs of this client, `close` first
+        Calls in flight fail with ClientClosed. If `work` is running on a queue of jobs of this client, `close` first
         stops it and waits for its handlers. When a handler itself calls `close`, the call returns at once, and `work`
-        closes the client when it ends.
+        closes the client when it returns.
 
         The asyncio client leaves nothing pending in the event loop.
 

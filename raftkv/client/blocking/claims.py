@@ -27,9 +27,9 @@ class ClaimBase(BlockingHold):
     def lost(self) -> "threading.Event":
         """An event that is set when this claim or grant is lost.
 
-        That happens when its lease has ended, or may have expired because no renewal succeeded. It also happens when an
-        item is removed, when a job is cancelled or exceeds a time limit, and when the cluster ends a grant. The event
-        is not set when the holder itself ends the claim or grant.
+        That happens when its lease was revoked, or may have expired because no renewal succeeded. It also happens when
+        an item is removed, when a job is cancelled or exceeds a time limit, and when the cluster revokes a grant. The
+        event is not set when the holder itself releases the claim or grant.
         """
         return cast("threading.Event", self._async.lost)
 
@@ -51,7 +51,7 @@ class ClaimBase(BlockingHold):
 
     @property
     def held(self) -> bool:
-        """Whether the holder has not ended this claim or grant yet.
+        """Whether the holder has not released this claim or grant yet.
 
         This does not ask the cluster, and stays True after a loss, which `lost` reports. It is False in a forked child.
         """
@@ -62,7 +62,7 @@ class ClaimBase(BlockingHold):
 
         Raises:
             LockLost: The claim or grant is lost, or its lease may have expired.
-            NotHeld: The holder has ended it, or the caller is a forked child of the holder.
+            NotHeld: The holder has released it, or the caller is a forked child of the holder.
         """
         self._async.check()
 
@@ -74,7 +74,7 @@ class ClaimBase(BlockingHold):
 
         Returns:
             An object with the client's methods for writing. They raise FencingTokenStale, and change nothing, once the
-            claim or grant has ended.
+            claim or grant is lost or released.
 
         Raises:
             NotHeld: The caller is a forked child of the holder.

@@ -71,7 +71,7 @@ class Election(FencedRecipe):
         return by itself when `lost` is set.
 
         `work` is also called again if it raises FencingTokenStale or LockLost because leadership was lost, or an error
-        of raftkv because the cluster is unavailable or full. Any other exception ends the leadership and is passed on.
+        of raftkv because the cluster is unavailable or full. After any other exception it resigns and re-raises.
 
         Args:
             work: A function without arguments. It must be a coroutine function for the asyncio client, and a plain
@@ -85,7 +85,7 @@ class Election(FencedRecipe):
         Raises:
             TypeError: `work` is the wrong kind of function for this client, or a generator function.
             LockLost: The lease that was passed as `lease=` was lost.
-            ClientClosed: The client was closed. That is how another thread ends this call.
+            ClientClosed: The client was closed. That is how another thread stops this call.
             RaftKVError: The cluster has never been reached, or has refused the call.
 
         Examples:

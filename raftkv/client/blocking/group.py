@@ -48,7 +48,7 @@ class Group(Participant):
 
         Raises:
             NotHeld: This object has not joined the group.
-            LeaseNotFound: The membership has ended. Call `join` again.
+            LeaseNotFound: The membership is lost. Call `join` again.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         run(self._async.update(value))

@@ -30,8 +30,8 @@ class Participant(Blocking):
     def lost(self) -> "threading.Event":
         """An event that is set when the caller loses what it holds through this object.
 
-        That happens when its key is deleted or overwritten, or when its lease has ended or may have expired. A release
-        by the holder does not set the event.
+        That happens when its key is deleted or overwritten, or when its lease was revoked or may have expired. A
+        release by the holder does not set the event.
 
         Raises:
             NotHeld: The caller holds nothing through this object.
@@ -42,8 +42,8 @@ class Participant(Blocking):
     def valid_for(self) -> float:
         """Seconds from now for which the hold is certain to last, even if no renewal succeeds.
 
-        Another client can still end it earlier by deleting its key or revoking its lease. The value is 0 once the hold
-        is lost.
+        Another client can still break it earlier by deleting its key or revoking its lease. The value is 0 once the
+        hold is lost.
 
         Raises:
             NotHeld: The caller holds nothing through this object.
@@ -89,7 +89,7 @@ class FencedRecipe(Participant):
 
     @property
     def key(self) -> bytes:
-        """The key that represents this hold in the cluster. Deleting the key ends the hold.
+        """The key that represents this hold in the cluster. Deleting the key releases the hold.
 
         Raises:
             NotHeld: The caller holds nothing through this object.
@@ -112,17 +112,17 @@ class FencedRecipe(Participant):
         return cast("Guarded", self._async.guard(self._kv if kv is None else kv))
 
     def break_hold(self, token: Revision) -> bool:
-        """End the hold that has this fencing token, whichever client has it.
+        """Release the hold that has this fencing token, whichever client has it.
 
         The holder's `lost` is set, its guarded writes are refused, and the next waiter proceeds at once. A later hold
-        has another token, so a call that comes too late ends nothing else. If the token is that of a waiter for a lock
-        or an election, the waiter joins the queue again at the back.
+        has another token, so a call that comes too late releases nothing else. If the token is that of a waiter for a
+        lock or an election, the waiter joins the queue again at the back.
 
         Args:
             token: The fencing token of the hold.
 
         Returns:
-            True if the hold was ended, and False if no hold has this token.
+            True if the hold was released, and False if no hold has this token.
 
         Raises:
             RaftKVError: The cluster is unavailable, or has refused the call.

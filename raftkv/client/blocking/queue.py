@@ -16,7 +16,7 @@ class Claim(ClaimBase):
     `ttl` seconds, unless the queue was given a `lease=`.
 
     A loop variable keeps the last claim until the next one arrives, so call `nack` for an item that you skip. An item
-    that `nack` returns with a delay counts as claimed until the delay ends. A delay lasts at least as long as the
+    that `nack` returns with a delay counts as claimed until the delay has passed. A delay lasts at least as long as the
     cluster's shortest lease, 2 seconds by default.
     """
 
@@ -100,7 +100,7 @@ class Claim(ClaimBase):
 class Queue(WorkQueue):
     """A durable queue of items for workers; made by `kv.queue(name)`.
 
-    Iterating over the queue claims one item after another, without end. All claims of one object share a lease, which
+    Iterating over the queue claims one item after another, forever. All claims of one object share a lease, which
     `close` or the end of the queue's `with` block revokes.
 
     Larger priorities are claimed first, then the oldest items. Workers that claim at the same time may get items
@@ -130,7 +130,7 @@ class Queue(WorkQueue):
         return run(self._async.put(value, priority=priority, timeout=timeout))
 
     def __iter__(self) -> Iterator[Claim]:
-        """Claim one item after another, without end: `for item in queue: with item: ...`."""
+        """Claim one item after another, forever: `for item in queue: with item: ...`."""
         return (Claim(each, self._kv) for each in iterate(self._async.__aiter__()))
 
     def __contains__(self, value: object) -> bool:
@@ -140,7 +140,7 @@ class Queue(WorkQueue):
     def claim(self, timeout: float | None = None) -> Claim:
         """Claim the next item, and wait for one if there is none.
 
-        The claim lasts until `ack`, `nack`, or the end of this object's lease. Unless the item was acknowledged,
+        The claim lasts until `ack` or `nack`, or until this object's lease is gone. Unless the item was acknowledged,
         another worker can then claim it. Once the client has reached the cluster, the wait continues through outages.
 
         Args:

@@ -22,7 +22,7 @@ class Semaphore(Acquirable):
         Current holders keep their shares, even if together they exceed the new capacity.
 
         A waiter that is heavier than the new capacity keeps its place. It blocks the waiters behind it until the
-        capacity is raised or its timeout ends.
+        capacity is raised or its timeout expires.
 
         Args:
             capacity: The new total weight that can be held at once.

@@ -84,7 +84,7 @@ class Writes:
     _write_kind: int
     _guards: tuple[tuple[bytes, Revision], ...] = ()
     _void_reasons: tuple[list[str], ...] = ()
-    """For each guard that the client itself can end, a list that then gets the reason (recipes/base/claims.py)."""
+    """For each guard that the client itself can invalidate, a list that gets the reason (recipes/base/claims.py)."""
 
     def put(
         self,
@@ -105,8 +105,8 @@ class Writes:
         Args:
             key: The key. Text is sent as UTF-8.
             value: The value, by default at most 1 MiB. Text is sent as UTF-8.
-            lease: A lease or its id. The key is deleted when that lease ends. 0 detaches the key from any lease that
-                it had.
+            lease: A lease or its id. The key is deleted when that lease expires or is revoked. 0 detaches the key from
+                any lease that it had.
             ttl: Seconds after which the key is deleted, also if this program has exited. It excludes `lease`. Each put
                 replaces the key's expiry, and None removes it. The key uses one of the cluster's leases.
             prev_kv: Also return the key as it was before the write.
@@ -1165,7 +1165,7 @@ class Verbs(Writes):
         return granted_lease(self._write(requests.lease_grant(ttl, lease_id), timeout))
 
     def lease_revoke(self, lease_id: LeaseId, *, timeout: float | None = None) -> int:
-        """End a lease and delete all of its keys, at one revision.
+        """Revoke a lease and delete all of its keys, at one revision.
 
         Args:
             lease_id: The lease or its id.
@@ -1511,7 +1511,7 @@ class Verbs(Writes):
         self._write(builders.auth_enable(), timeout)
 
     def auth_disable(self, *, timeout: float | None = None) -> None:
-        """Disable authentication, so that everything is permitted without a login. This ends all logins.
+        """Disable authentication, so that everything is permitted without a login. This invalidates all logins.
 
         Args:
             timeout: The deadline of the call in seconds. None uses the client's timeout.
@@ -1554,7 +1554,7 @@ class Verbs(Writes):
         self._write(auth_requests.user_add(name, password_hash), timeout)
 
     def user_delete(self, name: str, *, timeout: float | None = None) -> None:
-        """Delete a user, and end the user's logins.
+        """Delete a user, and invalidate the user's logins.
 
         Args:
             name: The name of the user.
@@ -1570,7 +1570,7 @@ class Verbs(Writes):
             self._write(builders.user_delete(name), timeout)
 
     def user_change_password(self, name: str, password: str, *, timeout: float | None = None) -> None:
-        """Change the password of a user, and end the user's logins.
+        """Change the password of a user, and invalidate the user's logins.
 
         Args:
             name: The name of the user.

@@ -31,7 +31,7 @@ class AsyncEtcdDispatcher(BaseEtcdDispatcher):
     def submit(self, command: Command, kind: int, timeout_s: float | None) -> "asyncio.Future[Answer]":
         """Start a call.
 
-        The future ends with the answer or with a RaftKVError; cancelling it does not affect other calls.
+        The future completes with the answer or with a RaftKVError; cancelling it does not affect other calls.
         """
         check_loop(self.home)
         self.check_open()
@@ -45,7 +45,7 @@ class AsyncEtcdDispatcher(BaseEtcdDispatcher):
         return await self._ask(address, command, timeout_s)
 
     async def close(self) -> None:
-        """End all calls with ClientClosed and close all channels. A second call does nothing."""
+        """Fail all calls with ClientClosed and close all channels. A second call does nothing."""
         if self._closed:
             return
         self._closed = True
@@ -65,7 +65,7 @@ class AsyncEtcdDispatcher(BaseEtcdDispatcher):
             await has_ended.wait()
 
         stream = self.stream(address, kept_open(), timeout_s)
-        # gRPC reads the requests in a task, which would wait forever if the member ends the stream.
+        # gRPC reads the requests in a task, which would wait forever if the member closes the stream.
         stream.add_done_callback(lambda _: has_ended.set())
         return stream
 

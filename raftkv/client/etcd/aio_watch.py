@@ -71,7 +71,7 @@ class EtcdWatches(Watches):
             await asyncio.sleep(pause_s)
 
     async def _stream(self, watch: Feed, address: str, retry: WatchRetry) -> NoReturn:
-        """Serve a watch until its stream ends. Raises grpc.RpcError or RaftKVError."""
+        """Serve a watch until its stream is closed. Raises grpc.RpcError or RaftKVError."""
         dispatcher = self._dispatcher
         if dispatcher.rotation.needs_login:
             await dispatcher.run(log_in(), dispatcher.timeout_s)

@@ -39,7 +39,7 @@ from raftkv.wire.etcd import rpc_pb2
 from raftkv.wire.protocol import DEFRAGMENT, WAIT
 
 CLOSE_S_MAX: Final = 1.0
-# Added to the timeout of a wait's stream. gRPC has its own clock, and a stream that ended just before the wait's
+# Added to the timeout of a wait's stream. gRPC has its own clock, and a stream that timed out just before the wait's
 # deadline would count as a failure.
 LATE_S: Final = 0.01
 
@@ -82,7 +82,7 @@ class BaseEtcdDispatcher(ABC):
 
     @abstractmethod
     def _watch(self, address: str, requests: list[Any], timeout_s: float) -> AsyncGenerator[Any, None]:
-        """Yield the responses of a Watch stream. Closing the generator ends the stream.
+        """Yield the responses of a Watch stream. Closing the generator closes the stream.
 
         Raises grpc.RpcError and ClientClosed.
         """
@@ -204,7 +204,7 @@ class BaseEtcdDispatcher(ABC):
     # Waits.
 
     async def _wait(self, wait: WaitEmulation, deadline: float) -> Answer:
-        """Read the keys, then watch them until the condition holds. Start again whenever the stream ends."""
+        """Read the keys, then watch them until the condition holds. Start again whenever the stream is closed."""
         failures = 0
         while True:
             seen: Answer = await self.run(wait.read_keys(), self._left_s(deadline))

@@ -4,7 +4,7 @@ A client's session is a lease with numbered keys attached. Each write also puts 
 transaction, on the condition that the key still has the version that the client knows. If an attempt gets no answer,
 the retry finds the version one higher exactly if that attempt was applied. The key's mod revision then tells when, and
 the answer is rebuilt from history. An attempt that arrives late does nothing, because it finds a higher version, or no
-lease if the session has ended.
+lease if the session has expired or was revoked.
 
 When a write is abandoned with an unknown outcome (deadline, cancellation), the client raises the version of its key
 before the next write, and never uses that key again. So an abandoned write is applied before the client's later writes

@@ -69,7 +69,7 @@ class Changed(NamedTuple):
 
 
 class SessionGone(Exception):
-    """The session's lease has ended, or another process uses the session. Nothing was applied."""
+    """The session's lease has expired or was revoked, or another process uses the session. Nothing was applied."""
 
 
 def attempt(session: EtcdSession | None, idempotency_key: IdempotencyKey | None, request: Request) -> Steps:
@@ -236,7 +236,7 @@ def _refused(request: Request, responses: Sequence[Any]) -> Changed:
 
 
 def _check_session(session: EtcdSession, again: bool) -> Steps:
-    """Raise an error if the session's lease has ended. etcd's "lease not found" may also mean the user's lease."""
+    """Raise an error if the session's lease is gone. etcd's "lease not found" may also mean the user's lease."""
     response = yield Rpc(rpcs.LEASE_TTL, rpc.LeaseTimeToLiveRequest(ID=session.lease_id), safe=True)
     if response.TTL < 0:
         raise _session_gone(again)

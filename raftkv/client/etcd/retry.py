@@ -129,7 +129,7 @@ def classify(number: int, text: str) -> Failure:
 
 
 class WatchRetry:
-    """Decides whether and when a watch continues after its stream has ended."""
+    """Decides whether and when a watch continues after its stream was closed."""
 
     def __init__(self, rotation: EndpointRotation) -> None:
         self._rotation = rotation
@@ -142,7 +142,7 @@ class WatchRetry:
     def on_failed(self, address: str, cause: Exception) -> tuple[RaftKVError, float | None]:
         """Return the error for a grpc.RpcError or a refusal, and the pause before the next stream.
 
-        The pause is None if the watch has to end.
+        The pause is None if the watch has to fail.
         """
         if isinstance(cause, RaftKVError):
             error, is_final = cause, not is_transient(cause, None)
@@ -200,7 +200,7 @@ class Sleep(NamedTuple):
 
 
 class Done(NamedTuple):
-    """The call has ended with this answer."""
+    """The call has finished with this answer."""
 
     answer: Answer
 
@@ -303,7 +303,7 @@ class EtcdRetry:
         return self._send(now) if self._rpc is not None else self._resume(now, None, None)
 
     def abandon(self) -> None:
-        """Close the program, because the call has ended."""
+        """Close the program, because the call has finished."""
         self._program.close()
 
     def _resume(self, now: float, response: Any, error: BaseException | None) -> Step:

@@ -33,7 +33,7 @@ class EtcdDispatcher(BaseEtcdDispatcher):
         super().__init__(target, options_, grpc, monotonic, threading.Lock)
 
     def call(self, command: Command, kind: int, timeout_s: float | None) -> Answer:
-        """Run one call to its end. Raises RaftKVError."""
+        """Run one call to completion. Raises RaftKVError."""
         self._check_process()
         return run(self._call(command, kind, self._timeout_of(timeout_s)))
 
@@ -59,7 +59,7 @@ class EtcdDispatcher(BaseEtcdDispatcher):
     def close(self) -> None:
         """Close all channels.
 
-        Calls of other threads end with ClientClosed. A second call does nothing, nor does one in a forked child.
+        Calls of other threads fail with ClientClosed. A second call does nothing, nor does one in a forked child.
         """
         fork.notice()
         if self._closed or self._is_inherited:
@@ -116,9 +116,9 @@ class EtcdDispatcher(BaseEtcdDispatcher):
 
 
 def _close(channel: Any) -> None:
-    """Cancel the calls of a channel, and wait a short time for their end.
+    """Cancel the calls of a channel, and wait a short time for them to finish.
 
-    gRPC itself waits without a limit, and a call that a signal handler has interrupted at its beginning never ends.
+    gRPC itself waits without a limit, and a call that a signal handler has interrupted at its beginning never finishes.
     """
     closing = fork.new_thread("raftkv-close", channel.close, is_brief=True)
     try:

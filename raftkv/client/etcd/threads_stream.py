@@ -43,7 +43,7 @@ class Stream:
     def next(self, timeout_s: float | None = None) -> Any:
         """The next response, or None at the end of the stream.
 
-        Raises queue.Empty after the timeout, and the error with which the call has ended or could not begin.
+        Raises queue.Empty after the timeout, and the error with which the call has failed or could not begin.
         """
         response = self._responses.get(timeout_s)
         if isinstance(response, Exception):

@@ -19,7 +19,7 @@ from raftkv.errors import ClientClosed, RaftKVError, Unreachable
 
 
 class EtcdWatch(Watch):
-    """A watch on etcd. When its stream ends, it opens another one at the next member."""
+    """A watch on etcd. When its stream is closed, it opens another one at the next member."""
 
     def __init__(
         self,
@@ -64,7 +64,7 @@ class EtcdWatch(Watch):
             self._end_stream()
 
     def _read(self, stream: Stream, timeout_s: float) -> None:
-        """Read one response, if it comes in time. Raises grpc.RpcError, or the error that ends the watch."""
+        """Read one response, if it comes in time. Raises grpc.RpcError, or the error that closes the watch."""
         try:
             response = stream.next(min(timeout_s, self._dispatcher.options.attempt_timeout_s))
         except Empty:

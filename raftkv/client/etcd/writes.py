@@ -111,7 +111,8 @@ def _write_once(
 def open_session(sessions: EtcdSessions) -> Steps:
     """Renew the session or open a new one, and return it.
 
-    A session is replaced only when etcd says that it has ended. Until then its abandoned writes may still be applied.
+    A session is replaced only when etcd says that it has expired or was revoked. Until then its abandoned writes may
+    still be applied.
     """
     session, sent_at = sessions.current, sessions.now()
     if session is not None and not session.gone:

@@ -1,7 +1,7 @@
 """Revokes the leases that a program still holds when it exits without closing its clients.
 
-This covers a normal end, an uncaught exception, sys.exit, and the orderly end of uvicorn. Otherwise the program's locks
-would stay until their leases expire, and the restarted program would have to wait for them.
+This covers a normal exit, an uncaught exception, sys.exit, and the orderly shutdown of uvicorn. Otherwise the program's
+locks would stay until their leases expire, and the restarted program would have to wait for them.
 """
 
 import atexit
@@ -29,7 +29,7 @@ _wraps_raise_signal = False
 _has_finalizer = False
 """Whether the finalizer is registered in this child of multiprocessing.
 
-Such a child ends with os._exit, which skips the atexit handlers.
+Such a child exits with os._exit, which skips the atexit handlers.
 """
 
 
@@ -48,7 +48,7 @@ def add(holder: LeaseKeeper) -> None:
 
 
 def _release_before_own_signal() -> None:
-    """Have the leases revoked when the program ends itself by `signal.raise_signal(SIGTERM)`.
+    """Have the leases revoked when the program kills itself by `signal.raise_signal(SIGTERM)`.
 
     uvicorn does that after its orderly shutdown, which skips the atexit handlers. A handler for SIGTERM would not help,
     because uvicorn first restores the handler that it found at its start.
@@ -70,7 +70,7 @@ def _release_before_own_signal() -> None:
 
 
 def end_thread_if_exiting() -> None:
-    """End a daemon thread without a traceback if it has lost its lease only because the program exits."""
+    """Stop a daemon thread without a traceback if it has lost its lease only because the program exits."""
     if _exiting_process == os.getpid():
         raise SystemExit
 

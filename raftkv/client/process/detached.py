@@ -47,7 +47,7 @@ def start(module: str, descriptors: Sequence[int], *, stdin: int, stderr: int) -
     subprocess.run(
         [_interpreter(), "-S", "-P", "-c", code, f"for process {os.getpid()}"],
         stdin=stdin,
-        stdout=subprocess.DEVNULL,  # a reader of the program's output must not wait for this process to end
+        stdout=subprocess.DEVNULL,  # a reader of the program's output must not wait for this process to exit
         stderr=stderr,
         pass_fds=descriptors,
         start_new_session=True,

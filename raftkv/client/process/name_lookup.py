@@ -30,11 +30,11 @@ class _Lookup:
     def start(self) -> None:
         try:
             fork.new_thread("raftkv-name-lookup", self._run, is_brief=True).start()
-        except RuntimeError:  # no thread can be started, for example because the program is ending
+        except RuntimeError:  # no thread can be started, for example because the program is exiting
             self._run()
 
     def call_when_over(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once when the lookup has ended. It may be called in any thread."""
+        """Call `callback` once when the lookup has finished. It may be called in any thread."""
         self._waiting.append(callback)
         if self.is_over:
             self._wake()

@@ -45,7 +45,7 @@ class AsyncBarrier(PickledByArguments):
         """Close the barrier, so that `wait` blocks from now on.
 
         Args:
-            lease: The id of a lease at whose end the barrier opens by itself. With 0 it stays closed until `open`.
+            lease: The id of a lease whose expiry or revocation opens the barrier. With 0 it stays closed until `open`.
 
         Returns:
             True if this call has closed the barrier. False if it was closed already, and then `lease` has no effect.
@@ -138,7 +138,7 @@ class AsyncDoubleBarrier(AsyncParticipant):
         self._ready = self._prefix + b"ready"
         self._count = count
         self._former_keys: list[bytes] = []
-        """Keys that may still exist from calls of `enter` that an outage has ended. The next call replaces them."""
+        """Keys that may still exist from calls of `enter` that an outage has aborted. The next call replaces them."""
 
     @own_timeout
     def enter(self, timeout: float | None = None) -> Coroutine[Any, Any, None]:
@@ -190,7 +190,7 @@ class AsyncDoubleBarrier(AsyncParticipant):
             raise NotAcquired(f"not all {self._count} participants entered barrier {self._name!r} in time")
 
     async def _has_missed_round(self, arrival: _Arrival, arrived_at: Revision) -> bool:
-        """Whether a round has counted an earlier key of this participant, and has ended since.
+        """Whether a round has counted an earlier key of this participant, and has finished since.
 
         The keys of that round are gone, so this replays the history. If that is compacted, the answer is False.
         """
@@ -213,7 +213,7 @@ class AsyncDoubleBarrier(AsyncParticipant):
         return NotAcquired(f"the others entered barrier {self._name!r} while this participant was cut off")
 
     async def _withdraw(self, place: OwnerPlace) -> None:
-        if not (place.lease.is_own and place.lease.lost.is_set()):  # ending a lost lease would revoke it
+        if not (place.lease.is_own and place.lease.lost.is_set()):  # releasing a lost lease would revoke it
             await super()._withdraw(place)
 
     @own_timeout
@@ -243,7 +243,7 @@ class AsyncDoubleBarrier(AsyncParticipant):
         await through_outages(self._kv, deadline, what, partial(self._wait_until_empty, deadline))
 
     async def _wait_until_empty(self, deadline: Deadline) -> None:
-        """Wait until the round has ended, and end it if no participant is left. Raises NotAcquired at the deadline."""
+        """Wait for the round to finish, or finish it if no participant is left. Raises NotAcquired at the deadline."""
         while True:
             (found,) = await read(self._kv, newest(self._members, 1))
             if not found.kvs:
@@ -252,7 +252,7 @@ class AsyncDoubleBarrier(AsyncParticipant):
             last = found.kvs[0].key
             if await wait_keys(self._kv, [last, self._ready], until="deleted", any=True, deadline=deadline) is None:
                 raise NotAcquired(f"not all participants left barrier {self._name!r} in time")
-            # If another participant has ended the round, any keys that exist now belong to the next round.
+            # If another participant has finished the round, any keys that exist now belong to the next round.
             if await self._kv.get_kv(self._ready) is None:
                 return
 
@@ -272,7 +272,7 @@ class AsyncDoubleBarrier(AsyncParticipant):
                 await self._wait_until_empty(Deadline(self._timeout))
 
     async def _arrive(self, place: OwnerPlace, former: list[bytes], deadline: Deadline) -> bool:
-        """Put this participant's key once the previous round has ended. Returns False if the deadline passes first."""
+        """Put this participant's key once the previous round has finished. Returns False at the deadline."""
         while True:
             if await self._put(place, former, missing(self._ready)):
                 return True

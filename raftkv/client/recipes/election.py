@@ -120,7 +120,7 @@ class AsyncElection(AsyncFencedRecipe):
         return by itself when `lost` is set.
 
         `work` is also called again if it raises FencingTokenStale or LockLost because leadership was lost, or an error
-        of raftkv because the cluster is unavailable or full. Any other exception ends the leadership and is passed on.
+        of raftkv because the cluster is unavailable or full. After any other exception it resigns and re-raises.
 
         Args:
             work: A function without arguments. It must be a coroutine function for the asyncio client, and a plain
@@ -134,7 +134,7 @@ class AsyncElection(AsyncFencedRecipe):
         Raises:
             TypeError: `work` is the wrong kind of function for this client, or a generator function.
             LockLost: The lease that was passed as `lease=` was lost.
-            ClientClosed: The client was closed. That is how another thread ends this call.
+            ClientClosed: The client was closed. That is how another thread stops this call.
             RaftKVError: The cluster has never been reached, or has refused the call.
 
         Examples:
@@ -212,7 +212,7 @@ class AsyncElection(AsyncFencedRecipe):
             raise LockLost(f"{self._what} was lost") from None
         finally:
             handler_mark.reset(marking)
-            await wait_for_threads(running_threads(mark))  # a cancellation does not end a call of `asyncio.to_thread`
+            await wait_for_threads(running_threads(mark))  # a cancellation does not stop a call of `asyncio.to_thread`
 
     async def _resign_from(self, owner: object, place: OwnerPlace, *, waits: bool) -> bool:
         """Resign, unless `work` has already done so. Returns whether leadership had been lost before."""
@@ -274,8 +274,8 @@ class AsyncElection(AsyncFencedRecipe):
         forever = Deadline(None)
         while True:
             try:
-                # Read at the revision at which the last leader ended. A read of the current state would miss the
-                # leaders that have come and gone since.
+                # Read at the revision at which the last leader's key was deleted. A read of the current state would
+                # miss the leaders that have come and gone since.
                 leader, revision = await self._read_leader(revision)
                 if leader is None:
                     revision = await self._next_entry(revision)
@@ -296,7 +296,7 @@ class AsyncElection(AsyncFencedRecipe):
                 await pause_or_raise(self._kv, forever, f"the leader of election {self._name!r}", error)
 
     async def _next_entry(self, revision: Revision) -> Revision:
-        """Wait for the first put below the name after `revision`. Returns its revision, or 0 if the watch ends."""
+        """Wait for the first put below the name after `revision`. Returns its revision, or 0 if the watch is closed."""
         async with self._kv.watch(prefix=self._prefix, start_revision=revision + 1, only="put") as watch:
             async for event in watch:
                 return event.revision

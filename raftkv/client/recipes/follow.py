@@ -4,7 +4,7 @@ The keys are read at one revision and watched from the next, so no change is mis
 is compacted, or no member has served the watch for a while, the keys are read again and the difference is reported.
 
 `_Copy` does this for both clients, in one process and on one cluster. A mapping needs a new `_Copy` after a fork, and
-after raftkv.testing has moved its client. The two public classes differ in how they start, wait and end.
+after raftkv.testing has moved its client. The two public classes differ in how they start, wait and close.
 """
 
 import sys
@@ -93,7 +93,7 @@ class _Copy:
             raise self.error.with_traceback(None)
 
     def close(self) -> None:
-        """End the iterations. The caller ends the watch."""
+        """Stop the iterations. The caller closes the watch."""
         self.is_closed = True
         self._wake_readers()
 
@@ -226,7 +226,7 @@ class _Copy:
         return KeySet(map(Key, keys))
 
     def remove_reader(self, reader: _Reader) -> None:
-        # Without the lock, because the garbage collector ends an abandoned iteration in any thread and at any time.
+        # Without the lock, because the garbage collector closes an abandoned iteration in any thread and at any time.
         with suppress(ValueError):  # the reader belongs to the parent process
             self.readers.remove(reader)
 
@@ -379,7 +379,7 @@ class AsyncFollow(_Following):
 
     The mapping has to be awaited, or its block entered, before it is used. Keys can be looked up as text or bytes. A
     lookup sends no request. During an outage, the mapping keeps its last values, and `is_current` is False. The updates
-    end when the mapping is closed, or when the program drops it.
+    stop when the mapping is closed, or when the program drops it.
 
     The mapping shows one revision at a time, which is slightly behind the cluster, also for the program's own writes.
     Use `copy()` instead of `dict(mapping)`, which reads key by key. Its keys are bytes that also equal their text; in a
@@ -389,7 +389,7 @@ class AsyncFollow(_Following):
     def __del__(self) -> None:
         with suppress(
             AttributeError, RuntimeError, TypeError
-        ):  # `__init__` has failed, or the loop or Python has ended
+        ):  # `__init__` has failed, or the loop or Python has shut down
             for each in self._own_copies():
                 each.is_closed = True
                 each.task.get_loop().call_soon_threadsafe(each.task.cancel)  # the collector can run in any thread
@@ -437,7 +437,7 @@ class AsyncFollow(_Following):
             shown.remove_reader(reader)
 
     async def close(self) -> None:
-        """Stop the updates, and end all iterations over `changes`.
+        """Stop the updates and all iterations over `changes`.
 
         This call raises no error. From then on, reading the mapping raises InvalidRequest.
         """
@@ -447,7 +447,7 @@ class AsyncFollow(_Following):
         copies = self._own_copies()
         for each in copies:
             each.close()
-        # The task of a copy from another cluster may run in another event loop. Such a task ends with that loop, or
+        # The task of a copy from another cluster may run in another event loop. Such a task stops with that loop, or
         # with its client.
         if tasks := [each.task for each in copies if each.task.get_loop() is asyncio.get_running_loop()]:
             for task in tasks:
@@ -460,7 +460,7 @@ class Follow(_Following):
 
     The first use reads the keys. After that, a lookup sends no request. Keys can be looked up as text or bytes. During
     an outage, the mapping keeps its last values, and `is_current` is False. All threads can use it, and so can a forked
-    child, which begins with its parent's values. The updates end when the mapping is closed, or when the program drops
+    child, which begins with its parent's values. The updates stop when the mapping is closed, or when the program drops
     it.
 
     The mapping shows one revision at a time, which is slightly behind the cluster, also for the program's own writes.
@@ -476,8 +476,8 @@ class Follow(_Following):
         """The error of the last read that has failed to start a copy."""
 
     def __del__(self) -> None:
-        with suppress(AttributeError, TypeError):  # `__init__` has failed, or uWSGI has ended the interpreter's modules
-            # At the end of Python, a daemon thread may have stopped while it held a lock that `close` needs.
+        with suppress(AttributeError, TypeError):  # `__init__` has failed, or uWSGI has unloaded the modules
+            # At interpreter shutdown, a daemon thread may have stopped while it held a lock that `close` needs.
             if not sys.is_finalizing():
                 self.close()
 
@@ -511,7 +511,7 @@ class Follow(_Following):
             shown.remove_reader(reader)
 
     def close(self) -> None:
-        """Stop the updates, and end all iterations over `changes`.
+        """Stop the updates and all iterations over `changes`.
 
         Any thread can call this. From then on, reading the mapping raises InvalidRequest.
         """
@@ -533,7 +533,7 @@ class Follow(_Following):
                 raise
             self._failure = None  # its traceback refers to this object, which could then not be dropped
             for each in self._own_copies():
-                # End all copies if another thread has closed the mapping. Otherwise keep an older copy only while it
+                # Close all copies if another thread has closed the mapping. Otherwise keep an older copy only while it
                 # has readers: an iteration stays on its cluster, as a watch does.
                 if self._is_closed or (each is not shown and not each.readers):
                     self._end(each)

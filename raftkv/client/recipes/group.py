@@ -117,7 +117,7 @@ class AsyncGroup(AsyncParticipant):
 
         Raises:
             NotHeld: This object has not joined the group.
-            LeaseNotFound: The membership has ended. Call `join` again.
+            LeaseNotFound: The membership is lost. Call `join` again.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         place = self._owned()

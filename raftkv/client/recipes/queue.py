@@ -183,7 +183,7 @@ class DroppedClaims:
 
     async def _free_all(self) -> None:
         lease = self.lease
-        while lease.valid_for > 0:  # once the lease has ended, the cluster deletes the claims
+        while lease.valid_for > 0:  # once the lease is gone, the cluster deletes the claims
             deadline, free = self._due[0]
             if not deadline.has_passed:
                 await runtime_of(lease.kv).sleep(min(PAUSE_S, deadline.remaining_s))
@@ -204,7 +204,7 @@ class AsyncClaim(AsyncClaimBase):
     `ttl` seconds, unless the queue was given a `lease=`.
 
     A loop variable keeps the last claim until the next one arrives, so call `nack` for an item that you skip. An item
-    that `nack` returns with a delay counts as claimed until the delay ends. A delay lasts at least as long as the
+    that `nack` returns with a delay counts as claimed until the delay has passed. A delay lasts at least as long as the
     cluster's shortest lease, 2 seconds by default.
     """
 
@@ -340,7 +340,7 @@ class AsyncClaim(AsyncClaimBase):
         """Free a claim that nobody can acknowledge any more. It would never expire, because its lease is renewed."""
         if getattr(self, "_claim", b"") and self._is_open and self._lease.is_own and not self._lease.is_inherited:
             lease = self._lease
-            # Only the key and the token are passed on, so that the queue object and its lease can end, too.
+            # Only the key and the token are passed on, so that the queue object and its lease can be freed, too.
             free = partial(free_claim, lease.kv, self._queue._prefix, self._claim, self._is_ours)
             self._watch.after_drop(partial(self._dropped.add, free))
 
@@ -348,7 +348,7 @@ class AsyncClaim(AsyncClaimBase):
 class AsyncQueue(AsyncWorkQueue):
     """A durable queue of items for workers; made by `kv.queue(name)`.
 
-    Iterating over the queue claims one item after another, without end. All claims of one object share a lease, which
+    Iterating over the queue claims one item after another, forever. All claims of one object share a lease, which
     `close` or the end of the queue's `with` block revokes.
 
     Larger priorities are claimed first, then the oldest items. Workers that claim at the same time may get items
@@ -396,7 +396,7 @@ class AsyncQueue(AsyncWorkQueue):
         return item
 
     async def __aiter__(self) -> AsyncIterator[AsyncClaim]:
-        """Claim one item after another, without end: `async for item in queue: async with item: ...`."""
+        """Claim one item after another, forever: `async for item in queue: async with item: ...`."""
         while True:
             yield await self.claim()
 
@@ -408,7 +408,7 @@ class AsyncQueue(AsyncWorkQueue):
     async def claim(self, timeout: float | None = None) -> AsyncClaim:
         """Claim the next item, and wait for one if there is none.
 
-        The claim lasts until `ack`, `nack`, or the end of this object's lease. Unless the item was acknowledged,
+        The claim lasts until `ack` or `nack`, or until this object's lease is gone. Unless the item was acknowledged,
         another worker can then claim it. Once the client has reached the cluster, the wait continues through outages.
 
         Args:
@@ -428,7 +428,7 @@ class AsyncQueue(AsyncWorkQueue):
         )
 
     async def _next(self, idle: IdleWorker) -> AsyncClaim:
-        """Wait for an item and claim it. Raises LockLost or LeaseNotFound if the worker's lease ends meanwhile."""
+        """Wait for an item and claim it. Raises LockLost or LeaseNotFound if the worker's lease is lost meanwhile."""
         lease = idle.lease
         while True:
             lease.check()

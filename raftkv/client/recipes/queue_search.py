@@ -37,7 +37,7 @@ async def find_prefixes(kv: ClientOperations, table: bytes, *, pages_max: int = 
 
     A `table` that ends in a slash matches all keys below `NAME/TABLE`. Any other matches only that key. Raises
     PermissionDenied if the user may not read all keys and the client does not know the user's name. With
-    `pages_max`, the search ends after that many pages of keys.
+    `pages_max`, the search stops after that many pages of keys.
     """
     wanted = re.compile(rb"(.+/)" + re.escape(table) + (b"" if table.endswith(b"/") else rb"\Z"), re.DOTALL)
     found: set[bytes] = set()

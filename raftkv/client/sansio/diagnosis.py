@@ -303,7 +303,7 @@ def _no_answer(row: StatusRow, rows: Sequence[StatusRow], members: Sequence[Memb
         repair = "no member of the cluster has this address: start the member with --join, or correct --endpoints"
     elif cause == causes.NO_ADDRESS or any(member.id == row["id"] and not member.address for member in members):
         # A member's client address is recorded once it follows a leader, so a member without one may still be running.
-        # If such a founding member has data, that data belongs to an older cluster.
+        # If such an initial member has data, that data belongs to an older cluster.
         if links.connected_to and links.error:
             return _wrong_peer_address(_subject(row), links)
         repair = (

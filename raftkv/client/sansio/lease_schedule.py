@@ -253,7 +253,7 @@ class RenewalSchedule:
         return due
 
     def request_timeout_s(self, due: Sequence[Renewal], now: float, timeout_max_s: float) -> float:
-        """The timeout for a renewal request, which ends when the first of its leases becomes at risk or lost.
+        """The timeout for a renewal request, which expires when the first of its leases becomes at risk or lost.
 
         Other leases have to wait for this request, so their times limit it as well, but not to less than CLOCK_POLL_S,
         which a new connection may need. A request that the network could not finish would only be begun again, so it
@@ -270,7 +270,7 @@ class RenewalSchedule:
         for renewal, ttl_ms in zip(due, ttls_ms, strict=True):
             renewal.in_flight, renewal.error = False, None
             if ttl_ms:
-                renewal.update(now)  # an answer after the lease's end is too late
+                renewal.update(now)  # an answer after the lease's expiry is too late
                 renewal.renewed(sent_at, ttl_ms / 1000)
             else:
                 renewal.lose()

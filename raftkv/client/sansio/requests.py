@@ -92,7 +92,7 @@ _WAIT_CONDITIONS: Final[dict[str, int]] = {
 }
 
 SHORT_WAIT_S: Final = 1.0
-"""A shorter wait can end before a healthy member has answered. So its caller looks at the keys once more."""
+"""A shorter wait can time out before a healthy member has answered. So its caller looks at the keys once more."""
 
 PAGE_KEYS: Final = 1000
 DEFRAGMENT_TIMEOUT_S: Final = 3600.0

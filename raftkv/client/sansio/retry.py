@@ -1,13 +1,13 @@
-"""Decides where the attempts of one call go, how long they may take, and with which error the call ends. No I/O.
+"""Decides where the attempts of one call go, how long they may take, and with which error the call fails. No I/O.
 
 A dispatcher reports the outcome of each attempt to an `on_*` method, with the current time, and gets the next
 Decision: Send, ExtendAttempt, Wait or Stop. Both clients and the simulator run this code. The rules:
 - After a leader hint or `no_quorum`, the next attempt follows at once. During an election the call waits 10 to 50 ms.
-- A request for the leader goes there if a way is at hand. Otherwise the member of its connection forwards it.
+- A request for the leader goes there if it is reachable. Otherwise the member of its connection forwards it.
 - If a member does not answer within the attempt timeout, the call moves on to another member. That time follows the
   measured round trip, grows after timeouts, and does not run while data is transferred.
 - A write that was sent and not answered is "uncertain". It is retried only in a session (dissertation 6.3), and
-  otherwise ends with OutcomeUnknown.
+  otherwise fails with OutcomeUnknown.
 - An attempt that the call's deadline cuts short does not replace a member's earlier answer in the call's error.
 - A call without an explicit timeout is extended while the cluster is starting (`awaits_start`).
 - PinnedRetry is for calls to one particular member: `status`, `defragment`, `backup`.
@@ -91,7 +91,7 @@ class ExtendAttempt(NamedTuple):
 
 
 class Stop(NamedTuple):
-    """The call ends with this error."""
+    """The call fails with this error."""
 
     error: RaftKVError
 
@@ -565,8 +565,8 @@ class Retry:
         return self._expired(now)
 
     def on_abandoned(self, progress_at: float = float("-inf")) -> None:
-        """The attempt in progress was sent, and the call ends without its answer. See also `on_silence`."""
-        # A wait ends at its deadline by design, whatever else its connection carries.
+        """The attempt in progress was sent, and the call fails without its answer. See also `on_silence`."""
+        # A wait times out at its deadline by design, whatever else its connection carries.
         if self._kind != LONG_READ and progress_at > self.deadline - self._attempt_timeout_s:
             text = "data was still being transferred: use a longer timeout"
             self._record_error(self._current_attempt().address, _unreachable(text, causes.NO_ANSWER))
@@ -579,7 +579,7 @@ class Retry:
         address = self._current_attempt().address
         leader, members = hint_of(error)
         self._cluster_view.on_hint(leader, members)
-        # This member is in touch with a quorum, so longer waits for silent ones would only delay the call.
+        # This member is connected to a quorum, so longer waits for silent ones would only delay the call.
         self._connect_timeouts.clear()
         if leader is None:
             self._note_unserved(now)
@@ -797,7 +797,7 @@ _REACTIONS: Final[dict[str, Callable[[Retry, float, RaftKVError], Decision]]] = 
 
 
 SILENT_ATTEMPTS_MAX: Final = 5
-"""How many attempt timeouts of silence end a pinned LONG_READ. A member may stall for seconds without having failed."""
+"""How many attempt timeouts of silence abort a pinned LONG_READ. A member may stall for seconds and still be up."""
 
 
 class PinnedRetry(Retry):

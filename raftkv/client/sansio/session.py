@@ -112,7 +112,7 @@ class ClientSession:
         return is_old and self.next_sequence == self.ack_below
 
     def retry_refusal(self, now: float) -> RaftKVError | None:
-        """The error that ends an uncertain write if a retry in this session is unsafe. None if it is safe."""
+        """The error that fails an uncertain write if a retry in this session is unsafe. None if it is safe."""
         if self.gone:
             return SessionExpired()
         if not self.registered and now - self._opened_at > self.ttl_s / 2:

@@ -187,8 +187,8 @@ class Put(Operation):
     Args:
         key: The key.
         value: The value.
-        lease: A lease or its id. The key is deleted when that lease ends. 0 detaches the key from any lease that it
-            had.
+        lease: A lease or its id. The key is deleted when that lease expires or is revoked. 0 detaches the key from any
+            lease that it had.
         prev_kv: Also return the key as it was before the write.
     """
 
@@ -245,8 +245,8 @@ class Get(Operation):
 class Range(Operation):
     """An operation of a transaction that reads a range of keys. Its response is a RangeResult.
 
-    Unlike the client's `range`, the response ends after `range_reply_bytes_max`, 4 MiB by default, and then has `more`
-    set. The other operations still run: a Delete of the same range also deletes the keys that were not returned.
+    Unlike the client's `range`, the response is cut off after `range_reply_bytes_max`, 4 MiB by default, and then has
+    `more` set. The other operations still run: a Delete of the same range also deletes the keys that were not returned.
 
     Args:
         key: A single key, or the first key of a range.

@@ -264,7 +264,7 @@ class MemberSelector:
     def on_failed(self, address: str, now: float, error: RaftKVError) -> RaftKVError | None:
         """The member did not serve the watches.
 
-        Returns an error that ends the search: the login is refused, or every endpoint belongs to another cluster, or
+        Returns an error that stops the search: the login is refused, or every endpoint belongs to another cluster, or
         another cluster has answered at a member's address for REPLACED_S while no member has.
         """
         self._visited.add(address)

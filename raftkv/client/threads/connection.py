@@ -127,7 +127,7 @@ class BlockingConnection:
         *,
         tls: TlsConnector | None = None,
     ) -> "BlockingConnection":
-        """Connect by `deadline`, wait as long again for the greeting, and log in. All ends by `login_deadline`.
+        """Connect by `deadline`, wait as long again for the greeting, and log in, all before `login_deadline`.
 
         Raises Unreachable, ClusterMismatch, ProtocolError, or the error of a refused login.
         """
@@ -269,7 +269,7 @@ class BlockingConnection:
         return self.is_idle
 
     def interrupt(self) -> None:
-        """End the connection and wake a thread that waits on it."""
+        """Close the connection and wake a thread that waits on it."""
         try:
             # Shut down the plain socket: SSLSocket.shutdown would remove the TLS state that the waiting thread uses.
             socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
@@ -454,7 +454,7 @@ class Pool:
                     place.connection.close()
 
     def close(self) -> None:
-        """Close idle connections, and end the calls that use the others or wait for one."""
+        """Close idle connections, and fail the calls that use the others or wait for one."""
         with self._lock:
             self._closed = True
             for waiter in list(self._waiters):

@@ -148,7 +148,7 @@ class NativeDispatcher:
         self._lock = lock
         self._write_ended = threading.Condition(self._lock)
         self._window_was_full = False
-        """Whether a write has ever had to wait for the window. Only then do calls notify `_write_ended` as they end."""
+        """Whether a write has ever had to wait for the window. Only then do finished calls notify `_write_ended`."""
         self._writes: list[ref[BlockingCall]] = []  # the writes in flight, and perhaps some that are over
         options, view = self._options, self.cluster_view  # the pool must not keep this dispatcher alive
         self._pool = Pool(
@@ -158,7 +158,7 @@ class NativeDispatcher:
         """The leader's address while it works: a call is sent there at once, and needs no Retry."""
 
     def call(self, command: Command, kind: int, timeout_s: float | None) -> Answer:
-        """Run one call to its end. Raises RaftKVError."""
+        """Run one call to completion. Raises RaftKVError."""
         fork.notice()
         started_at = monotonic()
         if timeout_s is None and kind != LONG_READ:
@@ -223,12 +223,12 @@ class NativeDispatcher:
         return self._lock
 
     def check_open(self) -> None:
-        """Raise ClientClosed if the client is closed. Call this before starting anything that `close` has to end."""
+        """Raise ClientClosed if the client is closed. Call this before starting anything that `close` has to stop."""
         if self._closed:
             raise ClientClosed()
 
     def close(self) -> None:
-        """Close all connections. Calls of other threads end with ClientClosed."""
+        """Close all connections. Calls of other threads fail with ClientClosed."""
         with self.lock:
             self._closed = True
             self._write_ended.notify_all()
@@ -286,7 +286,7 @@ class NativeDispatcher:
                     raise window_full_error(timeout_s, session.window)
                 if self._window_was_full:
                     self._write_ended.wait(min(call.deadline - now, RECHECK_S))
-                # The first time, check again without waiting: a write may have ended before this flag was set.
+                # The first time, check again without waiting: a write may have finished before this flag was set.
                 self._window_was_full = True
 
     def _new_retry(self, call: BlockingCall) -> Retry:

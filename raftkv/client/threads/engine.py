@@ -41,7 +41,7 @@ WAITS_MAX: Final = 512  # how many threads of one client can wait at one member 
 class BaseEngine(ABC, Generic[D]):
     """An engine that all threads can share.
 
-    Anything that `close` has to end is started under the dispatcher's lock, after a check that the dispatcher is open.
+    Anything that `close` has to stop is started under the dispatcher's lock, after a check that the dispatcher is open.
     """
 
     def __init__(self, cluster_view: ClusterView, options: Options, dispatcher: D) -> None:
@@ -49,11 +49,11 @@ class BaseEngine(ABC, Generic[D]):
         self.cluster_view = cluster_view
         self._dispatcher = dispatcher
         self._renewer: ClosingRenewer | None = None
-        self._watches: set[ref[Watch]] = set()  # weak, so that a watch ends when the program drops it
+        self._watches: set[ref[Watch]] = set()  # weak, so that a watch is closed when the program drops it
 
     @abstractmethod
     def _new_watch(self, state: "WatchState", timeout_s: float, reconnect_timeout_s: float | None) -> "Watch":
-        """Create a watch that calls `_forget_watch` when it ends."""
+        """Create a watch that calls `_forget_watch` when it is closed."""
 
     @abstractmethod
     def _new_renewer(self) -> "ClosingRenewer": ...
@@ -159,7 +159,7 @@ class NativeEngine(BaseEngine[NativeDispatcher]):
 
     def wait(self, command: Command, timeout_s: float | None) -> Answer:
         # Waits have their own pool. A wait holds a connection, perhaps for hours, and must not starve the write that
-        # would end it.
+        # would satisfy it.
         with self._dispatcher.lock:  # two threads must not both create the dispatcher
             self._dispatcher.check_open()
             if self._waits is None:

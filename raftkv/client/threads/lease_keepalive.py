@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from raftkv.client.threads.lease_process import LeaseProcess
 
 ANY_FAILURE: Final = (BaseException,)
-"""The exceptions that can end a call."""
+"""The exceptions that a call can raise."""
 # The time limit for revoking all leases of a closing client, and for one attempt to revoke in the background.
 REVOKE_S: Final = 1.0
 REVOKE_S_MIN: Final = 0.2  # the shortest attempt to revoke; it can delay a renewal by this much
@@ -119,7 +119,7 @@ class Owner:
 
 
 class LeaseRenewer:
-    """The thread that renews the leases of one client. It starts with the first lease and ends with the client."""
+    """The thread that renews the leases of one client. It starts with the first lease and stops with the client."""
 
     def __init__(
         self,
@@ -226,7 +226,7 @@ class LeaseRenewer:
                 ends_at += self._network_s() / 2
 
     def stop(self) -> list[int]:
-        """Report all leases as lost, and end the thread and the lease process. Returns the leases to revoke."""
+        """Report all leases as lost, and stop the thread and the lease process. Returns the leases to revoke."""
         at_exit.discard(self)
         if self.is_of_another_process:
             return []

@@ -1,11 +1,11 @@
 """The program's side of the option `lease_process`: starts the lease process, and restarts it if it exits.
 
 The program's thread still renews the leases (lease_keepalive.py). The process renews only overdue leases, and revokes
-the leases when the program has ended (lease_process_main.py). So no lease is lost while the process starts or after it
+the leases when the program has exited (lease_process_main.py). So no lease is lost while the process starts or after it
 was killed, and a program whose thread can run sends no extra renewals.
 
 The two share a table of leases (process/lease_table.py) and two pipes. The process's stdin carries its settings,
-including the password, and closes when the program ends. Its stderr closes when the process itself exits.
+including the password, and closes when the program exits. Its stderr closes when the process itself exits.
 """
 
 import os
@@ -98,7 +98,7 @@ class LeaseProcess:
                 self._starts_at = now + self._restart_s
 
     def close(self) -> None:
-        """End the process. It revokes the leases that are still in the table."""
+        """Stop the process. It revokes the leases that are still in the table."""
         with self._lock:
             self._close_descriptors()
 

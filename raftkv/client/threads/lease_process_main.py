@@ -1,7 +1,7 @@
 """The main module of a client's lease process. lease_process.py starts it, and describes what the two share.
 
 The process renews the leases that the program's thread has not renewed in time, unless the program is stopped. When the
-program has ended, the process revokes the leases that are not shared, and exits.
+program has exited, the process revokes the leases that are not shared, and exits.
 """
 
 import os
@@ -33,7 +33,7 @@ POLL_S: Final = 0.1
 # Scans of the table use at most this share of a core, so a very large table is scanned less often.
 SCAN_SHARE_MAX: Final = 0.05
 REQUEST_S_MIN: Final = 0.25
-REQUEST_S_MAX: Final = 3.0  # the end of the program is not noticed during a request
+REQUEST_S_MAX: Final = 3.0  # the program's exit is not noticed during a request
 PING_EVERY_S: Final = 60.0
 PING_S: Final = LanTimeout(0.5)
 # How long to retry revoking a lease during an outage. The leases also expire by themselves.
@@ -62,7 +62,7 @@ class Keeper:
         self._timeout_s = timeout_s
 
     def renew_until_the_end(self) -> None:
-        """Renew overdue leases until the program has ended, has closed its client, or has called exec."""
+        """Renew overdue leases until the program has exited, has closed its client, or has called exec."""
         pipe = select.poll()
         pipe.register(sys.stdin, select.POLLIN)
         pings_at = wait_s = 0.0

@@ -44,7 +44,7 @@ class Watch(ABC):
     without a gap. Iteration raises the same errors as `poll`. Only one thread may read a watch, but any thread may
     close it.
 
-    The watch starts when its `with` block is entered, or else when it is first read. It ends when the block is left,
+    The watch starts when its `with` block is entered, or else when it is first read. It stops when the block is left,
     when it is closed, or when the program drops it, for example by a `break` out of `for event in kv.watch("k")`.
 
     Examples:
@@ -93,8 +93,8 @@ class Watch(ABC):
         self.close()
 
     def __del__(self) -> None:
-        # An exception from a signal handler can end `__init__` anywhere. Attributes are then missing, but nothing is
-        # open. When uWSGI ends a worker, the names of this module are None already.
+        # An exception from a signal handler can interrupt `__init__` anywhere. Attributes are then missing, but nothing
+        # is open. When uWSGI stops a worker, the names of this module are None already.
         try:
             if self._closed is None:
                 fork.notice()
@@ -168,14 +168,14 @@ class Watch(ABC):
             yield batch
 
     def close(self) -> None:
-        """End the watch. Its iteration stops after the events that were already received.
+        """Close the watch. Its iteration stops after the events that were already received.
 
         Any thread may call this. A second call does nothing.
         """
         self._end(ClientClosed("the watch was closed"), quietly=True)
 
     def abandon(self, error: RaftKVError) -> None:
-        """End the watch with an error, because the client is closed."""
+        """Fail the watch with an error, because the client is closed."""
         self._end(error, quietly=False)
 
     def _next_batch(self, timeout_s: float) -> WatchBatch | None:
@@ -187,7 +187,7 @@ class Watch(ABC):
         return self._batches.popleft() if self._batches else None
 
     def _read_until(self, done: Callable[[], bool], timeout_s: float) -> None:
-        """Receive from any member until `done()` is true or the time is up. Raises the error that ended the watch."""
+        """Receive from any member until `done()` is true or the time is up. Raises the error that closed the watch."""
         fork.notice()
         ends_at = self._now() + max(POLL_S_MIN, timeout_s)
         if not self._state.began:
@@ -200,7 +200,7 @@ class Watch(ABC):
             self._step(left_s)
 
     def _end(self, error: RaftKVError, *, quietly: bool) -> None:
-        """End the watch. Only the first call's error is kept. With `quietly`, the iteration ends without raising it."""
+        """Close the watch. Only the first call's error is kept. With `quietly`, the iteration does not raise it."""
         fork.notice()
         with self._lock:
             if self._closed is None:
@@ -214,7 +214,7 @@ class Watch(ABC):
         return self._reconnect_timeout_s if self._state.began else self._timeout_s
 
     def _end_if_too_late(self, error: RaftKVError) -> bool:
-        """End the watch if no member has served it for longer than its timeout. `error` is the last failure."""
+        """Fail the watch if no member has served it for longer than its timeout. `error` is the last failure."""
         if monotonic() - self._lost_at <= self._limit_s:
             return False
         text = f"no member served the watch within {self._limit_s:.3g} s: {error.message}"
@@ -227,7 +227,7 @@ class Watch(ABC):
 
     @abstractmethod
     def _release(self) -> None:
-        """The watch has ended: wake the reading thread, if any, and close the connection."""
+        """The watch is closed: wake the reading thread, if any, and close the connection."""
 
 
 class NativeWatch(Watch):

@@ -134,7 +134,7 @@ def entered(block: Any, kv: ClientOperations) -> Iterator[None]:
 class LeaseHandle:
     """A kept lease of either client, as recipes use it.
 
-    A recipe ends a lease that it has created (`is_own`), but never one that the caller has passed in. The caller's
+    A recipe releases a lease that it has created (`is_own`), but never one that the caller has passed in. The caller's
     lease may be of a class of the program, which has only `id`, `lost` and `valid_for`. `what` names the thing that is
     held on the lease, for error messages.
     """
@@ -190,7 +190,7 @@ class LeaseHandle:
         self.kv._check_loop()
 
     async def end(self, key: bytes = b"", create_revision: Revision = 0) -> int | None:
-        """End the lease if it is the recipe's own. The arguments and the result are those of KeptLease._end."""
+        """Release the lease if it is the recipe's own. The arguments and the result are those of KeptLease._end."""
         if not self.is_own:
             return None
         return await runtime_of(self.kv).result(self.kept._end(key, create_revision))

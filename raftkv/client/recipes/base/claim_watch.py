@@ -104,7 +104,7 @@ class ClaimWatch:
             self._task.cancel()
 
     def after_drop(self, clean_up: Callable[[], None]) -> None:
-        """End the watch and call `clean_up` soon, after the garbage collector has found the hold.
+        """Close the watch and call `clean_up` soon, after the garbage collector has found the hold.
 
         Neither is done in the collector itself. The collector runs in any thread and in the middle of any call, so it
         could deadlock on a lock that the interrupted call holds.
@@ -115,14 +115,14 @@ class ClaimWatch:
             self.end()
             clean_up()
 
-        with suppress(RuntimeError):  # the event loop or the interpreter has ended, and with it the lease
+        with suppress(RuntimeError):  # the event loop or the interpreter has stopped, so the lease expires
             if self._loop is None:
                 _thread.start_new_thread(call, ())  # `threading` would take locks, and wait for the start
             else:
                 self._loop.call_soon_threadsafe(call)
 
     def _start_watching(self) -> None:
-        """The lease reports its loss directly, because the watch's request may end only at its timeout."""
+        """The lease reports its loss directly, because the watch's request may return only at its timeout."""
         self._is_watching = True
         self._lease_listeners().add(self._on_lease_lost)
 

@@ -38,8 +38,9 @@ class SharedLease:
     Several tasks or threads may call `enter` at once. All get the same lease, and a second one that was granted
     meanwhile is revoked. Each forked child that uses the object has a lease of its own.
 
-    The lease ends when the program has dropped the object and all its claims, because nobody could acknowledge them any
-    more. The exception is the claims in `tokens`: their token is enough to report their result, so the lease stays.
+    The lease is released when the program has dropped the object and all its claims, because nobody could acknowledge
+    them any more. The exception is the claims in `tokens`: their token is enough to report their result, so the lease
+    stays.
     """
 
     def __init__(self, kv: ClientOperations, ttl: float, user_lease: Any) -> None:
@@ -52,7 +53,7 @@ class SharedLease:
     def __del__(self) -> None:
         try:
             lease = self._current.get(os.getpid())
-        except (AttributeError, TypeError):  # `__init__` was interrupted, or uWSGI has ended the interpreter's modules
+        except (AttributeError, TypeError):  # `__init__` was interrupted, or uWSGI has unloaded the modules
             return
         if lease is not None and lease.is_own and not self.tokens:
             lease.kept._drop()
@@ -88,7 +89,7 @@ class SharedLease:
         withdraw: Callable[[C], Awaitable[None]],
         on_failure: Callable[[], None] = lambda: None,
     ) -> C:
-        """Return the claim that `find` waits for. If the worker's own lease ends meanwhile, continue with a new one.
+        """Return the claim that `find` waits for. If the worker's own lease is lost meanwhile, continue with a new one.
 
         `find` is called again after a temporary error. Before it raises, it must withdraw whatever it may have claimed.
         `withdraw` undoes a claim that cannot be returned because the caller was interrupted. `on_failure` is called
@@ -112,12 +113,12 @@ class SharedLease:
                 claim = await through_outages(self._kv, deadline, what, partial(attempt, idle))
                 break
             except (LockLost, LeaseNotFound) as error:
-                # The keys of this call end with the lease. Earlier claims have set their `lost`.
+                # The keys of this call are deleted with the lease. Earlier claims have set their `lost`.
                 await self.end(lease)  # another thread may have a new one by now
                 on_failure()
                 if not lease.is_own:
                     raise
-                if deadline.has_passed and not is_first:  # the first lease may have ended before this call
+                if deadline.has_passed and not is_first:  # the first lease may have been lost before this call
                     await check_reachable(self._kv, partial(self._kv.lease_ttl, lease.id))
                     raise NotAcquired(f"nothing could be claimed in time: {error.message}") from error
                 is_first = False
@@ -169,9 +170,9 @@ class AsyncClaimBase:
     def lost(self) -> "asyncio.Event":
         """An event that is set when this claim or grant is lost.
 
-        That happens when its lease has ended, or may have expired because no renewal succeeded. It also happens when an
-        item is removed, when a job is cancelled or exceeds a time limit, and when the cluster ends a grant. The event
-        is not set when the holder itself ends the claim or grant.
+        That happens when its lease was revoked, or may have expired because no renewal succeeded. It also happens when
+        an item is removed, when a job is cancelled or exceeds a time limit, and when the cluster revokes a grant. The
+        event is not set when the holder itself releases the claim or grant.
         """
         return self._watch.lost
 
@@ -193,7 +194,7 @@ class AsyncClaimBase:
 
     @property
     def held(self) -> bool:
-        """Whether the holder has not ended this claim or grant yet.
+        """Whether the holder has not released this claim or grant yet.
 
         This does not ask the cluster, and stays True after a loss, which `lost` reports. It is False in a forked child.
         """
@@ -204,7 +205,7 @@ class AsyncClaimBase:
 
         Raises:
             LockLost: The claim or grant is lost, or its lease may have expired.
-            NotHeld: The holder has ended it, or the caller is a forked child of the holder.
+            NotHeld: The holder has released it, or the caller is a forked child of the holder.
         """
         self._lease.check_process()
         if not self._is_open:
@@ -221,7 +222,7 @@ class AsyncClaimBase:
 
         Returns:
             An object with the client's methods for writing. They raise FencingTokenStale, and change nothing, once the
-            claim or grant has ended.
+            claim or grant is lost or released.
 
         Raises:
             NotHeld: The caller is a forked child of the holder.
@@ -240,7 +241,7 @@ class AsyncClaimBase:
         self._watch.end()
 
     async def _give_up(self, what: str, attempt: Callable[[bool], Awaitable[None]], *, waits: bool) -> None:
-        """Close the hold, and repeat the request that ends it for as long as its lease is valid.
+        """Close the hold, and repeat the request that releases it for as long as its lease is valid.
 
         `what` and `waits` are passed to `release`. `attempt` learns whether an earlier attempt may have taken effect,
         and raises LockLost if the hold was already gone. This method raises that LockLost, or the error of the last
@@ -267,7 +268,7 @@ class AsyncClaimBase:
         except RaftKVError as error:
             is_expired = self._lease.valid_for <= 0
             self._is_release_late |= was_held and certain.valid_for <= 0  # even a single request can outlast the lease
-            # This counts as a loss only if the hold had ended by itself, and not just because the release was late.
+            # This counts as a loss only if the hold had been lost anyway, and not just because the release was late.
             if not self._is_release_late and (is_expired or isinstance(error, LockLost)):
                 self._watch.lose()
                 if is_temporary(error):

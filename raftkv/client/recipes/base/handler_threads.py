@@ -1,6 +1,6 @@
 """Finds the threads that an asyncio handler has started and that still run after it stopped waiting for them.
 
-A cancellation ends the wait for `asyncio.to_thread`, but not the thread, and asyncio keeps no link to the thread. The
+A cancellation aborts the wait for `asyncio.to_thread`, but not the thread, and asyncio keeps no link to the thread. The
 thread runs in a copy of the handler's context, which can be found in the executor's frame on the thread's stack.
 """
 

@@ -76,7 +76,7 @@ async def enter_lease(
 
     With `reuses`, the lease may come from an earlier holder and serve a later one (kept_lease.py). Its only key then
     needs a name that was never used, so that nobody still waits for it. And no write with the lease may be in flight
-    when the holder ends it.
+    when the holder releases it.
 
     `timeout` is the caller's limit for waiting on other owners. The grant gets at least the client's default timeout,
     so that a slow connection or disk does not fail an `acquire` with a short `timeout`. Raises NotHeld in a forked
@@ -127,7 +127,7 @@ async def acquire_on_lease(
         try:
             return await acquire(lease)
         except (LockLost, LeaseNotFound) as error:
-            # The first lease may be a reused one that had ended before this call. That deserves a second try, even
+            # The first lease may be a reused one that had been lost before this call. That deserves a second try, even
             # after the deadline.
             is_late = deadline.has_passed and not (is_first and isinstance(error, LeaseNotFound))
             if not lease.is_own:
@@ -141,7 +141,7 @@ async def acquire_on_lease(
 
 
 async def revoke(lease: LeaseHandle) -> None:
-    """Revoke a recipe's own lease. Only temporary errors are raised, so a lease that has already ended is no error."""
+    """Revoke a recipe's own lease. Only temporary errors are raised, so a lease that is already gone is no error."""
     try:
         await lease.kv.lease_revoke(lease.id)
     except RaftKVError as error:
@@ -205,7 +205,7 @@ class OwnerPlace:
                 # After a retry, a missing key proves no loss, because an earlier attempt may have deleted it.
                 return not await self._delete() and attempts == 1
 
-            with suppress(RaftKVError):  # at the latest, the key is deleted when its lease ends
+            with suppress(RaftKVError):  # at the latest, the key is deleted when its lease expires or is revoked
                 return bool(self.key) and await release(lease.kv, lease, what, delete, waits=waits) and self.token > 0
             return False
 
@@ -216,7 +216,7 @@ class OwnerPlace:
             if keys is None and (left_s := repeats_until - monotonic()) > 0:
                 await while_valid(lease.kv, Expiring(left_s), what, partial(revoke, lease))
             elif keys == 0 and self.token:
-                await self._delete()  # a key that was overwritten does not end with the lease
+                await self._delete()  # a key that was overwritten is not deleted with the lease
         return keys == 0
 
     async def _delete(self) -> bool:
@@ -288,8 +288,8 @@ class AsyncParticipant(PickledByArguments):
     def lost(self) -> "asyncio.Event":
         """An event that is set when the caller loses what it holds through this object.
 
-        That happens when its key is deleted or overwritten, or when its lease has ended or may have expired. A release
-        by the holder does not set the event.
+        That happens when its key is deleted or overwritten, or when its lease was revoked or may have expired. A
+        release by the holder does not set the event.
 
         Raises:
             NotHeld: The caller holds nothing through this object.
@@ -300,8 +300,8 @@ class AsyncParticipant(PickledByArguments):
     def valid_for(self) -> float:
         """Seconds from now for which the hold is certain to last, even if no renewal succeeds.
 
-        Another client can still end it earlier by deleting its key or revoking its lease. The value is 0 once the hold
-        is lost.
+        Another client can still break it earlier by deleting its key or revoking its lease. The value is 0 once the
+        hold is lost.
 
         Raises:
             NotHeld: The caller holds nothing through this object.
@@ -464,7 +464,7 @@ class AsyncFencedRecipe(AsyncParticipant):
 
     @property
     def key(self) -> bytes:
-        """The key that represents this hold in the cluster. Deleting the key ends the hold.
+        """The key that represents this hold in the cluster. Deleting the key releases the hold.
 
         Raises:
             NotHeld: The caller holds nothing through this object.
@@ -489,17 +489,17 @@ class AsyncFencedRecipe(AsyncParticipant):
         return cast("AsyncGuarded", client.guarded(place.key, place.token))
 
     async def break_hold(self, token: Revision) -> bool:
-        """End the hold that has this fencing token, whichever client has it.
+        """Release the hold that has this fencing token, whichever client has it.
 
         The holder's `lost` is set, its guarded writes are refused, and the next waiter proceeds at once. A later hold
-        has another token, so a call that comes too late ends nothing else. If the token is that of a waiter for a lock
-        or an election, the waiter joins the queue again at the back.
+        has another token, so a call that comes too late releases nothing else. If the token is that of a waiter for a
+        lock or an election, the waiter joins the queue again at the back.
 
         Args:
             token: The fencing token of the hold.
 
         Returns:
-            True if the hold was ended, and False if no hold has this token.
+            True if the hold was released, and False if no hold has this token.
 
         Raises:
             RaftKVError: The cluster is unavailable, or has refused the call.

@@ -147,7 +147,7 @@ def is_overwritten(kv: KeyValue, prefix: bytes) -> bool:
 
 
 async def delete_overwritten(kv: ClientOperations, entry: KeyValue) -> bool:
-    """Delete an overwritten entry, which ends its owner's guard. False if it has changed since it was read."""
+    """Delete an overwritten entry, which invalidates its owner's guard. False if it has changed since it was read."""
     return (await kv.txn().if_(ModRevision(entry.key) == entry.mod_revision).then(Delete(entry.key)).commit()).succeeded
 
 

@@ -46,7 +46,7 @@ class Valid(Protocol):
 
 
 class Expiring:
-    """A `Valid` that ends after a fixed number of seconds, like a lease that is no longer renewed."""
+    """A `Valid` that expires after a fixed number of seconds, like a lease that is no longer renewed."""
 
     def __init__(self, seconds: float) -> None:
         self._deadline = Deadline(seconds)
@@ -111,7 +111,7 @@ async def pause_or_raise(kv: ClientOperations, deadline: Deadline, what: str, er
 
 
 async def while_valid(kv: ClientOperations, held: Valid, what: str, attempt: Callable[[], Awaitable[T]]) -> T:
-    """Call `attempt` and return its result. Retry after temporary errors, and raise the last one when `held` ends.
+    """Call `attempt` and return its result. Retry after temporary errors, and raise the last one when `held` expires.
 
     `attempt` must be safe to repeat even if its last write took effect. `what` describes the action for the log.
     """
@@ -141,7 +141,7 @@ async def release(
             repeat_in_background(kv, held, what, attempt)
         raise
     except GeneratorExit:
-        raise  # the event loop has ended
+        raise  # the event loop is closed
     except BaseException:
         repeat_in_background(kv, held, what, attempt)
         raise
@@ -150,10 +150,10 @@ async def release(
 def repeat_in_background(
     kv: ClientOperations, held: Valid, what: str, attempt: Callable[[], Awaitable[object]]
 ) -> None:
-    """Run `while_valid` in a task or thread, which ends with the client at the latest."""
+    """Run `while_valid` in a task or thread, which stops with the client at the latest."""
 
     async def repeat() -> None:
-        with suppress(RaftKVError):  # if all attempts fail, the end of the lease frees what is held
+        with suppress(RaftKVError):  # if all attempts fail, the expiry of the lease frees what is held
             await while_valid(kv, held, what, attempt)
 
     if held.valid_for > 0:

@@ -60,7 +60,7 @@ class _InContext:
 
 
 class _ContextMark:
-    """The value of `_mark`. Only its context refers to it, so it ends with the call that a pool runs in the context."""
+    """The value of `_mark`. Only its context refers to it, so it is freed with the call that a pool runs there."""
 
     def __init__(self, thread: Thread) -> None:
         self.thread = thread
@@ -306,8 +306,8 @@ class PlacesByOwner(Generic[P]):
     def exit_block(self) -> tuple[object, P] | None:
         """Record the end of a `with` block. Returns the owner and its place, or None if the block has released it.
 
-        Web frameworks and test fixtures can end a block in another thread or task than the one that began it. The frame
-        of the `with` statement then identifies the block. A program that calls the two methods itself has no such
+        Web frameworks and test fixtures can leave a block in another thread or task than the one that began it. The
+        frame of the `with` statement then identifies the block. A program that calls the two methods itself has no such
         statement, so its block is attributed to an owner that has lost its place, or else to the first owner.
         """
         owner = self.caller_id()

@@ -1,4 +1,4 @@
-"""Helpers for the reports of workers: they turn any value into text, and classify the exception that ended the work."""
+"""Helpers for workers' reports: they turn any value into text, and classify the exception that aborted the work."""
 
 import json
 from typing import Final
@@ -75,7 +75,7 @@ def warn(text: str, *values: object) -> None:
 
 
 def failure(error: BaseException) -> str:
-    """The error text to record for an attempt that has ended with this exception."""
+    """The error text to record for an attempt that has failed with this exception."""
     if isinstance(error, SystemExit):
         return f"exit code {error.code}" if isinstance(error.code, int) else as_text(error.code)
     return as_text(error)

@@ -1,8 +1,8 @@
 """How recipes wait: durations and deadlines, requests that wait, and outages of the cluster.
 
 A wait is one request, which the cluster answers when the condition is true; there is no polling. The request is sent
-again when no member could serve it. It also ends and is sent again before the waiter's lease could expire, so that a
-waiter learns in time that it has lost its place in a queue.
+again when no member could serve it. It also times out and is sent again before the waiter's lease could expire, so that
+a waiter learns in time that it has lost its place in a queue.
 """
 
 from functools import partial, wraps
@@ -162,9 +162,9 @@ async def repeat_wait(wait: Callable[[float], Awaitable[T]], deadline: Deadline,
         except RaftKVError as error:
             if not error.retryable:
                 raise
-            # DeadlineExceeded is also how a wait ends whose condition does not hold yet.
+            # DeadlineExceeded is also the result of a wait whose condition does not hold yet.
             if deadline.log is not None and not isinstance(error, DeadlineExceeded) and not deadline.has_passed:
                 deadline.log.on_failure(error)
     if lease is not None and not lease.is_own and lease.lost.is_set():
-        lease.check()  # the caller has to learn that its lease has ended, not only that the time is over
+        lease.check()  # the caller has to learn that its lease is lost, not only that the time is over
     return None
