@@ -19,6 +19,7 @@ OTHERS = "project/"
 LINK = re.compile(r"(?<=\]\()(?!\w+:)[^)#\s]+")
 """The path of a relative link, without its anchor."""
 LANGUAGES = {".py": "python", ".yaml": "yaml", ".json": "json", ".service": "ini"}
+for_site = runpy.run_path(str(PROJECT / "tools" / "generate_api_pages.py"))["for_site"]
 
 
 def page_name(path: Path) -> str:
@@ -40,7 +41,7 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
     unread = sorted(DOCS.rglob("*.md"))
     while unread:
         page = unread.pop()
-        for link in LINK.findall(page.read_text()):
+        for link in LINK.findall(for_site(page.read_text())):
             target = (page.parent / link).resolve()
             if target.is_file() and files.get_file_from_path(page_name(target)) is None:
                 files.append(File.generated(config, page_name(target), content=as_page(target)))
@@ -58,7 +59,7 @@ def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, files: Fil
     def in_site(link: re.Match[str]) -> str:
         return os.path.relpath(page_name((source.parent / link[0]).resolve()), Path(name).parent)
 
-    markdown = LINK.sub(in_site, markdown)
+    markdown = LINK.sub(in_site, for_site(markdown))
     if name == "reference/cli.md":
         markdown = runpy.run_path(str(PROJECT / "tools" / "generate_reference.py"))["with_help"](markdown)
     return markdown

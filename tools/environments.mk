@@ -59,6 +59,7 @@ blocking-client: $(DEV) ## the blocking client, from the asyncio client
 
 reference: $(DEV) ## the synopses, settings and errors in docs/reference/, from their declarations
 	$(BIN)/python tools/generate_reference.py
+	$(BIN)/python tools/generate_api_pages.py
 
 etcd-stubs: $(DEV) ## etcd's messages, from the .proto files
 	$(BIN)/python tools/generate_etcd_stubs.py

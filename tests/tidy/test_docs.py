@@ -29,6 +29,13 @@ def test_the_generated_parts_are_current(project: Path) -> None:
         assert text == generate(text), "run `make generate`"
 
 
+@pytest.mark.slow
+def test_the_api_pages_are_current(project: Path) -> None:
+    generate = runpy.run_path(str(project / "tools" / "generate_api_pages.py"))["with_indexes"]
+    for page in (project / "docs/reference/api").glob("*.md"):
+        assert page.read_text() == generate(page.read_text()), "run `make generate`"
+
+
 def test_every_option_is_documented(project: Path) -> None:
     for name, section in verb_sections(project).items():
         verb = load_verb(name)
@@ -71,7 +78,7 @@ def test_each_page_has_one_top_heading_and_is_in_the_contents(project: Path) -> 
 
 def test_the_reference_has_every_public_class_and_function(project: Path) -> None:
     pages = "".join(page.read_text() for page in (project / "docs/reference/api").glob("*.md"))
-    listed = {name.rpartition(".")[2] for name in re.findall(r"^::: (\S+)$", pages, re.MULTILINE)}
+    listed = {name.rpartition(".")[2] for name in re.findall(r"^## `(\S+)`$", pages, re.MULTILINE)}
     assert {name.removeprefix("Async") for name in public_objects()} - listed == {"connect"}  # as Client
 
 
