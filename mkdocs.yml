@@ -73,7 +73,7 @@ nav:
       - reference/errors.md
       - reference/console-routes.md
       - reference/etcd-compat.md
-      - Exact rules:
+      - Behaviour and limits:
           - reference/client.md
           - reference/jobs.md
           - reference/sharing.md

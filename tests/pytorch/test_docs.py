@@ -1,4 +1,4 @@
-"""The commands and scripts of docs/quick-start.md and the pages on PyTorch, each run as it stands there."""
+"""The commands and scripts of the README, the quick start and the pages on PyTorch, each run as it stands there."""
 
 import re
 import sys
@@ -27,10 +27,10 @@ COPIES = {"An elastic job": 3, "Spot machines and Kubernetes": 2, "On an etcd cl
 QUICK = {"A lock", "A worker and a sweep", "Training with torchrun"}
 
 
-def blocks(language):
+def blocks(language, pages=PAGES):
     """(heading, text) of each block in that language."""
     heading = ""
-    text = "\n".join(page.read_text() for page in PAGES)
+    text = "\n".join(page.read_text() for page in pages)
     for part in re.split(r"^(##? [^\n]*|```\w+\n.*?^```)$", text, flags=re.MULTILINE | re.DOTALL):
         if part.startswith(("# ", "## ")):
             heading = part.partition(" ")[2]
@@ -41,6 +41,9 @@ def blocks(language):
 def commands():
     for heading, text in blocks("sh"):
         yield pytest.param(heading, text, id=heading, marks=() if heading in QUICK else pytest.mark.long)
+    readme = dict(blocks("sh", [DOCS.parent / "README.md"]))
+    for heading in ("A job", "A rendezvous for torchrun"):
+        yield pytest.param(heading, readme[heading], id=f"README: {heading}")
 
 
 @pytest.fixture
@@ -89,6 +92,7 @@ def test_a_command(name, text, start, folder, environment, shared_cluster, ports
         said = "".join(finish(shell, 400) for shell in shells)
     assert "train.py" not in text or "epoch 1 with" in said
     assert "sweep.txt" not in text or said.count("training with rate 0.") == 3
+    assert set(re.findall(r"# prints (.*)", text)) <= set(said.splitlines())
 
 
 SLOW_SAVE = """import time, torch

@@ -17,7 +17,7 @@ PAGES = ["README.md", "docs/quick-start.md"]
 async def test_the_snippet(healthy, monkeypatch, page):
     monkeypatch.setenv("RAFTKV_ENDPOINTS", healthy.endpoints)
     (code,) = snippets(page)
-    await run(code.replace("127.0.0.1:2379,127.0.0.1:2381,127.0.0.1:2383", healthy.endpoints), {})
+    await run(code, {})
 
 
 @pytest.mark.parametrize("page", PAGES)
