@@ -1,8 +1,9 @@
 """A program of Celery that leaves keys of every kind in a cluster, and finishes that work later, in another version.
 
-    python celery_program.py fill|finish URL
+    python celery_program.py fill|finish|fill-beat|finish-beat URL
 
-`finish` prints the results as JSON. Like write_data.py, this file uses only what a release promises to keep.
+`finish` and `finish-beat` print the results as JSON. The two actions for beat need version 0.6. Like write_data.py,
+this file uses only what a release promises to keep.
 """
 
 import json
@@ -41,9 +42,9 @@ def worker(*queues):
     return start_worker(app, queues=queues, perform_ping_check=False, shutdown_timeout=WAIT_S)
 
 
-def send_report():
+def send_report(sender=app, name="report"):
     """Runs beat until it has sent its task once. Returns how often that was sent, by any beat."""
-    scheduler = Scheduler(app)
+    scheduler = Scheduler(sender)
     sent = []
     scheduler.apply_entry = lambda entry, producer=None: sent.append(scheduler.apply_async(entry, advance=False))
     ends_s = time.monotonic() + WAIT_S
@@ -52,7 +53,7 @@ def send_report():
         scheduler.tick()
         time.sleep(0.01)
     scheduler.close()
-    return scheduler.schedule["report"].total_run_count
+    return scheduler.schedule[name].total_run_count
 
 
 def fill():
@@ -79,6 +80,30 @@ def finish():
     print(json.dumps({"results": results, "order": order, "reports": reports}))
 
 
+def beat_app(name, zone="Europe/Berlin"):
+    """Another application, with one entry of the same name."""
+    other = Celery(name, broker=app.conf.broker_url, backend=app.conf.result_backend, set_as_current=False)
+    other.conf.update(timezone=zone, beat_schedule={name: app.conf.beat_schedule["report"]})
+    return other
+
+
+def fill_beat():
+    """Three entries have run once. One of them was then removed from its schedule."""
+    for name in ("kept", "removed", "moved"):
+        send_report(beat_app(name), name)
+    emptied = beat_app("removed")
+    emptied.conf.beat_schedule = {}
+    scheduler = Scheduler(emptied)
+    scheduler.tick()
+    scheduler.close()
+
+
+def finish_beat():
+    """An entry that returns, or whose time zone has changed, counts its runs anew."""
+    apps = beat_app("kept"), beat_app("removed"), beat_app("moved", "Asia/Tokyo")
+    print(json.dumps({one.main: send_report(one, one.main) for one in apps}))
+
+
 if __name__ == "__main__":
     app.conf.broker_url = app.conf.result_backend = sys.argv[2]
-    {"fill": fill, "finish": finish}[sys.argv[1]]()
+    {"fill": fill, "finish": finish, "fill-beat": fill_beat, "finish-beat": finish_beat}[sys.argv[1]]()

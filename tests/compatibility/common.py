@@ -41,6 +41,10 @@ FLEET, NIGHTLY = "fleet", "teams/nightly"
 """The job queues with what version 0.3 has added."""
 LAB, CALENDAR = "lab/jobs", "calendar"
 """The job queues with what version 0.4 has added."""
+VISION, SUSPECTS = "vision/jobs", "suspects"
+"""The job queues with what version 0.6 has added."""
+EXPIRING = "expiring/"
+"""The prefix of the keys that were written with `ttl=`."""
 
 
 def text(data: bytes) -> str:

@@ -1,9 +1,10 @@
-"""Requests that the library does not send: those of etcd's JSON gateway, and the writes of a session, repeated."""
+"""Requests that the library does not send: those of etcd's gateway and the console, and a session's repeated writes."""
 
 import base64
 import http.client
 import json
 import socket
+from contextlib import closing
 from typing import Any, Mapping, Sequence
 
 import msgpack
@@ -60,6 +61,33 @@ def snapshot_of(endpoint: str, token: str) -> bytes:
 
 def b64(data: str) -> str:
     return base64.b64encode(data.encode()).decode()
+
+
+# The console.
+
+
+class Browser:
+    """A user of one member's console, who keeps its cookie."""
+
+    def __init__(self, endpoint: str, cookie: str = "") -> None:
+        self._endpoint = endpoint
+        self.cookie = cookie
+
+    def session(self) -> Any:
+        return self._request("GET", "session", None, {})
+
+    def post(self, route: str, body: Mapping[str, Any]) -> Any:
+        headers = {"X-Raftkv-Change": self.session()["change_token"], "Content-Type": "application/json"}
+        return self._request("POST", route, json.dumps(body), headers)
+
+    def _request(self, method: str, route: str, body: str | None, headers: Mapping[str, str]) -> Any:
+        with closing(http.client.HTTPConnection(self._endpoint, timeout=20)) as connection:
+            connection.request(method, f"/api/v1/{route}", body, {**headers, "Cookie": self.cookie})
+            response = connection.getresponse()
+            data = response.read()
+        assert response.status == 200, (route, response.status, data)
+        self.cookie = response.getheader("Set-Cookie", self.cookie).partition(";")[0]
+        return json.loads(data)
 
 
 # The client protocol, for a session whose writes are sent twice.

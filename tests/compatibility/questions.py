@@ -10,7 +10,7 @@ from typing import Any, Callable, Iterable, Mapping, Sequence
 import raftkv
 from raftkv import Put, RaftKVError, missing
 
-from .common import CALENDAR, FLEET, LAB, NIGHTLY, USERS, outcome, run, text
+from .common import CALENDAR, EXPIRING, FLEET, LAB, NIGHTLY, SUSPECTS, USERS, VISION, outcome, run, text
 from .protocols import content_hash
 
 
@@ -225,11 +225,37 @@ def sweeps(kv: raftkv.Client) -> Any:
     }
 
 
+def expiring(kv: raftkv.Client) -> Any:
+    """The keys that were written with a TTL, each with its own lease."""
+    return [[text(one.key), one.lease, kv.lease_ttl(one.lease).ttl] for one in kv.get_prefix(EXPIRING)]
+
+
+def teams(kv: raftkv.Client) -> Any:
+    """A job whose history has the tenant that the pool has chosen, and its usage by team and by owner."""
+    work = kv.jobs(VISION)
+    by_owner = work.usage(by="owner")
+    return {
+        "jobs": [fields(job, ("id", "state", "owner", "submitter", "tenant", "history")) for job in work.list()],
+        "by team": usage(work),
+        "by owner": [[one.day.isoformat(), one.tenant, one.resource, round(one.seconds, 6)] for one in by_owner],
+    }
+
+
+def suspects(kv: raftkv.Client) -> Any:
+    """A machine with one counted failure, and the jobs that have failed there."""
+    work = kv.jobs(SUSPECTS)
+    return {
+        "jobs": [fields(job, ("id", "state", "attempt", "failed_on")) for job in work.list()],
+        "workers": [[one.name, one.jobs, one.failures, one.is_set_aside] for one in work.workers()],
+    }
+
+
 QUESTIONS_OF_0_1 = (keys, compaction, past, events, leases, queue, jobs, pool, recipes, access, members)
 QUESTIONS_OF_0_3 = (fleet, machines, letters)
 QUESTIONS_OF_0_4 = (limits, tenants, sweeps)
+QUESTIONS_OF_0_6 = (expiring, teams, suspects)
 QUESTIONS: Mapping[str, Callable[[raftkv.Client], Any]] = {
-    each.__name__: each for each in (*QUESTIONS_OF_0_1, *QUESTIONS_OF_0_3, *QUESTIONS_OF_0_4)
+    each.__name__: each for each in (*QUESTIONS_OF_0_1, *QUESTIONS_OF_0_3, *QUESTIONS_OF_0_4, *QUESTIONS_OF_0_6)
 }
 
 
@@ -243,9 +269,14 @@ def has_0_4(release: str) -> bool:
     return [int(number) for number in release.split(".")[:2]] >= [0, 4]
 
 
+def has_0_6(release: str) -> bool:
+    """Whether a release has keys with a TTL, usage by owner, and suspect machines."""
+    return [int(number) for number in release.split(".")[:2]] >= [0, 6]
+
+
 def questions_of(release: str) -> list[str]:
     known = QUESTIONS_OF_0_1 + QUESTIONS_OF_0_3 * has_0_3(release) + QUESTIONS_OF_0_4 * has_0_4(release)
-    return [each.__name__ for each in known]
+    return [each.__name__ for each in known + QUESTIONS_OF_0_6 * has_0_6(release)]
 
 
 def logins(endpoints: str) -> dict[str, Any]:

@@ -7,7 +7,7 @@ internal module, so the source can be reorganised.
 
 To record release X.Y, at its commit:
 
-    python tests/compatibility/record_surface.py tests/compatibility/surface-0.4.json >
+    python tests/compatibility/record_surface.py tests/compatibility/surface-0.6.json >
     tests/compatibility/surface-X.Y.json
 
 The argument is the newest earlier recording. Its keys are what is tried: command lines, calls, HTTP paths, gRPC
@@ -631,7 +631,7 @@ OWN_VARIABLE = "RAFTKV_HELD_MARK"
 
 FOR_PEOPLE = (
     "health|version|job (show|list)|pool (why|queue)|member list|role get|lock|semaphore|queue list|snapshot|recover"
-    "|job workers|pool (explain|machines)|queue failed|rendezvous|completion|endpoint"
+    "|job workers|pool (explain|machines)|queue failed|rendezvous|completion|endpoint|usage"
 )
 """What these print without `-o json` is a table or a sentence, and may change."""
 
@@ -835,7 +835,8 @@ class CommandLine:
 
 def toml(name, default):
     """A value that the setting accepts."""
-    value = default or {"name": "n1", "initial_cluster": "n1=a:1", "join_user": "u:p"}.get(name, "a:1")
+    examples = {"name": "n1", "initial_cluster": "n1=a:1", "join_user": "u:p", "cors": "http://a:1"}
+    value = default or examples.get(name, "a:1")
     return value if value.isdecimal() or value in ("true", "false") else json.dumps(value)
 
 
@@ -932,16 +933,28 @@ def requests(like):
                 with contextlib.suppress(raftkv.RaftKVError):
                     eval(f"kv.{call}", {"kv": kv, "raftkv": raftkv, "address": member.address})
                 found.setdefault("connecting", member.requests[:2])
-                found[call] = json.loads(json.dumps(member.requests[-1], default=bytes.decode))
+                found[call] = json.loads(json.dumps(member.requests[-1], default=bytes.decode), parse_int=fixed_part)
     return found
+
+
+def fixed_part(digits):
+    """A number of a request. The lease of a put with a TTL has an id that is random except for its tag."""
+    number = int(digits)
+    return "the id of a key lease" if number >> 48 == 0x77E1 else number
 
 
 # What a member serves.
 
 START_S_MAX = 90  # only for one that hangs: it needs a second of CPU time, and one that cannot start ends by itself
 ROOT = ("root", "root's secret")  # as write_data.py adds it
+LOGIN = {"Authorization": "Basic " + base64.b64encode(":".join(ROOT).encode()).decode()}
 # On 127.0.0.1, the connection of any program may take a port before the member listens. macOS has only that address.
 HOST = "127.0.0.9" if sys.platform == "linux" else "127.0.0.1"
+
+
+def raftkv_command(*words):
+    module, _, entry = PACKAGING["scripts"]["raftkv"].partition(":")
+    return [sys.executable, "-c", f"import sys; from {module} import {entry}; sys.exit({entry}())", *words]
 
 
 @contextlib.contextmanager
@@ -951,12 +964,10 @@ def running_member():
     client, peer = (f"{HOST}:{each.getsockname()[1]}" for each in bound)
     for each in bound:
         each.close()
-    module, _, entry = PACKAGING["scripts"]["raftkv"].partition(":")
-    code = f"import sys; from {module} import {entry}; sys.exit({entry}())"
     with tempfile.TemporaryDirectory() as directory, tempfile.TemporaryFile() as log:
         options = ["--name", "n1", "--data-dir", f"{directory}/n1", "--listen", client, "--listen-peer", peer]
         options += ["--allow-insecure-peers"]  # so that users can be enabled
-        command = [sys.executable, "-c", code, "serve", *options, "--initial-cluster", f"n1={peer}"]
+        command = raftkv_command("serve", *options, "--initial-cluster", f"n1={peer}")
         member = subprocess.Popen(command, cwd=directory, stdout=log, stderr=log)
         try:
             ends_at = time.monotonic() + START_S_MAX
@@ -1007,12 +1018,11 @@ def document(address, path):
         items = (document(address, path[: named.start()] + "?limit=1000") or {}).get("items", ())
         ids = [item["id"] for item in items if named[1] in item.values()]
         path = path.replace(named[0], f"/{ids[0] if ids else 'missing'}", 1)
-    login = {"Authorization": "Basic " + base64.b64encode(":".join(ROOT).encode()).decode()}
     ends_at = time.monotonic() + START_S_MAX
-    status, body = answer_of(address, "GET", path, login)
+    status, body = answer_of(address, "GET", path, LOGIN)
     while status == 200 and is_counting(body) and time.monotonic() < ends_at:
         time.sleep(0.05)
-        status, body = answer_of(address, "GET", path, login)
+        status, body = answer_of(address, "GET", path, LOGIN)
     return json.loads(body) if status == 200 else None
 
 
@@ -1024,15 +1034,55 @@ def is_counting(body):
 
 def documents(address, paths):
     """The fields of the JSON at each path, but not those of problems: whether a member has some depends
-    on the machine.
+    on the machine. So do the resources in a report of usage, where an attempt of under a millisecond is missing.
     """
+    varying = re.compile(r"problems\[\]\.|\[\]\.seconds\.")
     found = {path: fields_of(document(address, path)) for path in paths}
-    fields = {path: sorted({name for name in names if "problems[]." not in name}) for path, names in found.items()}
+    fields = {path: sorted({name for name in names if not varying.search(name)}) for path, names in found.items()}
     return {path: {"json": " ".join(names)} for path, names in fields.items() if names}
+
+
+def key_answer(address, request):
+    """The answer of /kv/KEY to `METHOD PATH` or `METHOD PATH HEADER:VALUE`, and what becomes of the key `k`.
+
+    Before each request, that key has the value `old`. REVISION stands for its revision. A PUT sends `new`.
+    """
+    raftkv = importlib.import_module("raftkv")
+    with (
+        raftkv.Client(address, user=ROOT[0], password=ROOT[1], timeout=START_S_MAX) as kv,
+        contextlib.closing(http.client.HTTPConnection(address, timeout=START_S_MAX)) as connection,
+    ):
+        method, path, *headers = request.replace("REVISION", str(kv.put("k", "old").revision)).split()
+        headers = LOGIN | dict(header.split(":") for header in headers)
+        connection.request(method, path, "new" if method == "PUT" else None, headers)
+        response = connection.getresponse()
+        body, pair = response.read().decode(), kv.get_kv("k")
+        found = {"status": response.status, **state_of(kv, pair)}
+    if pair and (etag := response.getheader("ETag")):
+        found["etag"] = etag.replace(str(pair.mod_revision), "REVISION")
+    if response.status < 400:
+        return found | {"body": body}
+    error = json.loads(body)
+    return found | {"code": error["code"], "json": " ".join(sorted(error))}
+
+
+def key_command(address, line):
+    """Like `key_answer`, for a command line that needs more than the stand-in for a client."""
+    raftkv = importlib.import_module("raftkv")
+    with raftkv.Client(address, user=ROOT[0], password=ROOT[1], timeout=START_S_MAX) as kv:
+        words = line.replace("REVISION", str(kv.put("k", "old").revision)).split()
+        words += ["--endpoints", address, "--user", ROOT[0], "--password", ROOT[1], "--timeout", str(START_S_MAX)]
+        done = subprocess.run(raftkv_command(*words), capture_output=True, text=True)
+        return {"exit": done.returncode, "prints": done.stdout, **state_of(kv, kv.get_kv("k"))}
+
+
+def state_of(kv, pair):
+    return {"leaves": pair and pair.value.decode(), "ttl": kv.lease_ttl(pair.lease).ttl if pair and pair.lease else 0}
 
 
 SHARED_KEYS = re.compile(
     r"(train|fleet|teams|merges|letters|celery|lab/jobs)/(?!idle/|lookout|tended|raftkv\.usage/day/)"
+    r"|vision/jobs/(j|raftkv\.usage/new)/|suspects/(f|counted)/"
 )
 """Those of the queues that write_data.py fills. Whether the four others are written depends on timing or on chance."""
 
@@ -1090,6 +1140,8 @@ def served(like):
             "metrics": " ".join(sorted(metrics)),
             "documents": documents(address, like.get("documents", ())),
             "keys": written_keys(address),
+            "key_route": {request: key_answer(address, request) for request in like.get("key_route", ())},
+            "key_commands": {line: key_command(address, line) for line in like.get("key_commands", ())},
         }
 
 

@@ -17,13 +17,24 @@ from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment, run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
 
-from . import common, contents, contents_0_4, protocols, questions
+from . import common, contents, contents_0_4, contents_0_6, protocols, questions
 from .conftest import ALONE, FORMATS, Opened, unpack
 from .states import wait_equal
 
 pytestmark = pytest.mark.integration
 
 ROOT = ("root", common.USERS["root"])
+QUICK_FORMATS = ("format-1", "format-1-v0.3", "format-3-v0.4", "format-3-v0.5")
+"""Each folder costs `make test` the start of a cluster. A later one belongs here only if its store format is new."""
+
+partly_quick = pytest.mark.parametrize(
+    "data",
+    [
+        pytest.param(path, id=path.name, marks=pytest.mark.quick if path.name in QUICK_FORMATS else ())
+        for path in FORMATS
+    ],
+    indirect=True,
+)
 
 
 @pytest.fixture
@@ -45,7 +56,7 @@ def as_json(value: Any) -> Any:
 
 
 # These tests share one cluster, in the order of this file. The lease and the session of the first two run out after
-# about 100 s. Only the last three tests change data.
+# about 100 s. Only the last four tests change data.
 
 
 def test_a_lease_keeps_its_remaining_time(opened: Opened, root: raftkv.Client) -> None:
@@ -64,7 +75,7 @@ def test_a_repeated_write_gets_its_first_answer(opened: Opened) -> None:
         assert found == expected[f"{name} answers"]
 
 
-@pytest.mark.quick
+@partly_quick
 def test_all_answers_are_those_of_the_release(opened: Opened, root: raftkv.Client) -> None:
     found = answers(root, opened.expected)
     assert found == {name: opened.expected[name] for name in found}
@@ -74,7 +85,7 @@ def test_users_have_their_passwords_and_permissions(opened: Opened) -> None:
     assert questions.logins(opened.cluster.endpoints) == opened.expected["logins"]
 
 
-@pytest.mark.quick
+@partly_quick
 def test_every_member_opens_its_own_data(opened: Opened) -> None:
     """One member replays its whole log, one reads its store, one has a received snapshot. All reach one state, without
     a new snapshot from another member.
@@ -88,6 +99,15 @@ def test_every_member_opens_its_own_data(opened: Opened) -> None:
         metrics = node.http_get("/metrics")[1]
         assert re.search(r"^raftkv_snapshots_installed_total 0", metrics, re.MULTILINE), node.name
         assert node.status()["damage_found"] == [], node.name
+
+
+def test_replaying_the_log_does_not_undo_a_logout(opened: Opened) -> None:
+    """n1 applies both logins again, so only the stored logout makes it refuse one of the cookies."""
+    if "cookies" not in opened.expected:
+        pytest.skip("versions up to 0.5.0 stored no logout")
+    endpoint, cookies = opened.cluster.nodes[0].client_endpoint, opened.expected["cookies"]
+    users = {name: protocols.Browser(endpoint, cookie).session()["user"] for name, cookie in cookies.items()}
+    assert users == {"logged in": "ann", "logged out": None}
 
 
 def test_holders_finish_and_waiters_continue(opened: Opened, root: raftkv.Client) -> None:
@@ -122,6 +142,14 @@ def test_limits_quotas_and_sweeps_hold(opened: Opened) -> None:
     if "sweeps" not in opened.expected:
         pytest.skip("versions up to 0.3.0 had neither store format 2 nor sweeps")
     contents_0_4.finish_0_4(opened.cluster.endpoints)
+    wait_equal(opened.cluster)
+
+
+def test_ttls_team_usage_suspect_machines_and_the_records_of_beat_hold(opened: Opened, root: raftkv.Client) -> None:
+    if "expiring" not in opened.expected:
+        pytest.skip("versions up to 0.5.0 had none of these")
+    contents_0_6.finish_suspect(root)
+    contents_0_6.finish_0_6(opened.cluster.endpoints)
     wait_equal(opened.cluster)
 
 
@@ -202,6 +230,22 @@ def test_a_restore_that_replaces_restored_data_exceeds_its_revision(folder: Path
     place = ("--data-dir", str(tmp_path / "n1"), "--name", "n1", "--cluster-name", "new", "--replace", "-o", "json")
     revision = json.loads(snapshot("restore", str(tmp_path / "backup.rkv"), *place))["revision"]
     assert revision > json.loads((folder / "backup.json").read_text())["keys"]["revision"]
+
+
+@pytest.mark.parametrize(
+    "folder", [path for path in FORMATS if (path / "successor.tar.xz").exists()], ids=lambda p: p.name
+)
+def test_a_restored_member_recognizes_the_backups_of_its_predecessor(folder: Path, tmp_path: Path) -> None:
+    """`--keep` spares the last of them. It would spare all backups of another cluster."""
+    unpack(folder / "backup.tar.xz", tmp_path)
+    backups = [tmp_path / f"raftkv-2020-01-0{day}T000000Z.rkv" for day in (1, 2)]
+    for path in backups:
+        path.write_bytes((tmp_path / "backup.rkv").read_bytes())
+    with Cluster(ClusterOptions(size=1, cluster_name=common.CLUSTER_NAME, environment=ALONE)) as cluster:
+        unpack(folder / "successor.tar.xz", cluster.directory)
+        login = ("--endpoints", cluster.start().endpoints, "--user", ROOT[0], "--password", ROOT[1])
+        snapshot("save", str(tmp_path), "--keep", "1d", *login)
+    assert [path.exists() for path in backups] == [False, True]
 
 
 def snapshot(*words: str) -> str:

@@ -1,11 +1,11 @@
 """Writes the data of one release for the tests: data directories, backups, and what that release answers about them.
 
-    .venv/bin/python tests/compatibility/write_data.py tests/compatibility/format-3-v0.5
+    .venv/bin/python tests/compatibility/write_data.py tests/compatibility/format-3-v0.6
 
 This takes three minutes and writes cluster, repaired, imported, dev and backup, each as .tar.xz with the data and as
 .json with the answers. The member `restored` has the answers of its backup. A folder is named after the newest store
 format in it. format-1 was written by commit 25f5eab, which repaired no logs, format-1-v0.3 by commit 4482de43,
-format-3-v0.4 by commit 0017c931d, and format-3-v0.5 by release 0.5.0.
+format-3-v0.4 by commit 0017c931d, format-3-v0.5 by release 0.5.0, and format-3-v0.6 by release 0.6.0.
 
 To add the data of a later release, put what it newly stores into a file like contents_0_4.py, and add to QUESTIONS in
 questions.py. Check that release out elsewhere, run `make setup` there, and run this file with the interpreter of that
@@ -24,6 +24,8 @@ Two members of `repaired` have found damage in their logs:
     n2  has caught up after its repair, and was stopped before the last write
     n3  has lost the last write, and has not caught up: it must not vote for n2. Version 0.3.0 has cut its log, and
         later versions keep the damaged file until the other members hold an election
+
+`successor` was restored from the backup under the name of the old cluster, and was never started.
 
 The one member of `imported` was restored from a file of etcd, so its store has format 3. It also has the data that
 changes by itself, and so cannot be in `cluster`, whose keys and revisions are all compared.
@@ -77,6 +79,7 @@ from tests.compatibility.contents import (
     use_recipes,
 )
 from tests.compatibility.contents_0_4 import finish_0_4, use_0_4, use_imported
+from tests.compatibility.contents_0_6 import console_cookies, finish_0_6, use_0_6
 from tests.compatibility.etcd_file import etcd_snapshot
 from tests.compatibility.protocols import http_status, root_token, snapshot_of, write_in_session
 from tests.compatibility.questions import (
@@ -86,6 +89,7 @@ from tests.compatibility.questions import (
     ask_imported,
     has_0_3,
     has_0_4,
+    has_0_6,
     keys,
     questions_of,
 )
@@ -199,6 +203,8 @@ def write_cluster(target: Path, directory: Path, members: Members) -> None:
     expected["held"] = use_recipes(root, kept_lease(root))
     use_0_3(root, ",".join(everybody))
     use_0_4(root, ",".join(everybody))
+    use_0_6(root, ",".join(everybody))
+    expected["cookies"] = console_cookies(second)
     wait_until(lambda: time.monotonic() > granted_s + FADING_SECONDS / 2 + 2, "half of the lease", FADING_SECONDS)
     session = os.urandom(16)
     login = ("root", USERS["root"])
@@ -292,7 +298,7 @@ def overwrite(files: Iterable[Path], value: bytes) -> None:
 
 
 def write_backups(target: Path, directory: Path, endpoint: str) -> None:
-    """A backup from `raftkv snapshot save`, one as `etcdctl snapshot save` makes it, and a member restored from it."""
+    """A backup from `raftkv snapshot save`, one as `etcdctl snapshot save` makes it, and members restored from it."""
     folder = directory / "backup"
     folder.mkdir()
     login = ("--endpoints", endpoint, "--user", "root", "--password", USERS["root"])
@@ -310,6 +316,10 @@ def write_backups(target: Path, directory: Path, endpoint: str) -> None:
         expected |= ask(found, [name for name in QUESTIONS if name not in NOT_RESTORED])
         restored.stop("n1", signal.SIGTERM)
     pack(restored.directory, target / "restored.tar.xz")
+    successor = ("--data-dir", str(directory / "successor" / "n1"), "--name", "n1", "--cluster-name", CLUSTER_NAME)
+    (directory / "successor").mkdir()
+    run("snapshot", "restore", str(folder / "backup.rkv"), *successor)
+    pack(directory / "successor", target / "successor.tar.xz")
     pack(folder, target / "backup.tar.xz")
     save_json(target / "backup.json", expected)
 
@@ -390,6 +400,8 @@ def fill_member(endpoint: str, release: str) -> None:
         use_0_3(root, endpoint)
     if has_0_4(release):
         use_0_4(root, endpoint)
+    if has_0_6(release):
+        use_0_6(root, endpoint)
 
 
 def end() -> NoReturn:
@@ -412,5 +424,7 @@ if __name__ == "__main__":
                 finish_0_3(endpoints)
             if has_0_4(release):
                 finish_0_4(endpoints)
+            if has_0_6(release):
+                finish_0_6(endpoints)
         case [target]:
             main(Path(target))
