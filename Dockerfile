@@ -3,7 +3,7 @@
 #
 #   docker build -t raftkv:local .                                  needs the registry, PyPI and Debian's packages
 #   docker build -t raftkv:local \
-#     --build-arg BASE_IMAGE=my-base --build-arg WHEELS=dist/wheels .   needs none, see docs/deployment.md
+#     --build-arg BASE_IMAGE=my-base --build-arg WHEELS=dist/wheels .   needs none, see docs/reference/operations.md
 #
 # The base provides python3 (3.11 or newer) with venv; both stages use the same one, because the environment's interpreter
 # is a link into it. 3.11 is the version that the tests run on.
