@@ -99,7 +99,7 @@ def fill_beat():
 
 
 def finish_beat():
-    """An entry that returns, or whose time zone has changed, counts its runs anew."""
+    """An entry that returns, or whose time zone has changed, counts its runs from zero."""
     apps = beat_app("kept"), beat_app("removed"), beat_app("moved", "Asia/Tokyo")
     print(json.dumps({one.main: send_report(one, one.main) for one in apps}))
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 CONSTRAINTS = REPOSITORY / "constraints.txt"
-VERSIONS = REPOSITORY / ".venv" / "versions"
+VERSIONS = (REPOSITORY / ".venv" / "versions").resolve()  # as /proc shows it
 FIRST_RELEASE = "25f5eab"
 RELEASE_0_3_0 = "4482de43"
 RELEASE_0_5_0 = "d0f3b0e6"
