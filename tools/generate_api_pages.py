@@ -53,7 +53,7 @@ def parameters(function: Any) -> str:
 def call_line(function: Any) -> str:
     sections = function.docstring.parse("google", warnings=False) if function.docstring else []
     raised = [str(each.annotation) for one in sections if one.kind.value == "raises" for each in one.value]
-    errors = ", ".join(f"`{error}`" for error in dict.fromkeys(raised) if error != "RaftKVError")
+    errors = ", ".join(f"`{error}`" for error in dict.fromkeys(raised))
     signature = link(function, f"`{function.name}({parameters(function)})`")
     return f"{signature}: {summary(function)}" + (f" Raises {errors}." if errors else "")
 

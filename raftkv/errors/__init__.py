@@ -340,8 +340,7 @@ class Compacted(RaftKVError):
 
 
 class WatchCompacted(Compacted):
-    """Events that the watch has not received yet have been compacted: read the keys again, then watch from that
-    revision.
+    """Events that the watch has not received yet have been compacted: read the keys again.
 
     The watch started too far in the past, or fell behind, and is closed. After the new read, start a watch at the
     revision of that read plus one. `details` has `compact_revision`, the oldest revision that is kept, and
