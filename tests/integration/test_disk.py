@@ -3,6 +3,7 @@
 import os
 import random
 import time
+from contextlib import closing
 
 import pytest
 
@@ -10,6 +11,7 @@ from raftkv.common.limits import MIB
 from raftkv.errors import DeadlineExceeded, LeadershipLost, NoSpace, RaftKVError
 from raftkv.server.store.keyspace.keyspace import HEAD, TableChange
 from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
+from raftkv.server.support import system_calls
 from raftkv.wire import commands
 from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SmallDisk
 from raftkv_jepsen.machines.node import Node
@@ -129,8 +131,6 @@ def test_leader_with_a_full_disk_hands_over(make_cluster):
         disks[leader.name].free()
         workload.wait_acknowledged(100)
         ledger = workload.stop()
-    if not leader.running:
-        leader.start()
     leader.wait_ready()
     assert ledger.count(UNKNOWN) == 0, ledger.errors
     check_everywhere(cluster, ledger)
@@ -150,8 +150,6 @@ def test_follower_with_a_full_disk_and_back(make_cluster):
     with LibraryWorkload(cluster.endpoints, writers=2) as workload:
         workload.wait_acknowledged(100)
         ledger = workload.stop()
-    if not follower.running:
-        follower.start()
     follower.wait_ready()
     check_everywhere(cluster, ledger)
 
@@ -219,23 +217,39 @@ def commit_until_full(keyspace: LmdbKeyspace, source: random.Random) -> None:
         keyspace.commit([TableChange(HEAD, items)])
 
 
-def test_a_store_that_fills_its_disk_says_so_however_the_write_was_cut(tmp_path):
-    """LMDB calls a write of which a part fitted an I/O error; taken for one, it ended the member nine times
-    out of ten.
-    """
+@pytest.fixture
+def disk(tmp_path):
     try:
-        disk = SmallDisk(tmp_path / "disk", 8 * 1024 * 1024)
+        disk = SmallDisk(tmp_path / "disk", 8 * MIB)
     except DiskFaultUnavailable as error:
         pytest.skip(f"no small disk: {error}")
+    yield disk
+    disk.unmount()
+
+
+def test_a_store_that_fills_its_disk_says_so_however_the_write_was_cut(disk):
+    """LMDB reports a partial write as an I/O error, which must not stop the member."""
     source = random.Random(7)
-    try:
-        for turn in range(10):
-            keyspace = LmdbKeyspace(str(disk.path / f"store{turn}"), 1 << 30)
-            with pytest.raises(NoSpace):
-                commit_until_full(keyspace, source)
-            keyspace.renew()
-            assert keyspace.get(HEAD, b"0-0") is not None
-            keyspace.close()
-            os.unlink(disk.path / f"store{turn}")
-    finally:
-        disk.unmount()
+    for turn in range(10):
+        keyspace = LmdbKeyspace(str(disk.path / f"store{turn}"), 1 << 30)
+        with pytest.raises(NoSpace):
+            commit_until_full(keyspace, source)
+        keyspace.renew()
+        assert keyspace.get(HEAD, b"0-0") is not None
+        keyspace.close()
+        os.unlink(disk.path / f"store{turn}")
+
+
+def test_a_disk_that_has_room_again_right_after_a_partial_write_has_not_failed(disk, monkeypatch):
+    value = bytes(MIB)
+    with closing(LmdbKeyspace(str(disk.path / "store"), 1 << 30)) as keyspace:
+        (disk.path / "gap").write_bytes(value[: MIB // 2])
+        disk.fill()
+        (disk.path / "gap").unlink()
+        # The space returns just when the store probes for it.
+        monkeypatch.setattr(system_calls, "preallocate", lambda *_: disk.free())
+        with pytest.raises(NoSpace):
+            keyspace.commit([TableChange(HEAD, [(b"key", value)])])
+        keyspace.commit([TableChange(HEAD, [(b"key", value)])])
+        keyspace.renew()
+        assert keyspace.get(HEAD, b"key") == value

@@ -54,6 +54,7 @@ _STOP_SECONDS = 10
 # verify their pages. If it takes _STOP_SECONDS, they go on doing so until the scrub has verified the whole file.
 _STALL_SECONDS = 1.0
 _PROBE_BYTES = 1024 * 1024  # a disk that cannot reserve this much counts as full
+_FAILED_WRITES_MAX = 10  # a disk with room counts as failed when this many commits in a row could not write to it
 _EXHAUSTED = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 _READERS_MAX = 126  # Reader slots are used by the event loop, by copies, and by processes that inspect the file.
 _key_of, _value_of = itemgetter(0), itemgetter(1)
@@ -123,6 +124,7 @@ class LmdbKeyspace:
         self._idle: _IdlePeriod | None = None
         self._writing_since = inf  # When the running commit began to write to the file.
         self._is_stalled = False  # Whether that was more than _STALL_SECONDS ago at the last check.
+        self._failed_writes = 0  # How many commits in a row could not write, although the disk had room afterwards.
         # `_foreign_writes` counts the writes to the file by other programs. `_compared_writes` is how many of them were
         # followed by a complete scrub, the background pass (`check`) that verifies the checksums of all pages.
         self._foreign_writes = self._compared_writes = 0
@@ -389,13 +391,35 @@ class LmdbKeyspace:
             except _DAMAGED as error:
                 raise damage(self.path, str(error)) from error
             except (lmdb.Error, MemoryError, OSError) as error:
-                raise disk_error(error, self.path) from error
+                raise self._commit_error(error) from error
             finally:
                 if self._idle is None:
                     if perf_counter() - self._writing_since > _STOP_SECONDS:
                         self._foreign_writes += 1
                     self._idle = _IdlePeriod(os.fstat(self._file).st_mtime_ns)
+            self._failed_writes = 0
             self._sums.on_commit()
+
+    def _commit_error(self, error: Exception) -> NoSpace | DiskFailure:
+        """Classify the error of a commit. After NoSpace, the caller repeats the commit.
+
+        LMDB reports both a failed sync and a partial write as EIO. Free space does not tell them apart, because a
+        program that fills a disk often deletes its file at once. But Linux reports a failed sync once to each
+        descriptor of the file, so a sync of the second descriptor does.
+        """
+        verdict = disk_error(error, self.path)
+        earlier_failures, self._failed_writes = self._failed_writes, 0
+        if not isinstance(error, lmdb.Error) or os.strerror(errno.EIO) not in str(error):
+            return verdict
+        try:
+            system_calls.fdatasync(self._file)
+        except OSError as sync_error:
+            return disk_error(sync_error, self.path)
+        if isinstance(verdict, DiskFailure):
+            self._failed_writes = earlier_failures + 1
+            if self._failed_writes < _FAILED_WRITES_MAX:
+                return _no_space(self.path, "a write was incomplete, probably because the disk was full for a moment")
+        return verdict
 
     def _begin_writing(self) -> None:
         """End the idle period (the time between commits), because LMDB may write to the file from now on.
@@ -776,8 +800,12 @@ def disk_error(error: Exception, path: str) -> NoSpace | DiskFailure:
     """Classify an error of the disk or of LMDB. NoSpace is temporary, DiskFailure stops the process."""
     missing = _what_is_missing(error, path)
     if missing:
-        return NoSpace(f"{path} cannot be used for now: {missing}", details={"file": path})
+        return _no_space(path, missing)
     return DiskFailure(f"{path}: {with_repair(error)}", details={"file": path})
+
+
+def _no_space(path: str, reason: str) -> NoSpace:
+    return NoSpace(f"{path} cannot be used for now: {reason}", details={"file": path})
 
 
 def _what_is_missing(error: Exception, path: str) -> str:

@@ -5,10 +5,11 @@ import os
 import resource
 import threading
 import time
+from contextlib import closing
 from mmap import PAGESIZE
 from pathlib import Path
 from typing import Any
-from unittest.mock import ANY
+from unittest.mock import ANY, Mock
 
 import lmdb
 import pytest
@@ -21,6 +22,7 @@ from raftkv.server.store.keyspace.keyspace import HEAD, LOG, META, PAST, Keyspac
 from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace, check_whole, disk_error, open_keyspace
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.snapshot import replace
+from raftkv.server.support import system_calls
 from tests.systems import needs_linux
 from tests.unit.server.store.stores import LIMITS, TWINS, keyspace_of
 
@@ -286,6 +288,34 @@ def test_a_partial_write_means_no_space_only_on_a_full_disk(
     assert type(disk_error(error, str(tmp_path / "f"))) is kind
     assert type(disk_error(OSError(errno.EIO, "Input/output error"), str(tmp_path / "f"))) is DiskFailure
     assert not list(tmp_path.iterdir())
+
+
+def failing_with_eio():
+    yield TableChange(HEAD, [(b"lost", b"1")])
+    raise lmdb.Error(f"mdb_txn_commit: {os.strerror(errno.EIO)}")
+
+
+def test_a_disk_with_room_has_failed_when_ten_commits_in_a_row_cannot_write(tmp_path) -> None:
+    with closing(LmdbKeyspace.open(str(tmp_path / "store.mdb"), LIMITS)) as keyspace:
+        for _ in range(2):
+            keyspace.commit([TableChange(HEAD, [(b"kept", b"1")])])
+            for _ in range(9):
+                with pytest.raises(NoSpace, match="full for a moment"):
+                    keyspace.commit(failing_with_eio())
+        with pytest.raises(DiskFailure, match="Input/output error"):
+            keyspace.commit(failing_with_eio())
+        keyspace.renew()
+        assert everything(keyspace) == [(b"kept", b"1")]
+
+
+@pytest.mark.parametrize("has_room", [True, False])
+def test_a_commit_whose_sync_failed_is_never_repeated(tmp_path, monkeypatch, has_room) -> None:
+    with closing(LmdbKeyspace.open(str(tmp_path / "store.mdb"), LIMITS)) as keyspace:
+        monkeypatch.setattr(system_calls, "fdatasync", Mock(side_effect=OSError(errno.EIO, os.strerror(errno.EIO))))
+        if not has_room:
+            monkeypatch.setattr(system_calls, "preallocate", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+        with pytest.raises(DiskFailure, match="Input/output error"):
+            keyspace.commit(failing_with_eio())
 
 
 def test_a_copy_is_made_of_what_is_committed_and_not_after_the_end(tmp_path: Path) -> None:
