@@ -1,4 +1,4 @@
-"""Signals that arrive while a held command starts, or while a lock is held without a command."""
+"""Signals that arrive while a held command starts or a lock is held without one, and those of a time limit."""
 
 import itertools
 import os
@@ -8,6 +8,7 @@ import sys
 import tempfile
 import threading
 from typing import Mapping, Sequence
+from unittest import mock
 
 import pytest
 
@@ -148,3 +149,13 @@ def test_scripts_run_as_in_a_shell(tmp_path, capfd, content, code, text):
     assert held_command.run_while_held([str(script)], {}, threading.Event(), Rules(1.0)).code == code
     assert held_command.check_runnable([str(script)]) == (0 if code == 7 else code)
     assert text in capfd.readouterr().err
+
+
+def test_a_command_over_its_time_limit_is_killed_before_the_slow_search_for_its_children():
+    """The next holder's command starts at the limit, however long that search takes."""
+    supervised = mock.create_autospec(Supervisor, instance=True)
+    limit = held_command.TimeLimit(threading.Event(), seconds_left=lambda: 0.0)
+    limit.notice.set()
+    held_command.enforce_time_limit(limit, supervised, ended=threading.Event(), lost=threading.Event())
+    assert limit.was_exceeded
+    assert supervised.mock_calls[-2:] == [mock.call.send(signal.SIGKILL), mock.call.end(0.0)]
