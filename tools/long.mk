@@ -110,7 +110,7 @@ test-installs: $(DEV) ## the last commit from a wheel, an archive and a git URL,
 	$(PYTEST) -m installs
 
 test-compose: $(DEV) network-tools ## the compose cluster; needs a Docker engine, or RAFTKV_E2E_ENGINE=1 as root
-	$(PYTEST) -m e2e
+	$(PYTEST) -m e2e -k "not runbooks"
 
 test-runbooks: $(DEV) network-tools ## the runbooks for systemd, compose and Kubernetes, word for word; twenty minutes
 	@tools/install_packages.sh systemd

@@ -93,8 +93,12 @@ class ComposeCluster:
                 lambda member=member: self.health(member) == "healthy",
                 f"{member} healthy",
                 deadline_s=HEALTHY_SECONDS_MAX,
-                seen=lambda member=member: self.engine.docker("logs", "--tail", "20", self.container(member)),
+                seen=lambda member=member: self._last_checks_and_log(member),
             )
+
+    def _last_checks_and_log(self, member: str) -> str:
+        checks = self.engine.docker("inspect", "--format", "{{json .State.Health.Log}}", self.container(member))
+        return f"{checks}\n{self.compose('logs', '--tail', '20', member)}"
 
     def endpoints(self, *members: str) -> str:
         """The published ports of the members, as --endpoints wants them."""
