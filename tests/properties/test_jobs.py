@@ -264,11 +264,12 @@ class Story:
         action.reset(token)
 
     async def write(self, claim):
-        await claim.guard().put(f"out/{claim.id}", "x")
-        job = self.watcher.jobs()[claim.id]
+        name = claim.id  # another thread can run inside this property, which must not happen between write and check
+        await claim.guard().put(f"out/{name}", "x")
+        job = self.watcher.jobs()[name]
         assert job.state == "running", "a write of a worker that has lost its job"
-        assert not job.run_limit or claim.id in self.watcher.read("t"), "a write after the run limit"
-        assert not job.progress_limit or claim.id in self.watcher.read("p"), "a write after the progress limit"
+        assert not job.run_limit or name in self.watcher.read("t"), "a write after the run limit"
+        assert not job.progress_limit or name in self.watcher.read("p"), "a write after the progress limit"
 
     async def operate(self):
         jobs = AsyncJobs(self.client(), "jobs")

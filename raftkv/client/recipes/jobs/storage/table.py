@@ -160,19 +160,23 @@ class JobTable(JobReader):
     async def read_attempt(self, job_id: str, token: Revision) -> Attempt:
         """The attempt that a claim belongs to. Raises JobNotFound, or FencingTokenStale when the claim is lost."""
         keys = (self.job_key(job_id), self.running_key(job_id), self.timer_key(job_id), self.progress_key(job_id))
-        done = await self.kv.txn().then(page(self.claims_prefix(job_id)), *map(Get, keys)).commit()
-        claims, documents, running, limit, progress = ranges_of(done)
-        job = self.job_in(documents)
-        if job is None:
-            raise JobNotFound(f"there is no job {job_id!r}")
-        found = await self.all_claims(job_id, claims, done.revision)
-        claim = next((kv for kv in found if kv.create_revision == token), None)
-        if claim is None or job.state != RUNNING or not running.kvs:
-            raise self.stale(job, token)
-        if (job.run_limit and not limit.kvs) or (job.progress_limit and not progress.kvs):
-            who = claim.value.decode(errors="replace")
-            await (self.end_stalled(job, who) if limit.kvs or not job.run_limit else self.time_out(job, who))
-            raise self.stale(await self.get(job_id), token)
+        while True:
+            done = await self.kv.txn().then(page(self.claims_prefix(job_id)), *map(Get, keys)).commit()
+            claims, documents, running, limit, progress = ranges_of(done)
+            job = self.job_in(documents)
+            if job is None:
+                raise JobNotFound(f"there is no job {job_id!r}")
+            found = await self.all_claims(job_id, claims, done.revision)
+            claim = next((kv for kv in found if kv.create_revision == token), None)
+            if claim is None or job.state != RUNNING or not running.kvs:
+                raise self.stale(job, token)
+            # These writes do nothing if the job has changed meanwhile, so only the next read shows a lost claim.
+            if job.run_limit and not limit.kvs:
+                await self.time_out(job, claim.value.decode(errors="replace"))
+            elif job.progress_limit and not progress.kvs:
+                await self.end_stalled(job, claim.value.decode(errors="replace"))
+            else:
+                break
         unfinished, is_stopping = unpack_running_entry(running.kvs[0])[0], any(kv.version > 1 for kv in found)
         return Attempt(job, claim, unfinished, [*limit.kvs, *progress.kvs], is_stopping)
 

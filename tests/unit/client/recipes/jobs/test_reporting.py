@@ -5,6 +5,8 @@ from contextlib import suppress
 
 import pytest
 
+from raftkv.client.recipes.jobs.model.job import unpack_job
+from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.errors import FencingTokenStale, NoSpace, NotAcquired, OutcomeUnknown, Unsupported
 from raftkv.wire.commands import RESERVED, TXN
 from tests.unit.client.recipes.conftest import lose_lease
@@ -244,3 +246,24 @@ async def test_a_worker_that_does_not_confirm_holds_up_no_job(cluster, kv, jobs,
     await jobs.cancel("a")
     await jobs.retry("a")
     assert (await jobs.claim(0)).id == "a"
+
+
+@pytest.mark.parametrize(("limit", "state"), [("run_limit", "timed_out"), ("progress_limit", "failed")])
+async def test_a_report_after_a_time_limit_stops_the_attempt_although_the_job_changes_meanwhile(
+    cluster, jobs, monkeypatch, limit, state
+):
+    await jobs.submit("x", job_id="j", attempts=1, **{limit: 3})
+    claim = await jobs.claim(0)
+    cluster.advance(5)
+    write = JobTable.write
+
+    async def write_after_a_change(*arguments, **options):
+        monkeypatch.setattr(JobTable, "write", write)
+        await jobs.prioritize("j", 7)
+        return await write(*arguments, **options)
+
+    monkeypatch.setattr(JobTable, "write", write_after_a_change)
+    with pytest.raises(FencingTokenStale):
+        await claim.heartbeat()
+    job = unpack_job((await jobs.kv.range(prefix="jobs/j/")).kvs[0])
+    assert (job.state, job.priority) == (state, 7)
