@@ -32,11 +32,11 @@ from raftkv.wire.commands import (
 )
 
 FREE_SCANS: Final = 8  # A key that at most this many scans cover does not count.
-KEY_READS_MAX: Final = 300_000  # Each other key counts once for each scan that covers it.
+KEY_READS_MAX = 300_000  # Each other key counts once for each scan that covers it.
 # The check blocks the event loop, so it lists only about this many keys for one batch of writes. That is twice what one
 # transaction can need. Keys that were not listed do not count.
-LISTED_KEYS_MAX: Final = 2 * KEY_READS_MAX // FREE_SCANS
-PAGE_KEYS: Final = 1024
+LISTED_KEYS_MAX = 2 * KEY_READS_MAX // FREE_SCANS
+PAGE_KEYS = 1024
 _NEVER_ZERO: Final = (COMPARE_VERSION, COMPARE_CREATE, COMPARE_MOD)  # No existing key has 0 in these fields.
 
 

@@ -28,19 +28,22 @@ class Shape:
     idle_drop_s: float  # A connection that is idle for this time is dropped in silence; 0: never.
 
 
-class MemberPort(NativeConnection):
-    """A connection to a simulated process."""
+class MemberPort(asyncio.Protocol):
+    """A connection to a simulated process. It wraps NativeConnection, which can have no subclass when compiled."""
 
     def __init__(self, process: Process, **greeting: Any) -> None:
         view = SimpleNamespace(hello=lambda: process.client_port.hello() | greeting)
         api = SimpleNamespace(service=process.service, cluster_name=World.CLUSTER_NAME, view=view)
         # Time slices follow the real clock, so they would keep a seed from replaying.
-        super().__init__(api, RequestBuffers(process.knobs.limits, time_slices=TimeSlices(float("inf"))))
+        buffers = RequestBuffers(process.knobs.limits, time_slices=TimeSlices(float("inf")))
+        self._native = native = NativeConnection(api, buffers)
+        self.connection_made, self.connection_lost = native.connection_made, native.connection_lost
+        self.pause_writing, self.resume_writing = native.pause_writing, native.resume_writing
         self._process = process
 
     def data_received(self, data: bytes) -> None:
         if self._process.alive:
-            super().data_received(data)
+            self._native.data_received(data)
             self._process.turn()
 
 
@@ -51,7 +54,7 @@ class OtherCluster(MemberPort):
         super().__init__(process, cluster_id=1)
 
     def data_received(self, data: bytes) -> None:
-        assert not self._has_greeted, "the client has sent a request to another cluster"
+        assert not self._native._has_greeted, "the client has sent a request to another cluster"
         super().data_received(data)
 
 

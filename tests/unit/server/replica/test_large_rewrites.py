@@ -3,6 +3,7 @@
 import pytest
 
 from raftkv.server.replica import large_rewrites
+from raftkv.server.store import answer_size
 from raftkv.wire.builders import put, txn
 from raftkv.wire.commands import GUARDED, IGNORE_VALUE, PUT, RESERVED
 from raftkv.wire.identity import ANONYMOUS
@@ -29,10 +30,11 @@ ALLOWED = {
 @pytest.fixture(params=["in memory", "committed"])
 def members(request, monkeypatch):
     monkeypatch.setitem(SINCE, RESERVED, (0, 0, 0))
-    monkeypatch.setattr(large_rewrites, "answer_bytes_max", lambda settings: 1_000)
-    monkeypatch.setattr(large_rewrites, "VALUE_BYTES_MIN", 2)
-    members = Teams(has_users=False, size=3)
-    for rewrites, value in (LARGE, b"v" * 100), (SMALL, b"v"):
+    monkeypatch.setattr(answer_size, "ANSWER_BYTES_MAX", 100_000)
+    monkeypatch.setattr(large_rewrites, "VALUE_BYTES_MIN", 200)
+    limits = dict.fromkeys(("value_bytes_max", "request_bytes_max", "range_reply_bytes_max"), 25_000)
+    members = Teams(has_users=False, size=3, **limits)
+    for rewrites, value in (LARGE, b"v" * 10_000), (SMALL, b"v"):
         members.write(ANONYMOUS, *[put(key, value) for _, _, key, *_ in rewrites])
     if request.param == "committed":
         members.leader.storage.commit()
