@@ -33,7 +33,7 @@ from .registry import bug, swapped
         "faulty_minority": False,
     },
     limits={"entry_bytes_max": 64, "pending_writes_max": 100_000},
-    seed=10,
+    seed=1,
 )
 def first_come_first_served() -> Iterator[None]:
     take = WriteQueue.pop_entry
