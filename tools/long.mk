@@ -85,7 +85,8 @@ test-kubernetes: $(DEV) ## Kubernetes' API server, with raftkv as its etcd, and 
 
 test-compiled: check-compiled network-tools ## unit tests, simulator and real processes on the compiled build
 	$(ON_COMPILED) $(PARALLEL) -m "$(IN_MEMORY)"
-	$(ON_COMPILED) $(PROCESSES) -m "(processes or old_data or quick and integration) and not (browser or long or crowd)"
+	$(ON_COMPILED) $(PROCESSES) -m "(processes or quick and integration) and not (browser or long or crowd)"
+	$(ON_COMPILED) -m "old_data and not long"
 	$(ON_COMPILED) -m "processes and crowd and not long"
 
 # The old version is built once, in .venv/versions.
