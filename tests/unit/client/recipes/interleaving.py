@@ -6,8 +6,10 @@ never suspend.
 """
 
 import asyncio
+import gc
 import sys
 import threading
+from contextlib import contextmanager
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -17,6 +19,16 @@ from raftkv.client.recipes.base.adapter import run
 
 class Stopped(BaseException):
     """The others have ended."""
+
+
+@contextmanager
+def no_garbage_collection():
+    """A finalizer of an earlier test's object would draw random numbers, and could switch threads inside a lock."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.enable()
 
 
 class Interleaving:
@@ -38,6 +50,7 @@ class Interleaving:
         self._current = 0
         runtime = SimpleNamespace(sleep=lambda seconds: self.between(), spawn=lambda coroutine, name: run(coroutine))
         with (
+            no_garbage_collection(),
             patch.object(block, "is_blocking", lambda kv: True),
             patch.object(outages, "runtime_of", lambda kv: runtime),
         ):
