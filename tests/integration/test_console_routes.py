@@ -224,17 +224,17 @@ async def test_a_user_of_one_queue_learns_that_a_machine_works_for_another(guard
         with ann, pytest.raises(raftkv.errors.JobState, match="may not read"):
             ann.jobs("a/both").wait_drained("both", 0)
 
-    async with raftkv.AsyncClient(guarded.endpoints, user=ROOT[0], password=ROOT[1]) as own:
+    async with raftkv.AsyncClient(guarded.endpoints, user=ROOT[0], password=ROOT[1]) as own, asyncio.timeout(60):
         machine = Machine(own, ["a/both", "b/both"], name="both:1")
         await own.jobs("b/both").submit("x")
         running = asyncio.create_task(machine.run(run_job))
-        await asyncio.wait_for(has_started.wait(), 60)
+        await has_started.wait()
         try:
-            await asyncio.to_thread(as_ann)  # each of its steps has a deadline
+            await asyncio.to_thread(as_ann)
         finally:
             may_end.set()
             machine.stop()
-            await asyncio.wait_for(running, 60)
+            await running
 
 
 def test_the_list_of_a_sweep_has_the_reasons_of_the_command_line(healthy, kv, browser):
