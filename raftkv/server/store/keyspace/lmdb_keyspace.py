@@ -267,14 +267,24 @@ class LmdbKeyspace:
         idle.written_ns = written_ns
         self._foreign_writes += 1
 
-    def _check_read(self, table: int, start: bytes, end: bytes | None, *, beside: int = 1, values: bool = True) -> None:
+    def _check_read(
+        self,
+        table: int,
+        start: bytes,
+        end: bytes | None,
+        found: Iterable[bytes] = (),
+        *,
+        beside: int = 1,
+        values: bool = True,
+    ) -> None:
         """Verify the checksums of the pages that the last read used, if they may be damaged. Raises Corruption.
 
         They may be damaged if the read went to the disk, if another program has written to the file, if a commit is
         stalled, or if the scrub (the background check of all pages) is loading pages that it has not verified yet.
         Otherwise the pages were verified earlier, and the scrub will verify them again.
 
-        See `read_between` for the arguments.
+        `found`: the keys that a scan returns. Keys from a damaged page can be out of order, and `end` can be one of
+        them. So the check extends to the largest key. See `read_between` for the other arguments.
         """
         self._notice_foreign_writes()
         # A read-only file such as a backup has no page checksums.
@@ -284,6 +294,8 @@ class LmdbKeyspace:
         is_trusted = disk_reads == self._disk_reads and self._foreign_writes == self._compared_writes
         if is_trusted and not (self._is_scrubbing or self._is_stalled):
             return
+        if end is not None:
+            end = max(end, max(found, default=end))
         try:
             self._sums.check_between(self._trees, TABLE_NAMES[table], start, end, beside=beside, values=values)
         except OSError as error:
@@ -293,7 +305,7 @@ class LmdbKeyspace:
     @_reading
     def window(self, table: int, start: bytes, end: bytes | None, items_max: int, bytes_max: int) -> Window:
         window = self._window(table, start, end, items_max, bytes_max)
-        self._check_read(table, start, end if window.resume is None else window.resume)
+        self._check_read(table, start, end if window.resume is None else window.resume, map(_key_of, window.items))
         return window
 
     def _window(self, table: int, start: bytes, end: bytes | None, items_max: int, bytes_max: int) -> Window:
@@ -317,7 +329,7 @@ class LmdbKeyspace:
     @_reading
     def keys(self, table: int, start: bytes, end: bytes | None, items_max: int) -> tuple[list[bytes], bytes | None]:
         found, resume = self._keys(table, start, end, items_max)
-        self._check_read(table, start, end if resume is None else resume, values=False)
+        self._check_read(table, start, end if resume is None else resume, found, values=False)
         return found, resume
 
     def _keys(self, table: int, start: bytes, end: bytes | None, items_max: int) -> tuple[list[bytes], bytes | None]:
