@@ -11,6 +11,7 @@ test-long-processes: $(DEV) network-tools
 	$(PYTEST) -n 2 --dist loadfile -m timed
 # These run one at a time. Up to 600 clients in one process renew leases of two seconds, and that process needs a core of
 # its own. Celery's workers need both cores to get work done before they are killed.
+# The teams of test-week get their shares only if jobs start without delay.
 test-long-crowds: $(DEV) network-tools
 	$(PYTEST) -m "processes and long and crowd"
 test-long-torch: network-tools

@@ -19,7 +19,7 @@ from raftkv_cli.supervision.supervisor import MARK_VARIABLE, Supervisor
 from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment
 from raftkv_jepsen.machines.waiting import wait_until
 
-pytestmark = [pytest.mark.integration, pytest.mark.long]
+pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.crowd]
 
 DAY_S, DAYS = 60, 7
 MACHINES, GPUS = [f"m{number}" for number in range(8)], 8
@@ -68,10 +68,11 @@ class Platform:
         self.workers.pop(machine).kill()
 
     def power_off(self, machine):
-        self.power_cuts[machine].append(time.time())
         self.workers.pop(machine).kill()
         while Supervisor(0, self._marks[machine]).send(signal.SIGKILL):
             time.sleep(0.02)
+        # A command can still begin until its supervisor is killed, so the time is taken last.
+        self.power_cuts[machine].append(time.time())
 
     def job(self, seconds, **options):
         return raftkv.NewJob(["bash", "job.sh", seconds], directory=self.folder, attempts=10, **options)
