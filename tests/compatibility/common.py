@@ -4,11 +4,11 @@ import hashlib
 import subprocess
 import sys
 import threading
-import time
 from pathlib import Path
 from typing import Any, Callable
 
 from raftkv import RaftKVError
+from raftkv_jepsen.machines import waiting
 
 RAFTKV = (sys.executable, str(Path(sys.executable).with_name("raftkv")))
 HOST = "127.0.0.1"
@@ -65,11 +65,7 @@ def outcome(action: Callable[[], Any]) -> Any:
 
 def wait_until(condition: Callable[[], Any], what: str, seconds_max: float = READY_SECONDS_MAX) -> Any:
     """The first true value of `condition`."""
-    ends_s = time.monotonic() + seconds_max
-    while not (value := condition()):
-        assert time.monotonic() < ends_s, f"waited {seconds_max:g} s for {what}"
-        time.sleep(0.02)
-    return value
+    return waiting.wait_until(condition, what, deadline_s=seconds_max)
 
 
 def wait_in_thread(action: Callable[[], Any]) -> None:

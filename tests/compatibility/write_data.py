@@ -51,7 +51,7 @@ import raftkv
 # After the import of raftkv, so that the interpreter of another release has its own. Not when a test imports this file:
 # its members would run the checkout instead of the compiled build.
 if __name__ == "__main__":
-    sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
+    sys.path[:0] = [str(Path(__file__).resolve().parents[2] / folder) for folder in (".", "jepsen-like")]
 
 from tests.compatibility.common import (
     CLIENT_PORTS,

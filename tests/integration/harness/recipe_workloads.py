@@ -1,7 +1,6 @@
 """Workloads that use the recipes while faults are injected."""
 
 import asyncio
-import time
 from collections import Counter
 from contextlib import AsyncExitStack, closing
 
@@ -12,6 +11,7 @@ from raftkv_jepsen.clients.native import NativeClient
 from raftkv_jepsen.history import OK, HistoryWriter
 from raftkv_jepsen.recorder import Recorder
 from raftkv_jepsen.workloads.catalogue import chosen, judge
+from tests.support.waiting import eventually
 
 TURNS = {
     **dict.fromkeys(("locks", "readers", "semaphore", "pool"), "acquire"),
@@ -30,13 +30,13 @@ RANKS = 6
 
 async def goes_on(names, turns):
     """Until each has done more turns. How long that takes depends on the machine, but none may stand still."""
-    before, ends_at = turns(), time.monotonic() + PATIENT_S
-    late = names
-    while late:
-        assert time.monotonic() < ends_at, f"{late} stood still"
-        await asyncio.sleep(0.1)
+    before = turns()
+
+    def late():
         now = turns()
-        late = [name for name in names if now[name] < before[name] + TURNS_EACH]
+        return [name for name in names if now[name] < before[name] + TURNS_EACH]
+
+    await eventually(lambda: not late(), deadline_s=PATIENT_S, interval_s=0.1, seen=lambda: f"{late()} stood still")
 
 
 async def strike(faults, names, turns):

@@ -134,11 +134,3 @@ def suspend(monkeypatch):
     slept_s, read = [0.0], time.clock_gettime
     monkeypatch.setattr(time, "clock_gettime", lambda clock: read(clock) + slept_s[0])
     return lambda seconds: slept_s.__setitem__(0, slept_s[0] + seconds)
-
-
-async def eventually(condition: Callable[[], bool], timeout_s: float = 30.0) -> None:
-    """Wait for a condition of another thread."""
-    deadline = asyncio.get_running_loop().time() + timeout_s
-    while not condition():
-        assert asyncio.get_running_loop().time() < deadline, "waited in vain"
-        await asyncio.sleep(0.005)

@@ -13,7 +13,7 @@ import raftkv
 from raftkv.errors import ClientClosed, ConfigError, DeadlineExceeded
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.forked import in_child, start
-from tests.unit.client.conftest import eventually
+from tests.support.waiting import eventually
 
 
 def test_threads_share_a_small_pool(cluster):

@@ -15,6 +15,7 @@ from raftkv.client.sansio.session import ClientSession
 from raftkv.client.threads.connection import BlockingConnection, Borrower, Pool
 from raftkv.errors import ClientClosed, DeadlineExceeded, Unreachable
 from raftkv.wire.commands import GET
+from tests.support.waiting import wait_until
 from tests.unit.client.fakeserver import FakeMember
 
 OPTIONS = Options(None, 5.0, 1.0, True, 600.0, 30.0, "test")
@@ -149,10 +150,7 @@ def test_borrowing_waits_for_a_returned_connection(pool, first):
 
 
 def wait_for_waiters(pool: Pool, count: int) -> None:
-    deadline = time.monotonic() + 10
-    while len(pool._waiters) < count:
-        assert time.monotonic() < deadline
-        time.sleep(0.001)
+    wait_until(lambda: len(pool._waiters) >= count, f"{count} waiters", deadline_s=10, interval_s=0.001)
 
 
 def test_waiting_threads_are_served_in_order_and_before_the_one_that_gave_back(pool, first, monkeypatch):

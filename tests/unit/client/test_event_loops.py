@@ -14,7 +14,7 @@ import uvloop
 import raftkv
 from raftkv.errors import ClientClosed
 from tests.forked import fork, in_child
-from tests.unit.client.conftest import eventually
+from tests.support.waiting import eventually
 
 CALLS = {
     "put": lambda kv: kv.put("k", "other"),

@@ -13,7 +13,7 @@ import raftkv
 from raftkv.client.threads.connection import BlockingConnection
 from raftkv.errors import DeadlineExceeded, OutcomeUnknown
 from raftkv.wire.commands import GET
-from tests.unit.client.conftest import eventually
+from tests.support.waiting import eventually
 
 
 @pytest.mark.parametrize("loss", ["drop", "lose", "half"])

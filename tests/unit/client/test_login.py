@@ -22,7 +22,7 @@ from raftkv.wire.users import (
     USER_CHANGE_PASSWORD,
     USER_GRANT_ROLE,
 )
-from tests.unit.client.conftest import eventually
+from tests.support.waiting import eventually
 from tests.unit.client.fakeserver import FakeCluster
 
 ANN = {"user": "ann", "password": "secret"}

@@ -25,7 +25,8 @@ from raftkv.errors import (
 )
 from raftkv.wire.commands import GET, PUT
 from raftkv.wire.protocol import FORWARD
-from tests.unit.client.conftest import HOUR_S, eventually
+from tests.support.waiting import eventually
+from tests.unit.client.conftest import HOUR_S
 from tests.unit.client.fakeserver import FakeCluster
 
 

@@ -13,7 +13,7 @@ from raftkv.common.limits import MIB
 from raftkv.errors import DeadlineExceeded, Unsupported
 from raftkv.wire.commands import GUARDED, OK, RANGE, TAKE, TXN, failure
 from raftkv.wire.protocol import FORWARD
-from tests.unit.client.conftest import eventually
+from tests.support.waiting import eventually
 
 MOVES = pytest.mark.parametrize("move_to", [None, b"out/"])
 

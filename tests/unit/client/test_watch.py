@@ -12,7 +12,7 @@ import raftkv
 from raftkv.errors import ClientClosed, Compacted, InvalidRequest, RaftKVError, ShuttingDown
 from raftkv.wire.commands import failure
 from raftkv.wire.protocol import WAIT, WATCH_CREATE, WATCH_EVENTS
-from tests.unit.client.conftest import eventually
+from tests.support.waiting import eventually
 from tests.unit.client.fakeserver import FakeCluster, FakeMember
 from tests.unit.client.watch_events import told
 
@@ -326,7 +326,7 @@ async def test_a_wait_stays_at_a_member_that_answers_pings(cluster, open_client)
     leader.script.append("slow")
     waiting = asyncio.create_task(kv.wait("k", timeout=30.0))
     signs = 13 if isinstance(kv, raftkv.AsyncClient) else 4  # of three attempts
-    await eventually(lambda: leader.pings >= signs, 20.0)
+    await eventually(lambda: leader.pings >= signs, deadline_s=20.0)
     assert sum(len(member.held) for member in cluster.members) == 1, "nobody else was asked meanwhile"
     leader.release()
     assert (await waiting).value == b"v"

@@ -6,7 +6,6 @@ import os
 import re
 import subprocess
 import sys
-import time
 from contextlib import suppress
 
 import pytest
@@ -14,16 +13,10 @@ import pytest
 from raftkv.common import queued_output
 from raftkv.common.queued_output import ORDINARY, QueuedOutput
 from raftkv.server.support.logs import QueueingHandler, TextFormatter
+from tests.support.waiting import wait_until
 from tests.unit.common.pipes import fill, read_until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="it fills pipes as Linux has them")
-
-
-def wait_until(condition):
-    ends = time.monotonic() + 10
-    while not condition():
-        assert time.monotonic() < ends
-        time.sleep(0.001)
 
 
 @pytest.fixture
@@ -94,7 +87,7 @@ def test_lines_for_a_closed_pipe_are_counted(pipe):
     os.close(reader)
     output = QueuedOutput(stream, bytes_max=1000)
     output.write("one\ntwo\n")
-    wait_until(lambda: output.dropped == 2)
+    wait_until(lambda: output.dropped == 2, "two dropped lines")
 
 
 PROGRAM = """

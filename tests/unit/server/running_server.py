@@ -13,12 +13,7 @@ from raftkv.server.member.joining import prepare_membership
 from raftkv.server.server import Server
 from raftkv.server.storage.data_directory import DataDirectory
 from raftkv.wire.commands import PUT
-
-
-async def until(condition):
-    async with asyncio.timeout(20):
-        while not condition():
-            await asyncio.sleep(0.005)
+from tests.support.waiting import eventually
 
 
 @pytest_asyncio.fixture
@@ -37,7 +32,7 @@ async def server(tmp_path, monkeypatch):
         server = Server(config, membership, directory, draw_ticks=random.Random(1).randint)
         member = server.member
         await server.start()
-        await until(lambda: server.view.readiness()[0])
+        await eventually(lambda: server.view.readiness()[0])
         await put(member)
         yield server
         if not server.view.is_closing:

@@ -18,7 +18,8 @@ from raftkv.server.protocols.native.connection import NativeConnection
 from raftkv.server.protocols.native.watch import NativeWatches
 from raftkv.wire.etcd import rpc_pb2
 from raftkv.wire.http2.connection import Connection
-from tests.unit.server.running_server import server, until
+from tests.support.waiting import eventually
+from tests.unit.server.running_server import server
 
 __all__ = ["server"]
 
@@ -76,4 +77,4 @@ async def grpc_watch(port):
 async def test_a_closed_connection_is_freed_at_once(server, no_collection, watch):
     async with watch(server.client_port._servers[0].sockets[0].getsockname()[1]):
         assert connection_objects()
-    await until(lambda: not connection_objects())
+    await eventually(lambda: not connection_objects())

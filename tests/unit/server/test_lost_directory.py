@@ -13,7 +13,8 @@ from raftkv.server.member.answer_waiter import AnswerWaiter
 from raftkv.server.storage.member_file import save_membership
 from raftkv.server.store.backup import inspect
 from raftkv.wire.commands import OK
-from tests.unit.server.running_server import put, server, until  # noqa: F401
+from tests.support.waiting import eventually
+from tests.unit.server.running_server import put, server  # noqa: F401
 
 
 @pytest.fixture
@@ -72,7 +73,7 @@ async def test_the_next_write_is_not_acknowledged(server, member, pattern, slip)
 async def test_an_idle_member_notices_it_and_saves_all_that_it_has_answered(server, member, pattern, slip, caplog):
     revision = server.view.revision
     slip(find(member, pattern))
-    await until(member.replica_loop.failed.done)
+    await eventually(member.replica_loop.failed.done)
     holding, stopped = await hold(server)
     stopped.set_result(None)
     await holding
@@ -85,10 +86,10 @@ async def test_a_moved_directory_is_not_created_again_until_it_is_deleted(server
     path = member.directory.path
     move(path)
     holding, stopped = await hold(server)
-    await until(lambda: "move the directory back" in caplog.text)
+    await eventually(lambda: "move the directory back" in caplog.text)
     assert not path.exists()
     delete(path.with_name("moved"))
-    await until(lambda: "is saved in the backup" in caplog.text)
+    await eventually(lambda: "is saved in the backup" in caplog.text)
     stopped.set_result(None)
     await holding
 
@@ -97,7 +98,7 @@ async def test_a_saved_file_that_is_deleted_too_is_saved_again(server, member):
     path = member.directory.path
     delete(path)
     holding, stopped = await hold(server)
-    await until(lambda: any(path.glob("rescued-*.rkv")))
+    await eventually(lambda: any(path.glob("rescued-*.rkv")))
     find(member, "rescued-*.rkv").unlink()
     stopped.set_result(None)
     await holding
@@ -109,9 +110,9 @@ async def test_saving_is_repeated_until_it_succeeds(server, member, caplog):
     delete(path)
     path.write_text("in the way")
     holding, stopped = await hold(server)
-    await until(lambda: "Do not stop this process" in caplog.text)
+    await eventually(lambda: "Do not stop this process" in caplog.text)
     path.unlink()
-    await until(lambda: "is saved in the backup" in caplog.text)
+    await eventually(lambda: "is saved in the backup" in caplog.text)
     stopped.set_result(None)
     await holding
 

@@ -14,6 +14,7 @@ from raftkv.client.recipes.jobs.storage.leases import grant_for
 from raftkv.client.recipes.queue import AsyncQueue
 from raftkv.server import upkeep
 from raftkv.server.upkeep import JobUpkeep, jobs_of
+from tests.support.waiting import eventually
 from tests.unit.client.recipes.conftest import new_cluster
 from tests.unit.server.upkeep_rig import FakeApi, leader, quiet, write_as_last_release
 
@@ -37,14 +38,6 @@ def jobs(cluster, either_client):
     return AsyncJobs(cluster.connect(), "team/c/train", worker="w")
 
 
-async def until(condition, *members):
-    async with asyncio.timeout(10):
-        while not await condition():
-            for member in members:
-                member.tick()
-            await asyncio.sleep(0.001)
-
-
 def is_in(jobs, job_id, state):
     async def look():
         return (await jobs.show(job_id)).state == state
@@ -57,7 +50,7 @@ async def test_a_lost_worker(cluster, jobs):
     for state in ("queued", "failed"):
         await jobs.claim(0)
         await jobs.close()
-        await until(is_in(jobs, "a", state), leader(cluster))
+        await eventually(is_in(jobs, "a", state), step=leader(cluster).tick, deadline_s=10)
     assert (await jobs.show("a")).error == "its worker was lost (attempt 2 of 2)"
 
 
@@ -66,7 +59,7 @@ async def test_one_of_several_workers_is_lost(cluster, jobs):
     other = AsyncJobs(cluster.connect(), "team/c/train", worker="other")
     await asyncio.gather(jobs.claim(5), other.claim(5))
     await other.close()
-    await until(is_in(jobs, "a", "queued"), leader(cluster))
+    await eventually(is_in(jobs, "a", "queued"), step=leader(cluster).tick, deadline_s=10)
     assert (await jobs.show("a")).error == "1 of its 2 workers were lost"
 
 
@@ -78,7 +71,7 @@ async def test_a_run_limit(cluster, jobs):
     await quiet(member)
     assert await is_in(jobs, "t", "running")()
     cluster.advance(1)
-    await until(is_in(jobs, "t", "timed_out"), member)
+    await eventually(is_in(jobs, "t", "timed_out"), step=member.tick, deadline_s=10)
 
 
 async def test_a_delay_and_an_interval(cluster, jobs):
@@ -86,7 +79,7 @@ async def test_a_delay_and_an_interval(cluster, jobs):
     await jobs.submit("x", job_id="a", after=60)
     await jobs.submit("x", job_id="hourly", every=3600)
     cluster.advance(60)
-    await until(is_in(jobs, "a", "queued"), member)
+    await eventually(is_in(jobs, "a", "queued"), step=member.tick, deadline_s=10)
     for run in range(1, 4):
         cluster.advance(3600)
         await quiet(member)
@@ -145,7 +138,7 @@ async def test_the_next_leader_does_what_was_left_over(cluster, jobs):
     await quiet(follower)
     assert await is_in(jobs, "a", "running")()
     leads = True
-    await until(is_in(jobs, "a", "queued"), follower)
+    await eventually(is_in(jobs, "a", "queued"), step=follower.tick, deadline_s=10)
 
 
 async def test_a_new_leader_looks_at_each_queue_in_use(cluster, jobs):
@@ -157,7 +150,7 @@ async def test_a_new_leader_looks_at_each_queue_in_use(cluster, jobs):
     await jobs.claim(0)
     await other.close()
     cluster.store.leases.lost_keys.clear()
-    await until(is_in(jobs, "a", "queued"), leader(cluster))
+    await eventually(is_in(jobs, "a", "queued"), step=leader(cluster).tick, deadline_s=10)
     assert await is_in(jobs, "b", "running")()
 
 
@@ -169,7 +162,7 @@ async def test_an_overloaded_leader_tries_again(cluster, jobs):
     await jobs.close()
     member._api.refusals = 20
     for name in ("a", "b", "c"):
-        await until(is_in(jobs, name, "queued"), member)
+        await eventually(is_in(jobs, name, "queued"), step=member.tick, deadline_s=10)
 
 
 async def test_a_damaged_job_does_not_hold_up_others(cluster, jobs):
@@ -179,7 +172,7 @@ async def test_a_damaged_job_does_not_hold_up_others(cluster, jobs):
         await jobs.claim(0)
     await kv.put("team/c/train/j/a", "damaged")
     await jobs.close()
-    await until(is_in(jobs, "b", "queued"), leader(cluster))
+    await eventually(is_in(jobs, "b", "queued"), step=leader(cluster).tick, deadline_s=10)
 
 
 async def test_other_keys_before_its_jobs_do_not_hide_a_queue(cluster, jobs):
@@ -188,7 +181,7 @@ async def test_other_keys_before_its_jobs_do_not_hide_a_queue(cluster, jobs):
         await kv.put(f"team/c/train/j/a{number}", "of another program")
     await jobs.submit("x", job_id="z", after=60)
     cluster.advance(61)
-    await until(is_in(jobs, "z", "queued"), leader(cluster))
+    await eventually(is_in(jobs, "z", "queued"), step=leader(cluster).tick, deadline_s=10)
 
 
 async def test_without_jobs_it_asks_for_nothing(cluster):
@@ -233,7 +226,7 @@ async def test_a_damaged_queue_does_not_hold_up_others(cluster):
     await jobs.submit("x", after=1000)
     cluster.advance(61)
     cluster.store.leases.lost_keys.clear()
-    await until(is_in(jobs, "a", "queued"), leader(cluster))
+    await eventually(is_in(jobs, "a", "queued"), step=leader(cluster).tick, deadline_s=10)
 
 
 async def test_a_job_that_waits_for_a_removed_one_fails_although_nothing_was_ever_queued(cluster, jobs):
@@ -241,7 +234,7 @@ async def test_a_job_that_waits_for_a_removed_one_fails_although_nothing_was_eve
     await jobs.submit("x", job_id="b", needs=["a"])
     await jobs.cancel("a")
     cluster.advance(20)
-    await until(is_in(jobs, "b", "failed"), leader(cluster))
+    await eventually(is_in(jobs, "b", "failed"), step=leader(cluster).tick, deadline_s=10)
 
 
 async def test_a_copy_of_a_job_is_no_queue(cluster, jobs):
@@ -373,7 +366,7 @@ async def test_many_removed_jobs_are_noted_in_steps_and_only_their_waiters_cost_
     lost_keys.extend((b"jobs/j/%d" % number, "") for number in range(5 * upkeep.KEYS_PER_STEP - len(lost_keys)))
     member.tick()
     assert len(lost_keys) == 5 * upkeep.KEYS_PER_STEP - upkeep.LOST_KEYS_PER_STEP
-    await until(is_in(jobs, "waits", "failed"), member)
+    await eventually(is_in(jobs, "waits", "failed"), step=member.tick, deadline_s=10)
     await quiet(member)
     assert not lost_keys
     assert member._api.requests - before < 50

@@ -36,15 +36,6 @@ def jobs(kv):
     return kv.jobs("jobs", worker="w")
 
 
-async def until(condition):
-    """Let other tasks run."""
-    for _ in range(1_000):
-        if condition():
-            return
-        await asyncio.sleep(0)
-    raise AssertionError("it did not happen")
-
-
 async def queued(recipe, call):
     """Start a call, and return its task once it is in the queue of this lock or pool."""
     before, task = len(await recipe.queue()), asyncio.ensure_future(call)

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raftkv.errors import DeadlineExceeded, NotAcquired, Unreachable
-from tests.unit.client.recipes.conftest import until
+from tests.support.waiting import until
 
 WAIT = {
     "lock": lambda kv, timeout: kv.lock("x").acquire(timeout),

@@ -32,6 +32,7 @@ from raftkv.wire.alarms import CORRUPT, NOSPACE
 from raftkv.wire.commands import OK, failure
 from raftkv.wire.identity import ANONYMOUS, Caller
 from raftkv.wire.protocol import CHANGE_MEMBERS, MEMBERS, STATUS
+from tests.support.waiting import eventually
 from tests.unit.server.transport.authority import Authority
 
 Run = Callable[[Coroutine[Any, Any, None]], None]
@@ -147,12 +148,6 @@ async def opened(**options: Any) -> AsyncIterator[PortRig]:
         await rig.port.close()
 
 
-async def until(condition: Callable[[], Any]) -> None:
-    """Wait for a condition; the deadline is that of the test (conftest.run)."""
-    while not condition():
-        await asyncio.sleep(0.002)
-
-
 def request(path: str, method: str = "GET", headers: str = "Connection: close\r\n", body: str = "") -> bytes:
     return f"{method} {path} HTTP/1.1\r\nHost: n1\r\n{headers}\r\n{body}".encode()
 
@@ -203,7 +198,7 @@ def test_the_native_handler_gets_every_byte(run: Run) -> None:
             assert await reader.readexactly(6) == b" again"
             assert rig.natives[0].received == b"RKV1hello again"
             writer.close()
-            await until(lambda: rig.natives[0].lost)
+            await eventually(lambda: rig.natives[0].lost)
             assert rig.port.connections_open == 0
 
     run(scenario())
@@ -536,7 +531,7 @@ def test_an_unwanted_body_is_bounded(run: Run) -> None:
                         break
             await read_to_end(reader)
             writer.close()
-            await until(lambda: rig.port.connections_open == 0)
+            await eventually(lambda: rig.port.connections_open == 0)
 
     run(scenario())
 
@@ -575,7 +570,7 @@ def test_http2_has_its_own_handler(run: Run) -> None:
             reader, writer = await rig.connect(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
             assert await reader.readexactly(24) == b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
             writer.close()
-            await until(lambda: made[0].lost)
+            await eventually(lambda: made[0].lost)
 
     run(scenario())
 
@@ -676,12 +671,12 @@ def test_connections_are_bounded(run: Run, caplog: pytest.LogCaptureFixture) -> 
             assert (rig.port.connections_open, rig.port.connections_refused) == (3, 5)
             assert caplog.text.count("refused a client connection") == 1
             ends[0][1].close()
-            await until(lambda: rig.natives[0].lost)
+            await eventually(lambda: rig.natives[0].lost)
             reader, writer = await rig.connect(b"RKV1")
             assert await reader.readexactly(4) == b"RKV1", "a closed connection frees its place"
             for _, open_writer in (*ends, (reader, writer)):
                 open_writer.close()
-            await until(lambda: all(native.lost for native in rig.natives))
+            await eventually(lambda: all(native.lost for native in rig.natives))
 
     run(scenario())
 
@@ -756,7 +751,7 @@ def test_a_member_that_stops_waits_for_the_first_request_of_a_new_connection(run
         async with opened() as rig:
             with socket.create_connection(rig.address) as new:
                 new.sendall(request("/livez")[:sent_before])
-                await until(lambda: not is_accepted or rig.port.connections_open)
+                await eventually(lambda: not is_accepted or rig.port.connections_open)
                 await rig.port.begin_shutdown()
                 finishing = asyncio.create_task(rig.port.finish_calls())
                 await asyncio.sleep(0.05)
@@ -803,7 +798,7 @@ def test_a_member_that_stops_reads_the_body_of_a_request_whose_handler_has_not_s
     async def scenario():
         async with opened() as rig:
             reader, writer = await rig.connect()
-            await until(lambda: rig.port.connections_open)
+            await eventually(lambda: rig.port.connections_open)
             (transport,) = rig.port._transports
             body = json.dumps({"remove": ["n2"]})
             headers = f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\nConnection: close\r\n"
@@ -832,7 +827,7 @@ def test_close_ends_every_connection(run: Run, monkeypatch: pytest.MonkeyPatch) 
         assert b"200 OK" in await idle_http[0].readuntil(b"ok\n")
         silent = await rig.connect()
         half = await rig.connect(b"GET / HT")
-        await until(lambda: rig.port.connections_open == 4)
+        await eventually(lambda: rig.port.connections_open == 4)
         await rig.port.close()
         for reader, writer in (native, idle_http, silent, half):
             assert await read_to_end(reader) == b""

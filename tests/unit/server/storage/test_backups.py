@@ -14,7 +14,7 @@ from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
 from raftkv.wire.commands import OK
 from raftkv.wire.identity import ANONYMOUS
 from raftkv.wire.protocol import BACKUP_CLOSE, BACKUP_OPEN, BACKUP_READ, BACKUP_WAIT
-from tests.unit.client.conftest import eventually
+from tests.support.waiting import eventually
 from tests.unit.server.storage_rig import Rig
 
 

@@ -27,6 +27,7 @@ from raftkv.server.transport.frames import (
 from raftkv.server.transport.handshake import UNKNOWN, Identity, Refused
 from raftkv.server.transport.peers import PeerTransport
 from raftkv.server.transport.settings import LinkSettings
+from tests.support.waiting import eventually
 
 Run = Callable[[Coroutine[Any, Any, None]], None]
 
@@ -74,12 +75,6 @@ class Recorder:
         self.changed.set()
 
 
-async def until(condition: Callable[[], Any]) -> None:
-    """Wait for a condition; the deadline is that of the test (conftest.run)."""
-    while not condition():
-        await asyncio.sleep(0.002)
-
-
 class Member:
     def __init__(
         self, node_id: int, settings: LinkSettings = FAST, limits: Limits = DEFAULT_LIMITS, **who: Any
@@ -113,8 +108,8 @@ async def members(*all_members: Member, connect: bool = True) -> AsyncIterator[N
                 member.transport.set_peers(addresses)
             for member in all_members:
                 others = [node_id for node_id in addresses if node_id != member.identity.node_id]
-                await until(lambda m=member, o=others: all(m.transport.is_connected(node_id) for node_id in o))
-                await until(lambda m=member: all(peer.accepted for peer in m.transport.statistics().values()))
+                await eventually(lambda m=member, o=others: all(m.transport.is_connected(node_id) for node_id in o))
+                await eventually(lambda m=member: all(peer.accepted for peer in m.transport.statistics().values()))
         yield
     finally:
         for member in all_members:
@@ -134,8 +129,8 @@ def test_batches_both_ways_in_order(run: Run) -> None:
             one.transport.send(sent[150:])
             answers = [raft.AppendEntriesResponse(1, 2, 1, 5), Forward(9, 2, 1, b"q"), ForwardAnswer(8, 2, 1, b"a")]
             two.transport.send(answers)
-            await until(lambda: len(two.events.messages) == 100 == len(three.events.messages))
-            await until(lambda: len(one.events.messages) == 3)
+            await eventually(lambda: len(two.events.messages) == 100 == len(three.events.messages))
+            await eventually(lambda: len(one.events.messages) == 3)
             assert two.events.messages == [m for m in sent if m.target == 2]
             assert three.events.messages == [m for m in sent if m.target == 3]
             assert one.events.messages == answers
@@ -169,7 +164,7 @@ def test_a_burst_is_written_as_the_peer_takes_it_and_arrives_message_by_message(
             sent = [append(1, 2, index, size=1 << 20) for index in range(1, 17)]
             one.transport.send(sent, at_once=True)
             assert one.transport.statistics()[2].queued_bytes > 0
-            await until(lambda: len(two.events.messages) == len(sent))
+            await eventually(lambda: len(two.events.messages) == len(sent))
             assert two.events.messages == sent
             assert two.events.batches == len(sent)
 
@@ -183,7 +178,7 @@ def test_answers_overtake_a_backlog_of_forwarded_requests_which_keep_their_order
             forwards = [Forward(number, 1, 2, bytes(size)) for number, size in enumerate([1 << 20, 1] * 2)]
             answer = raft.AppendEntriesResponse(1, 1, 2, 5)
             one.transport.send([*forwards, answer])
-            await until(lambda: len(two.events.messages) == 5)
+            await eventually(lambda: len(two.events.messages) == 5)
             assert two.events.messages == [answer, *forwards]
 
     run(scenario())
@@ -194,7 +189,7 @@ def test_statistics_count_what_went_through(run: Run) -> None:
         one, two = Member(1), Member(2)
         async with members(one, two):
             one.transport.send([append(1, 2, 1, size=5000)])
-            await until(lambda: two.events.messages)
+            await eventually(lambda: two.events.messages)
             sent, received = one.transport.statistics()[2], two.transport.statistics()[1]
             assert (sent.connected, sent.accepted, sent.connects, sent.last_error) == (True, True, 1, "")
             assert (sent.messages_sent, sent.messages_dropped, sent.queued_bytes) == (1, 0, 0)
@@ -212,7 +207,7 @@ def test_large_batches_are_split_into_frames_and_arrive_whole(run: Run) -> None:
         async with members(one, two):
             sent = [append(1, 2, 1 + number, size=1_000_000) for number in range(8)]
             one.transport.send(sent)
-            await until(lambda: len(two.events.messages) == 8)
+            await eventually(lambda: len(two.events.messages) == 8)
             assert two.events.messages == sent
 
     run(scenario())
@@ -225,7 +220,7 @@ def test_flush_writes_at_once(run: Run) -> None:
             one.transport.send([append(1, 2, 1)])
             one.transport.flush()
             assert one.transport.statistics()[2].messages_sent == 1
-            await until(lambda: two.events.messages)
+            await eventually(lambda: two.events.messages)
             assert len(two.events.messages) == 1
 
     run(scenario())
@@ -253,12 +248,12 @@ def test_a_failed_peer_is_reported_at_once(run: Run, end: str) -> None:
             reader, writer = await raw_peer(one, HELLO_9)
             assert await read_messages(reader) == [one.identity.hello()]
             writer.write(encode_frame([raft.Heartbeat(3, 9, 1, 0)]))
-            await until(lambda: one.events.messages)
+            await eventually(lambda: one.events.messages)
             if end == "reset":
                 sock = writer.get_extra_info("socket")
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             writer.transport.abort()
-            await until(lambda: one.events.log)
+            await eventually(lambda: one.events.log)
             assert one.events.log == [("reset", 9)]
 
     run(scenario())
@@ -269,8 +264,8 @@ def test_a_goodbye_is_no_reset(run: Run) -> None:
         one, two = Member(1), Member(2)
         async with members(one, two):
             await two.transport.close()
-            await until(lambda: ("unreachable", 2) in one.events.log)
-            await until(lambda: not one.transport.statistics()[2].accepted)
+            await eventually(lambda: ("unreachable", 2) in one.events.log)
+            await eventually(lambda: not one.transport.statistics()[2].accepted)
             assert ("reset", 2) not in one.events.log
             assert not one.transport.is_connected(2)
 
@@ -286,9 +281,9 @@ def test_messages_to_a_peer_that_is_down_are_dropped_and_reported(run: Run) -> N
             one.transport.set_peers({2: f"127.0.0.1:{port}"})
             assert not one.transport.send([append(1, 2, 1), append(1, 2, 2), append(1, 3, 1)])
             assert one.events.log == [], "never from inside send"
-            await until(lambda: len(one.events.log) == 2)
+            await eventually(lambda: len(one.events.log) == 2)
             assert sorted(one.events.log) == [("unreachable", 2), ("unreachable", 3)]
-            await until(lambda: "Connection refused" in one.transport.statistics()[2].last_error)
+            await eventually(lambda: "Connection refused" in one.transport.statistics()[2].last_error)
             assert one.transport.statistics()[2].messages_dropped == 2
 
     run(scenario())
@@ -311,13 +306,13 @@ def test_links_reconnect(run: Run) -> None:
         one, two = Member(1), Member(2)
         async with members(one, two):
             await two.transport.close()
-            await until(lambda: not one.transport.is_connected(2))
+            await eventually(lambda: not one.transport.is_connected(2))
             again = Member(2)
             await again.start(two.address)
             try:
-                await until(lambda: one.transport.is_connected(2))
+                await eventually(lambda: one.transport.is_connected(2))
                 one.transport.send([append(1, 2, 1)])
-                await until(lambda: again.events.messages)
+                await eventually(lambda: again.events.messages)
                 assert one.events.log.count(("connected", 2)) == 2
                 assert one.transport.statistics()[2].last_error == ""
             finally:
@@ -334,11 +329,11 @@ def test_an_incoming_connection_ends_the_backoff(run: Run) -> None:
             with socket.create_server(("127.0.0.1", 0)) as unused:
                 address = f"127.0.0.1:{unused.getsockname()[1]}"
             one.transport.set_peers({2: address})
-            await until(lambda: one.transport.statistics()[2].last_error)
+            await eventually(lambda: one.transport.statistics()[2].last_error)
             await two.start(address)
             try:
                 two.transport.set_peers({1: one.address})
-                await until(lambda: one.transport.is_connected(2))
+                await eventually(lambda: one.transport.is_connected(2))
                 assert two.transport.is_connected(1)
             finally:
                 await two.transport.close()
@@ -353,14 +348,14 @@ def test_peers_change_at_run_time(run: Run) -> None:
             await moved.start()
             try:
                 one.transport.set_peers({1: one.address, 2: moved.address})
-                await until(lambda: one.transport.is_connected(2))
+                await eventually(lambda: one.transport.is_connected(2))
                 one.transport.send([append(1, 2, 1)])
-                await until(lambda: moved.events.messages)
+                await eventually(lambda: moved.events.messages)
                 assert two.events.messages == []
                 assert ("reset", 1) not in two.events.log, "the old link sent a Goodbye"
                 one.transport.set_peers({})
                 assert one.transport.statistics() == {}
-                await until(lambda: 1 not in {n for n, c in moved.transport._listener.established.items()})
+                await eventually(lambda: 1 not in {n for n, c in moved.transport._listener.established.items()})
             finally:
                 await moved.transport.close()
 
@@ -374,8 +369,8 @@ def test_names_and_bad_addresses(run: Run) -> None:
             port = two.address.rsplit(":", 1)[1]
             bad = {3: "no-port", 4: "a..b:1", 5: "x" * 70 + ".invalid:1"}
             one.transport.set_peers({2: f"localhost:{port}", **bad})
-            await until(lambda: one.transport.is_connected(2))
-            await until(lambda: all(one.transport.statistics()[node_id].last_error for node_id in bad))
+            await eventually(lambda: one.transport.is_connected(2))
+            await eventually(lambda: all(one.transport.statistics()[node_id].last_error for node_id in bad))
             assert "HOST:PORT" in one.transport.statistics()[3].last_error
 
     run(scenario())
@@ -398,8 +393,8 @@ def test_another_cluster_is_refused_with_both_names(
             attempts = 3
             two.identity.node_id, own = who.get("node_id", 2), two.identity.node_id
             two.transport.set_peers({99 if own == 1 else 1: one.address})
-            await until(lambda: one.transport.connections_refused >= attempts)
-            await until(lambda: next(iter(two.transport.statistics().values())).last_error)
+            await eventually(lambda: one.transport.connections_refused >= attempts)
+            await eventually(lambda: next(iter(two.transport.statistics().values())).last_error)
             error = next(iter(two.transport.statistics().values())).last_error
             assert all(word in error for word in words), error
             assert two.events.log == one.events.log == []
@@ -417,7 +412,7 @@ def test_an_unknown_cluster_id_matches_every_cluster(run: Run) -> None:
         async with members(one, two):
             one.transport.set_cluster_id(8)
             two.transport.send([append(2, 1, 1)])
-            await until(lambda: one.events.messages)
+            await eventually(lambda: one.events.messages)
             assert one.transport.is_connected(2)
 
     run(scenario())
@@ -433,12 +428,12 @@ def test_a_refusal_is_forgotten_when_the_cluster_id_becomes_known(run: Run) -> N
         two.refuse[1] = Refused(UNKNOWN, "not part of this cluster, and does not know yet of which")
         async with members(one, two, connect=False):
             one.transport.set_peers({2: two.address})
-            await until(lambda: "does not know yet" in one.transport.statistics()[2].last_error)
+            await eventually(lambda: "does not know yet" in one.transport.statistics()[2].last_error)
             assert one.transport.statistics()[2].refused == two.refuse.pop(1)
             one.transport.set_cluster_id(7)
             assert one.transport.statistics()[2].refused is None
             assert one.transport.statistics()[2].last_error == ""
-            await until(lambda: one.transport.is_connected(2))
+            await eventually(lambda: one.transport.is_connected(2))
 
     run(scenario())
 
@@ -453,7 +448,7 @@ def test_learning_another_cluster_id_ends_the_connection(run: Run) -> None:
             with contextlib.suppress(ConnectionError):
                 assert await reader.read() == b""
             writer.close()
-            await until(lambda: not one.transport._listener.established)
+            await eventually(lambda: not one.transport._listener.established)
             assert one.events.log == [], "a mismatch is no reset"
 
     run(scenario())
@@ -466,11 +461,11 @@ def test_a_replaced_disk_is_refused_in_both_directions(run: Run) -> None:
         async with members(one, two, connect=False):
             one.transport.set_peers({2: two.address})
             two.transport.set_peers({1: one.address})
-            await until(lambda: "disk was replaced" in one.transport.statistics()[2].last_error)
-            await until(lambda: "disk was replaced" in two.transport.statistics()[1].last_error)
+            await eventually(lambda: "disk was replaced" in one.transport.statistics()[2].last_error)
+            await eventually(lambda: "disk was replaced" in two.transport.statistics()[1].last_error)
             assert not two.transport.is_connected(1)
             two.refuse.clear()
-            await until(lambda: one.transport.is_connected(2) and two.transport.is_connected(1))
+            await eventually(lambda: one.transport.is_connected(2) and two.transport.is_connected(1))
 
     run(scenario())
 
@@ -480,7 +475,7 @@ def test_another_member_at_the_address_is_refused(run: Run) -> None:
         one, two = Member(1), Member(2)
         async with members(one, two, connect=False):
             one.transport.set_peers({3: two.address})
-            await until(lambda: "'n2' (2) answers there, not member 3" in one.transport.statistics()[3].last_error)
+            await eventually(lambda: "'n2' (2) answers there, not member 3" in one.transport.statistics()[3].last_error)
             assert not one.transport.is_connected(3)
 
     run(scenario())
@@ -493,10 +488,10 @@ def test_the_link_to_a_replaced_member_does_not_displace_that_to_its_successor(r
         one, two = Member(1), Member(2)
         async with members(one, two, connect=False):
             one.transport.set_peers({2: two.address})
-            await until(lambda: one.transport.is_connected(2))
+            await eventually(lambda: one.transport.is_connected(2))
             established = two.transport._listener.established[1]
             one.transport.set_peers({2: two.address, 3: two.address})
-            await until(lambda: "'n2' (2) answers there, not member 3" in one.transport.statistics()[3].last_error)
+            await eventually(lambda: "'n2' (2) answers there, not member 3" in one.transport.statistics()[3].last_error)
             assert two.transport._listener.established.get(1) is established
 
     run(scenario())
@@ -526,9 +521,9 @@ def test_random_bytes_end_their_connection_and_nothing_else(run: Run) -> None:
                 with contextlib.suppress(ConnectionError):
                     assert await reader.read() == b"", garbage
                 writer.close()
-            await until(lambda: not one.transport._listener.unauthenticated)
+            await eventually(lambda: not one.transport._listener.unauthenticated)
             two.transport.send([append(2, 1, 1)])
-            await until(lambda: one.events.messages)
+            await eventually(lambda: one.events.messages)
             assert ("reset", 2) not in one.events.log
             assert one.transport.connections_refused == len(GARBAGE)
 
@@ -555,7 +550,7 @@ def test_invalid_frames_after_the_handshake_end_the_connection_without_a_reset(r
                 with contextlib.suppress(ConnectionError):
                     assert await reader.read() == b""
                 writer.close()
-            await until(lambda: not one.transport._listener.established)
+            await eventually(lambda: not one.transport._listener.established)
             assert one.events.log == []
             assert one.events.messages == []
 
@@ -576,7 +571,7 @@ def test_half_open_connections_end_at_the_deadline(run: Run) -> None:
                     assert await reader.read() == b""
                 writer.close()
             assert asyncio.get_running_loop().time() - started >= 0.25
-            await until(lambda: not one.transport._listener.unauthenticated)
+            await eventually(lambda: not one.transport._listener.unauthenticated)
 
     run(scenario())
 
@@ -588,7 +583,7 @@ def test_connections_without_a_handshake_are_limited(run: Run) -> None:
         async with members(one):
             host, port = one.address.rsplit(":", 1)
             first = [await asyncio.open_connection(host, int(port)) for _ in range(2)]
-            await until(lambda: len(one.transport._listener.unauthenticated) == 2)
+            await eventually(lambda: len(one.transport._listener.unauthenticated) == 2)
             reader, writer = await asyncio.open_connection(host, int(port))
             with contextlib.suppress(ConnectionError):
                 assert await reader.read() == b""
@@ -596,11 +591,11 @@ def test_connections_without_a_handshake_are_limited(run: Run) -> None:
             assert len(one.transport._listener.unauthenticated) == 2
             for _, open_writer in first:
                 open_writer.close()
-            await until(lambda: not one.transport._listener.unauthenticated)
+            await eventually(lambda: not one.transport._listener.unauthenticated)
             _, writer = await raw_peer(one, HELLO_9)
-            await until(lambda: 9 in one.transport._listener.established)
+            await eventually(lambda: 9 in one.transport._listener.established)
             writer.close()
-            await until(lambda: one.events.log == [("reset", 9)])
+            await eventually(lambda: one.events.log == [("reset", 9)])
 
     run(scenario())
 
@@ -617,11 +612,11 @@ def test_a_newer_connection_replaces_the_older_without_a_reset(run: Run) -> None
                 assert await old_reader.read() == b""
             old_writer.close()
             writer.write(encode_frame([raft.TimeoutNow(1, 9, 1)]))
-            await until(lambda: one.events.messages)
+            await eventually(lambda: one.events.messages)
             assert one.events.log == []
             writer.write(encode_frame([Goodbye(9)]))
             writer.close()
-            await until(lambda: not one.transport._listener.established)
+            await eventually(lambda: not one.transport._listener.established)
             assert one.events.log == []
 
     run(scenario())
@@ -659,7 +654,7 @@ def test_a_peer_that_does_not_read_is_reconnected(run: Run) -> None:
         two = Identity(cluster_id=7, cluster_name="prod", node_id=2, name="n2", incarnation=1, version="0")
         async with members(one), silent_acceptor(lambda: encode_frame([two.hello()])) as (address, accepted):
             one.transport.set_peers({2: address})
-            await until(lambda: one.transport.is_connected(2))
+            await eventually(lambda: one.transport.is_connected(2))
             index = 0
             while ("unreachable", 2) not in one.events.log:
                 index += 1
@@ -667,8 +662,8 @@ def test_a_peer_that_does_not_read_is_reconnected(run: Run) -> None:
                 assert one.transport.statistics()[2].queued_bytes <= 2_000_000
                 await asyncio.sleep(0)
             assert index < 200, "bounded: the kernel's buffers, the write buffer and the queue"
-            await until(lambda: len(accepted) > 1)
-            await until(lambda: one.events.log.count(("connected", 2)) > 1)
+            await eventually(lambda: len(accepted) > 1)
+            await eventually(lambda: one.events.log.count(("connected", 2)) > 1)
             assert one.transport.statistics()[2].messages_dropped > 0
 
     run(scenario())
@@ -679,8 +674,8 @@ def test_an_unanswered_handshake(run: Run) -> None:
         one = Member(1)
         async with members(one), silent_acceptor(lambda: b"") as (address, accepted):
             one.transport.set_peers({2: address})
-            await until(lambda: "did not answer the handshake" in one.transport.statistics()[2].last_error)
-            await until(lambda: len(accepted) > 1)
+            await eventually(lambda: "did not answer the handshake" in one.transport.statistics()[2].last_error)
+            await eventually(lambda: len(accepted) > 1)
             assert one.events.log == []
 
     run(scenario())
@@ -691,7 +686,7 @@ def test_an_invalid_answer_to_the_handshake(run: Run) -> None:
         one = Member(1)
         async with members(one), silent_acceptor(lambda: b"HTTP/1.1 400 Bad Request\r\n") as (address, _):
             one.transport.set_peers({2: address})
-            await until(lambda: "exceeds the limit" in one.transport.statistics()[2].last_error)
+            await eventually(lambda: "exceeds the limit" in one.transport.statistics()[2].last_error)
             assert not one.transport.is_connected(2)
 
     run(scenario())
@@ -714,18 +709,18 @@ def test_a_member_that_stops_says_so_and_is_still_served(run: Run) -> None:
         async with members(one, two):
             two.transport.announce_stop()
             two.transport.send([append(2, 1, 1)])
-            await until(lambda: one.events.messages)
+            await eventually(lambda: one.events.messages)
             assert one.events.stopping == {2}
             one.transport.send([append(1, 2, 1)])
-            await until(lambda: two.events.messages)
+            await eventually(lambda: two.events.messages)
             await two.transport.close()
-            await until(lambda: not one.transport.is_connected(2))
+            await eventually(lambda: not one.transport.is_connected(2))
             assert ("reset", 2) not in one.events.log
             again = Member(2)
             await again.start(two.address)
             again.transport.set_peers({1: one.address})
             try:
-                await until(lambda: not one.events.stopping)
+                await eventually(lambda: not one.events.stopping)
             finally:
                 await again.transport.close()
 

@@ -1,6 +1,5 @@
 """TLS between members: batches, resets and goodbyes work as without it, and mismatched settings are reported."""
 
-import asyncio
 import contextlib
 import os
 import random
@@ -19,6 +18,7 @@ from raftkv.server.transport.peers import PeerTransport
 from raftkv.server.transport.settings import LinkSettings
 from raftkv.server.transport.socket_write import socket_of
 from raftkv.server.transport.tls import TlsFiles
+from tests.support.waiting import eventually
 from tests.unit.conftest import Run
 
 SETTINGS = LinkSettings(
@@ -88,13 +88,8 @@ async def two(first: PeerTls | None, second: PeerTls | None) -> AsyncIterator[tu
 
 
 async def connected(one: Member, two: Member) -> None:
-    await until(lambda: one.transport.is_connected(2) and two.transport.is_connected(1))
-    await until(lambda: all(peer.accepted for peer in one.transport.statistics().values()))
-
-
-async def until(condition: Any) -> None:
-    while not condition():
-        await asyncio.sleep(0.002)
+    await eventually(lambda: one.transport.is_connected(2) and two.transport.is_connected(1))
+    await eventually(lambda: all(peer.accepted for peer in one.transport.statistics().values()))
 
 
 class Authority:
@@ -136,7 +131,7 @@ def test_batches_in_order_however_large(run: Run, authority: Authority, asks: bo
             sent = [append(index, size) for index, size in enumerate((10, 200_000, 3_000_000, 1, 70_000), start=1)]
             one.transport.send(sent[:2], at_once=True)  # past the turn of the loop, and never past TLS
             one.transport.send(sent[2:])
-            await until(lambda: len(other.owner.messages) == len(sent))
+            await eventually(lambda: len(other.owner.messages) == len(sent))
             assert other.owner.messages == sent
             link = one.transport._links[2]._connection
             assert link is not None
@@ -153,10 +148,10 @@ def test_a_broken_connection_is_a_reset_and_a_goodbye_is_not(run: Run, authority
             link = one.transport._links[2]._connection
             assert link is not None
             link.abort()  # what the kernel does for a process that was killed
-            await until(lambda: other.owner.resets == [1])
+            await eventually(lambda: other.owner.resets == [1])
             await connected(one, other)
             await one.transport.close()
-            await until(lambda: "goodbye" in other.error_of(one) or "refused" in other.error_of(one))
+            await eventually(lambda: "goodbye" in other.error_of(one) or "refused" in other.error_of(one))
             assert other.owner.resets == [1]
 
     run(scenario())
@@ -177,7 +172,7 @@ def test_a_killed_process_is_a_reset_although_tls_was_not_closed(run: Run, autho
             descriptor = os.dup(link.transport.get_extra_info("socket").fileno())
             with socket.socket(fileno=descriptor) as line:
                 line.shutdown(socket.SHUT_RDWR)
-            await until(lambda: other.owner.resets == [1])
+            await eventually(lambda: other.owner.resets == [1])
 
     run(scenario())
 
@@ -185,11 +180,11 @@ def test_a_killed_process_is_a_reset_although_tls_was_not_closed(run: Run, autho
 def test_a_peer_port_with_and_one_without_tls(run: Run, authority: Authority, caplog: pytest.LogCaptureFixture) -> None:
     async def scenario() -> None:
         async with two(authority.tls("127.0.0.1"), None) as (encrypted, plain):
-            await until(lambda: "TLS" in encrypted.error_of(plain) and "TLS" in plain.error_of(encrypted))
+            await eventually(lambda: "TLS" in encrypted.error_of(plain) and "TLS" in plain.error_of(encrypted))
             assert not encrypted.transport.is_connected(2)
             assert not plain.transport.is_connected(1)
-            await until(lambda: "TLS is not configured on this peer port, but a peer uses it" in caplog.text)
-            await until(lambda: "TLS failed: " in caplog.text)
+            await eventually(lambda: "TLS is not configured on this peer port, but a peer uses it" in caplog.text)
+            await eventually(lambda: "TLS failed: " in caplog.text)
 
     run(scenario())
 
@@ -200,9 +195,9 @@ def test_a_certificate_of_another_ca_or_host_is_refused(run: Run, authority: Aut
             one,
             other,
         ):
-            await until(lambda: "unable to get local issuer certificate" in one.error_of(other))
+            await eventually(lambda: "unable to get local issuer certificate" in one.error_of(other))
         async with two(authority.tls("127.0.0.1"), authority.tls("elsewhere")) as (one, other):
-            await until(lambda: "not valid for '127.0.0.1'" in one.error_of(other))
+            await eventually(lambda: "not valid for '127.0.0.1'" in one.error_of(other))
 
     run(scenario())
 
@@ -221,7 +216,7 @@ def test_new_certificates_are_used_for_new_connections(run: Run, authority: Auth
             link = one.transport._links[2]._connection
             assert link is not None
             link.abort()
-            await until(lambda: one.transport.statistics()[2].connects > connects)
+            await eventually(lambda: one.transport.statistics()[2].connects > connects)
             assert tls.contexts.reloads == 1
 
     run(scenario())

@@ -6,7 +6,6 @@ import os
 import socket
 import ssl
 import tomllib
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +23,7 @@ from raftkv.server.transport.listening import accept_all, listen
 from raftkv.server.transport.peer_tls import PeerTls
 from raftkv.server.transport.tls import TlsContexts, TlsHandshakes, matches_host
 from tests.runbook import block
+from tests.support.waiting import eventually
 from tests.unit.conftest import Run
 from tests.unit.server.transport.authority import Authority
 
@@ -85,12 +85,6 @@ class Port:
             writer.transport.abort()
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(10):
-        while not condition():
-            await asyncio.sleep(0.005)
-
-
 def test_a_connection_is_encrypted_and_its_protocol_gets_all_data(run: Run, authority: Authority) -> None:
     async def scenario() -> None:
         contexts = TlsContexts(authority.files("localhost", common_name="ann"), ("raftkv", "h2"))
@@ -142,18 +136,18 @@ def test_clients_without_certificate_or_tls_and_hanging_ones_are_distinguished(r
             client = ssl.create_default_context(cafile=authority.ca_file)
             with pytest.raises(ssl.SSLError, match="certificate required"):
                 await port.ask(client)
-            await until(lambda: len(port.refused) == 1)
+            await eventually(lambda: len(port.refused) == 1, deadline_s=10)
             assert "certificate" in port.refused[0]
             assert await plainly(port.port, b"GET / HTTP/1.1\r\n\r\n") == b""
-            await until(lambda: len(port.refused) == 2)
+            await eventually(lambda: len(port.refused) == 2, deadline_s=10)
             assert "http request" in port.refused[1]
             reader, hanging = await asyncio.open_connection("127.0.0.1", port.port)
-            await until(lambda: len(port.handshakes.running) == 1)
+            await eventually(lambda: len(port.handshakes.running) == 1, deadline_s=10)
             assert await port.ask(contexts.client()) == b"hello", "later clients can connect"
             assert "too many" in port.refused[2]
             assert await read_to_end(reader) == b"", "the oldest handshake is aborted"
             hanging.transport.abort()
-            await until(lambda: not port.handshakes._aborted)
+            await eventually(lambda: not port.handshakes._aborted, deadline_s=10)
             assert (len(port.handshakes.running), len(port.made), len(port.refused)) == (0, 1, 3), "it is counted once"
 
     run(scenario())

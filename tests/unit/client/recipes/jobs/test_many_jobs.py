@@ -9,7 +9,8 @@ from raftkv.client.recipes.jobs.model.options import NewJob
 from raftkv.errors import InvalidRequest, JobNotFound, JobState, NoSpace, NotAcquired
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM, INCREMENT, READ_TXN, TXN
-from tests.unit.client.recipes.conftest import new_cluster, until
+from tests.support.waiting import until
+from tests.unit.client.recipes.conftest import new_cluster
 from tests.unit.client.recipes.jobs.cluster_steps import compact, settle
 
 

@@ -8,6 +8,7 @@ from raftkv.common.limits import MIB
 from raftkv.errors import Overloaded
 from raftkv.server.protocols.budgets import answers as answer_budget
 from raftkv.server.protocols.budgets.answers import READ_BYTES_MIN, AnswerBudget, AnswerHolder, ListPermit
+from tests.support.waiting import eventually
 
 
 class Holder(AnswerHolder):
@@ -24,23 +25,17 @@ class Holder(AnswerHolder):
         self.left_bytes, self.has_ended = 0, True
 
 
-async def wait_for_room(budget: AnswerBudget) -> None:
-    async with asyncio.timeout(10):
-        while not budget.has_room():
-            await asyncio.sleep(0.001)
-
-
 async def test_room_returns_when_answers_are_read_or_dropped() -> None:
     budget = AnswerBudget(100)
     one, other = Holder(budget, 60), Holder(budget, 60)
     assert not budget.has_room()
     one.left_bytes = 10
-    await wait_for_room(budget)
+    await eventually(budget.has_room, deadline_s=10)
     budget.hold(one, 60)
     one.left_bytes = 70
     assert not budget.has_room()
     del other
-    await wait_for_room(budget)
+    await eventually(budget.has_room, deadline_s=10)
 
 
 async def test_a_client_that_does_not_read_is_disconnected_when_others_wait(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -54,7 +49,7 @@ async def test_a_client_that_does_not_read_is_disconnected_when_others_wait(monk
             await asyncio.sleep(0.001)
         slow.left_bytes = 0
 
-    await asyncio.gather(read_slowly(), wait_for_room(budget))
+    await asyncio.gather(read_slowly(), eventually(budget.has_room, deadline_s=10))
     assert (stalled.has_ended, slow.has_ended) == (True, False)
 
 

@@ -27,6 +27,7 @@ from raftkv.wire.http2.flood_guard import TokenBucket
 from raftkv.wire.http2.grpc import prefixed
 from raftkv.wire.http2.headers import literal
 from raftkv.wire.identity import ANONYMOUS
+from tests.support.waiting import until
 from tests.unit.server.protocols.etcd.calls import ServerRig
 
 PUT, WATCH, LOCK = "/etcdserverpb.KV/Put", "/etcdserverpb.Watch/Watch", "/v3lockpb.Lock/Lock"
@@ -115,12 +116,6 @@ class Callers:
         self.asked.append(found)
 
 
-async def settled(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(10):
-        while not condition():
-            await asyncio.sleep(0)
-
-
 def put_message(key: bytes = b"k", value: bytes = b"v") -> bytes:
     return prefixed(rpc.PutRequest(key=key, value=value).SerializeToString())
 
@@ -139,7 +134,7 @@ async def test_a_call_waits_for_its_caller_and_is_served_then() -> None:
     assert grpc_server.buffer_budget.bytes > 0, "what waits is counted"
     callers.asked[0](ANONYMOUS)
     assert grpc_server.buffer_budget.bytes == 0
-    await settled(lambda: transport.status(stream_id))
+    await until(lambda: transport.status(stream_id))
     assert transport.status(stream_id) == "0"
     assert rpc.PutResponse.FromString(transport.bodies[stream_id][5:]).header.revision == 2
 
@@ -152,7 +147,7 @@ async def test_a_call_that_fails_authentication_releases_its_buffers() -> None:
     assert grpc_server.buffer_budget.bytes > 0
     for found in callers.asked:
         found(RaftKVError("no such token"))
-    await settled(lambda: all(map(transport.status, ids)))
+    await until(lambda: all(map(transport.status, ids)))
     assert [transport.status(stream_id) for stream_id in ids] == ["2", "2"]
     assert grpc_server.buffer_budget.bytes == 0
 
@@ -191,7 +186,7 @@ async def test_a_compressed_request_is_served_as_etcd_does_and_a_bomb_is_not() -
     transport = ClientTransport(grpc_server_of(ServerRig()))
     packed = gzip.compress(rpc.PutRequest(key=b"k", value=b"v" * 10_000).SerializeToString())
     stream_id = transport.send(PUT, b"\1" + prefixed(packed)[1:], grpc_encoding="gzip")
-    await settled(lambda: transport.status(stream_id))
+    await until(lambda: transport.status(stream_id))
     assert transport.status(stream_id) == "0"
     bomb = gzip.compress(bytes(50_000_000))
     stream_id = transport.send(PUT, b"\1" + prefixed(bomb)[1:], grpc_encoding="gzip")
@@ -210,7 +205,7 @@ async def test_decompressed_bytes_are_limited_per_time() -> None:
     packed = gzip.compress(rpc.PutRequest(key=b"k", value=b"v" * 10_000).SerializeToString())
     ids = [transport.send(PUT, b"\1" + prefixed(packed)[1:], grpc_encoding="gzip") for _ in range(3)]
     plain = transport.send(PUT, put_message())
-    await settled(lambda: all(map(transport.status, [*ids, plain])))
+    await until(lambda: all(map(transport.status, [*ids, plain])))
     assert [transport.status(stream_id) for stream_id in [*ids, plain]] == ["0", "0", "8", "0"]
 
 
@@ -232,7 +227,7 @@ async def test_shutdown_waits_until_clients_know_of_it() -> None:
             + frames.frame(frames.DATA, frames.END_STREAM, stream_id, put_message())
         )
         await leaving
-    await settled(lambda: not transport.connection.http2.streams)
+    await until(lambda: not transport.connection.http2.streams)
     await asyncio.sleep(0)
     assert rig.server.calls.of(PUT).handled[0] == 1
     assert frames.goaway(1, frames.NO_ERROR, b"shutting down") in sent
@@ -244,7 +239,7 @@ async def test_no_watch_is_open_once_a_shutdown_is_announced() -> None:
     """Go's client gives up a watch whose connection breaks after GOAWAY, as it does when the member is killed then."""
     transport = ClientTransport(grpc_server_of(ServerRig()))
     transport.send("/etcdserverpb.Watch/Watch", end=False)
-    await settled(lambda: transport.connection.http2.streams)
+    await until(lambda: transport.connection.http2.streams)
     sent = bytearray()
     transport.write = sent.extend
     transport.connection.announce_shutdown()
@@ -263,7 +258,7 @@ async def test_calls_that_are_open_are_shared_among_connections() -> None:
     grpc_server._limit_streams()
     refused = greedy.send(PUT, put_message())
     served = modest.send(PUT, put_message())
-    await settled(lambda: modest.status(served))
+    await until(lambda: modest.status(served))
     assert modest.status(served) == "0"
     assert greedy.status(refused) is None
     assert len(greedy.connection.http2.streams) == 60
@@ -277,15 +272,15 @@ async def test_a_call_that_the_server_ends_is_cancelled() -> None:
     """Otherwise a call that waits for a lock would acquire it, although the client was told that there is no leader."""
     transport = ClientTransport(grpc_server_of(ServerRig()))
     held = transport.send(LOCK, prefixed(lock_pb2.LockRequest(name=b"l").SerializeToString()))
-    await settled(lambda: transport.status(held))
+    await until(lambda: transport.status(held))
     before = asyncio.all_tasks()
     waiting = transport.send(LOCK, prefixed(lock_pb2.LockRequest(name=b"l").SerializeToString()), hasleader="true")
     (task,) = asyncio.all_tasks() - before
     await asyncio.sleep(0)
     transport.connection.end_streams_without_leader()
-    await settled(task.done)
+    await until(task.done)
     assert task.cancelled()
-    await settled(lambda: transport.status(waiting))
+    await until(lambda: transport.status(waiting))
     assert transport.trailers[waiting]["grpc-message"] == "etcdserver: no leader"
 
 

@@ -16,6 +16,7 @@ from raftkv.server.protocols.etcd.translate.methods import BY_PATH
 from raftkv.server.replica.leader_wait import is_retriable
 from raftkv.wire.commands import PUT, RANGE
 from raftkv.wire.etcd import rpc_pb2 as rpc
+from tests.support.waiting import eventually
 from tests.unit.conftest import Run
 from tests.unit.server.protocols.etcd.calls import RecordingCall, RecordingWriter, ServerRig
 
@@ -42,9 +43,7 @@ def keep(stream: KeepAliveStream, *leases: int) -> None:
 
 async def until(rig: ServerRig, condition: Callable[[], object]) -> None:
     """Time passes in the cluster until then."""
-    while not condition():
-        rig.cluster.pass_time(25)
-        await asyncio.sleep(0.002)
+    await eventually(condition, step=lambda: rig.cluster.pass_time(25))
 
 
 def answers(call: RecordingCall) -> list[tuple[int, int]]:

@@ -26,6 +26,7 @@ from raftkv.wire.users import (
     USER_GRANT_ROLE,
     USER_REVOKE_ROLE,
 )
+from tests.support.waiting import eventually
 from tests.unit.conftest import Run
 from tests.unit.hashes import HASH, OTHER
 from tests.unit.server.protocols.etcd.calls import CLUSTER_ID, RecordingCall, ServerRig, opened, unary
@@ -45,9 +46,7 @@ class Scene:
 
     async def until(self, condition: Callable[[], bool]) -> None:
         """Passes time, because followers learn the commit index from heartbeats."""
-        while not condition():
-            self.rig.cluster.pass_time(25)
-            await asyncio.sleep(0)
+        await eventually(condition, interval_s=0, step=lambda: self.rig.cluster.pass_time(25))
 
     async def turns(self, count: int = 40) -> None:
         """Enough for anything that could happen to happen."""

@@ -9,6 +9,7 @@ from raftkv.client.process import clock
 from raftkv.client.recipes.base import claim_watch
 from raftkv.client.recipes.jobs.fleet import machine as machine_module
 from raftkv.client.recipes.jobs.fleet.machine import Machine
+from tests.support.waiting import eventually
 from tests.unit.client.recipes.conftest import new_cluster
 from tests.unit.client.recipes.faults import Fault, World, _Loop
 
@@ -87,11 +88,7 @@ class Site:
             assert not isinstance(outcome, Exception), outcome
 
     async def until(self, condition, seconds=60):
-        for _ in range(round(seconds / 0.1)):
-            if condition():
-                return
-            await asyncio.sleep(0.1)
-        raise AssertionError(f"it did not happen in {seconds} s; running: {self.places()}")
+        await eventually(condition, deadline_s=seconds, interval_s=0.1, seen=self.places)
 
     async def _work(self, name, started):
         used = {device for run in self.running if run.machine == name for device in run.started.devices}

@@ -7,6 +7,7 @@ from raftkv.client.recipes.rendezvous.torchrun.agent import Agent, NoRound, NotN
 from raftkv.client.recipes.rendezvous.torchrun.record_copy import Refused
 from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
 from raftkv.errors import AuthFailed, RaftKVError
+from tests.support.waiting import eventually
 
 LOOK_S = 0.25
 NOTICE_S = 4.0
@@ -161,13 +162,15 @@ class Job:
         assert len(groups) <= 1, "two groups train"
 
     async def until(self, condition, seconds=60):
-        ends_at = self.world.now + seconds
-        while not condition():
+        def raise_failures():
             for host in self.hosts:
                 if host.task.done() and not host.task.cancelled():
                     host.task.result()
-            assert self.world.now < ends_at, "\n".join(map(str, self.hosts))
-            await asyncio.sleep(LOOK_S)
+
+        def states():
+            return "\n".join(map(str, self.hosts))
+
+        await eventually(condition, deadline_s=seconds, interval_s=LOOK_S, step=raise_failures, seen=states)
 
     async def group_of(self, *hosts, seconds=60):
         """Wait until exactly these train together. Returns the number of their round."""
