@@ -1148,9 +1148,12 @@ def served(like):
 # All of it.
 
 
-def surface(like):
+def surface(like, only_library=False):
     sys.meta_path.insert(0, StandInTorch())
     found, known = library(like["library"]), like["command_line"]
+    described = {"library": {"paths": found.paths, "types": found.types}}
+    if only_library:
+        return described
     with tempfile.TemporaryDirectory() as directory, contextlib.chdir(directory), socket.socket() as nobody:
         # The only address that a command line in here can reach is ours, and nothing listens there.
         nobody.bind(("127.0.0.1", 0))
@@ -1158,7 +1161,7 @@ def surface(like):
         line = CommandLine(found)
         return {
             "release": importlib.import_module("raftkv").__version__,
-            "library": {"paths": found.paths, "types": found.types},
+            **described,
             "entry_points": entry_points(),
             "extras": " ".join(sorted({*PACKAGING["optional-dependencies"]} - {"test", "dev"})),
             "chart": chart_values(),
@@ -1195,15 +1198,15 @@ def main():
     parser.add_argument("like", type=Path, nargs="+", help="earlier recordings: their keys are what is tried")
     parser.add_argument(
         "--part",
-        choices=("served", "rest"),
-        help="`served` starts a member and records what it serves; `rest` needs none",
+        choices=("served", "rest", "library"),
+        help="`served` starts a member and records what it serves; `rest` needs none, and includes `library`",
     )
     arguments = parser.parse_args()
     like = reduce(merged, [json.loads(path.read_text()) for path in arguments.like])
     for name in [name for name in os.environ if name.startswith("RAFTKV_")]:
         del os.environ[name]
-    found = {} if arguments.part == "served" else surface(like)
-    if arguments.part != "rest":
+    found = {} if arguments.part == "served" else surface(like, only_library=arguments.part == "library")
+    if arguments.part in (None, "served"):
         found["served"] = served(like["served"])
     print(written(found))
 

@@ -85,9 +85,15 @@ def current(part):
 
 
 @pytest.mark.parametrize("path", RECORDINGS, ids=lambda path: path.stem)
-def test_the_public_surface_of_each_release_is_kept(path):
-    old, new = recorded(path), current("rest")
-    problems = uncorrected(LibraryComparison(old["library"], new["library"]).problems())
+def test_the_library_of_each_release_is_kept(path):
+    problems = uncorrected(LibraryComparison(recorded(path)["library"], current("library")["library"]).problems())
+    assert not problems, "\n" + "\n".join(problems)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("path", RECORDINGS, ids=lambda path: path.stem)
+def test_the_command_line_settings_and_requests_of_each_release_are_kept(path):
+    old, new, problems = recorded(path), current("rest"), []
     for section in sorted(old.keys() - {"release", "library", "served"}):
         problems += uncorrected(differences(old[section], new[section], section))
     assert not problems, "\n" + "\n".join(problems)
