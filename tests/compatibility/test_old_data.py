@@ -24,8 +24,8 @@ from .states import wait_equal
 pytestmark = pytest.mark.integration
 
 ROOT = ("root", common.USERS["root"])
-QUICK_FORMATS = ("format-1", "format-1-v0.3", "format-3-v0.4", "format-3-v0.5")
-"""Each folder costs `make test` the start of a cluster. A later one belongs here only if its store format is new."""
+QUICK_FORMATS = ("format-3-v0.5",)
+"""Each folder costs `make test` the start of a cluster. CI opens all of them."""
 
 partly_quick = pytest.mark.parametrize(
     "data",

@@ -104,7 +104,6 @@ def test_health_pages(healthy):
         assert len(names) > 5, body[:500]
 
 
-@pytest.mark.quick
 def test_linearizable_reads_from_every_member(healthy):
     """What one member acknowledged, every other one returns from then on."""
     connections = [node.connect() for node in healthy.nodes]

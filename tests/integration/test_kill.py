@@ -57,7 +57,6 @@ def test_raw_writers_are_told_the_truth_when_the_leader_dies(cluster):
     check_everywhere(cluster, ledger)
 
 
-@pytest.mark.quick
 def test_all_members_killed_at_once_come_back_with_everything(cluster):
     """Twice, under load. The page cache survives SIGKILL, so power losses are left to the simulator."""
     with LibraryWorkload(cluster.endpoints) as workload:

@@ -34,7 +34,6 @@ def store(kv, request):
         yield made
 
 
-@pytest.mark.quick
 def test_values(store):
     with pytest.raises(DeadlineExceeded):
         store.get("a", timeout=0.2)
@@ -104,7 +103,6 @@ def test_compare_set(kv, before, expected, desired, answer, after):
         assert (store.get("k") if store.check(["k"]) else None) == after
 
 
-@pytest.mark.quick
 def test_a_waiter_is_woken_by_every_kind_of_write(store):
     writes = {
         "set": lambda: store.set("set", "x"),
@@ -207,7 +205,6 @@ def test_prefixes_and_clones(store):
             twin.set_timeout(bad)
 
 
-@pytest.mark.quick
 def test_a_round_sees_nothing_of_another_and_ends_with_its_last_participant(kv, healthy):
     with raftkv.Client(healthy.endpoints) as other:
         first, same, second = (

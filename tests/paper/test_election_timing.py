@@ -62,6 +62,7 @@ def split_votes(spread: int) -> float:
     return split / SEEDS
 
 
+@pytest.mark.slow
 def test_split_votes_become_rare_when_timeouts_are_spread() -> None:
     """9.2: the wider the interval in comparison to the broadcast time, the fewer."""
     shares = [split_votes(spread) for spread in (0, 4, 12, TIMEOUT)]

@@ -9,6 +9,7 @@ from raftkv.client.recipes.jobs.model.job import Job, unpack_job
 from raftkv.client.recipes.jobs.storage import keys
 from raftkv.client.recipes.jobs.storage.entries import LEFT_TO_UPKEEP, entries
 from raftkv.errors import FencingTokenStale, JobNotFound, JobState, NotAcquired
+from tests.support.cases import first_quick
 from tests.unit.client.recipes.conftest import new_cluster
 
 SEEDS = [*range(4), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 40))]
@@ -74,7 +75,7 @@ async def check(kv):
         assert is_checked or stored.get(name) == wanted[name], name
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", first_quick(SEEDS))
 async def test_the_keys_of_a_queue_are_those_of_its_documents(seed, monkeypatch):
     chance = Random(seed)
     cluster = new_cluster(monkeypatch, Random(seed))

@@ -32,6 +32,7 @@ from raftkv.errors import FencingTokenStale, JobNotFound, JobState, NotAcquired,
 from raftkv.server.upkeep import jobs_of
 from raftkv.wire.commands import RANGE, prefix_range_end
 from raftkv.wire.protocol import WAIT
+from tests.support.cases import first_quick
 from tests.unit.client.recipes.conftest import lose_lease, new_cluster
 from tests.unit.client.recipes.interleaving import Interleaving
 
@@ -352,7 +353,7 @@ class Story:
         )
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", first_quick(SEEDS))
 async def test_every_change_is_one_of_the_table(seed, monkeypatch):
     """Half of the stories have a reply limit of 4 KiB."""
     story = Story(seed, monkeypatch, 4 * 1024 if seed % 2 else 4 * 1024 * 1024)

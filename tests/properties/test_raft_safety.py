@@ -13,6 +13,7 @@ from raftkv.common.limits import Limits
 from raftkv.errors import InvalidRequest, NotLeader, TransferRefused
 from raftkv.server.raft.configurations import encode_configuration
 from raftkv.server.raft.messages import ENTRY_COMMANDS, ENTRY_CONFIGURATION, Configuration
+from tests.support.cases import first_quick
 from tests.unit.server.raft.cluster import TIMEOUT, Cluster, Node
 
 TINY = Limits(
@@ -202,7 +203,7 @@ class Walk:
             ], "all applied the same"
 
 
-@pytest.mark.parametrize("number", range(WALKS))
+@pytest.mark.parametrize("number", first_quick(range(WALKS), 10))
 def test_a_random_walk_is_safe_and_makes_progress_afterwards(number: int, request: pytest.FixtureRequest):
     walk = Walk(WALKS * request.config.getoption("seed") + number)
     for step in range(STEPS):
@@ -225,6 +226,7 @@ def test_a_walk_replays_identically() -> None:
     assert stories[0] == stories[1]
 
 
+@pytest.mark.slow
 def test_the_walks_reach_what_they_are_meant_to_reach() -> None:
     """Reads, snapshots, lost leaders: a walk that never meets them proves nothing about them."""
     reads = snapshots = terms = 0

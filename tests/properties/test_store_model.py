@@ -14,7 +14,7 @@ from random import Random
 from typing import Any, Iterator
 
 import pytest
-from hypothesis import HealthCheck, example, given, settings
+from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from raftkv.common.limits import MIB, Limits
@@ -520,10 +520,20 @@ def _tiny_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compaction, "CHANGES_BYTES_MAX", 300)
 
 
+@pytest.mark.parametrize("seed", [*range(1, 8), 1203])
+def test_members_answer_as_the_model_in_a_fixed_story(seed: int) -> None:
+    """With seed 1203, a commit between two steps of compaction hid that a version was superseded in time."""
+    check_story(seed, length=41)
+
+
+@pytest.mark.slow
 @settings(max_examples=100, suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture])
-@example(seed=1203, length=41)  # a commit between two steps of compaction hid that a version was superseded in time
 @given(seed=st.integers(0, 2**48), length=st.integers(10, 60))
 def test_members_answer_as_the_model_whatever_is_committed_and_lost(seed: int, length: int) -> None:
+    check_story(seed, length)
+
+
+def check_story(seed: int, length: int) -> None:
     directory = Path(tempfile.mkdtemp(prefix="raftkv-store-"))
     world = World(directory)
     try:

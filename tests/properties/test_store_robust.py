@@ -87,6 +87,7 @@ def _is_valid(command: Any) -> bool:
     return True
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_each_write_counts_once_however_often_it_is_sent(data: st.DataObject) -> None:
     driver = Driver(MemoryKeyspace())

@@ -18,6 +18,7 @@ from raftkv.server.wal import wal
 from raftkv.server.wal.wal import Wal
 from tests.fakedisk import FakeDisk
 from tests.properties.wal_model import SMALL, CheckedWal, run_example
+from tests.support.cases import first_quick
 from tests.unit.server.wal.logs import DIRECTORY, entries, entry
 
 
@@ -58,21 +59,21 @@ def at_operation(number: int, error: Callable[[], BaseException]) -> Callable[[s
     return fault
 
 
-def test_power_loss_at_every_operation() -> None:
+@pytest.mark.parametrize("seed", first_quick(range(3)))
+def test_power_loss_at_every_operation(seed: int) -> None:
     total = len(operations_of_the_example())
     assert total > 80
     for number in range(total):
-        for seed in range(3):
-            checked = CheckedWal()
-            checked.disk.fault = at_operation(number, PowerLoss)
-            with pytest.raises(PowerLoss):
-                run_example(checked)
-            checked.disk.fault = None
-            checked.disk.crash(Random(1000 * number + seed))
-            checked.reopen_and_check()
-            checked.save([entry(checked.written.last_index + 1, term=9)], HardState(9, 7, 0))
-            checked.sync()
-            checked.reopen_and_check()
+        checked = CheckedWal()
+        checked.disk.fault = at_operation(number, PowerLoss)
+        with pytest.raises(PowerLoss):
+            run_example(checked)
+        checked.disk.fault = None
+        checked.disk.crash(Random(1000 * number + seed))
+        checked.reopen_and_check()
+        checked.save([entry(checked.written.last_index + 1, term=9)], HardState(9, 7, 0))
+        checked.sync()
+        checked.reopen_and_check()
 
 
 def test_power_loss_while_coming_back() -> None:
@@ -93,7 +94,7 @@ def test_power_loss_while_coming_back() -> None:
         checked.reopen_and_check()
 
 
-@pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC])
+@pytest.mark.parametrize("number", first_quick([errno.EIO, errno.ENOSPC]))
 def test_a_failing_disk_at_every_operation(number: int) -> None:
     """A broken disk ends the log, and acknowledged data is found afterwards.
 

@@ -13,6 +13,7 @@ from raftkv.server.raft.messages import HardState
 from raftkv.server.wal import frame
 from tests.fakedisk import FakeDisk
 from tests.properties.wal_model import SMALL, CheckedWal, Model, finished_example, model_of, run_example
+from tests.support.cases import first_quick
 from tests.unit.server.wal.logs import DIRECTORY, entries, entry, reopen, segment_paths
 
 
@@ -62,6 +63,7 @@ def model_before_last_sync() -> Model:
     return models[-2].compacted(105, 4)
 
 
+@pytest.mark.slow
 def test_a_flipped_bit_anywhere() -> None:
     """test_flipped_bit.py has every bit of a frame."""
     checked = finished_example()
@@ -211,7 +213,7 @@ def whole_log() -> list[tuple[int, int, bytes]]:
     return [(item.index, item.term, item.data) for item in every]
 
 
-@pytest.mark.parametrize("size_bytes", [10, 60, 140])
+@pytest.mark.parametrize("size_bytes", first_quick([10, 60, 140]))
 def test_an_unfinished_sync_torn_in_every_combination_of_sectors(size_bytes: int) -> None:
     checked = CheckedWal()
     checked.save(entries(1, 3), HardState(1, 7, 0))

@@ -19,11 +19,18 @@ from .knobs import REPAIRS, draw_knobs
 from .takes import LARGE_BYTES
 from .world import World
 
+EVERYTHING = {"leases": True, "data": True, "pools": True, "users": True}
+
 
 @pytest.mark.quick
-def test_ten_seeds():
-    for seed in range(10):
-        run(seed)
+@pytest.mark.parametrize("seed", [2, 4])
+def test_a_seed_with_many_kinds_of_faults(seed):
+    run(seed)
+
+
+@pytest.mark.parametrize("seed", [0, 1, 3, *range(5, 10)])
+def test_a_seed(seed):
+    run(seed)
 
 
 # What follows also demands that there was something to judge.
@@ -84,9 +91,14 @@ def test_five_seeds_with_repairs():
 
 @pytest.mark.quick
 @pytest.mark.compiled
-def test_three_seeds_with_everything():
-    for seed in range(3):
-        run(seed, leases=True, data=True, pools=True, users=True)
+def test_a_seed_with_everything():
+    run(2, **EVERYTHING)
+
+
+@pytest.mark.compiled
+@pytest.mark.parametrize("seed", [0, 1])
+def test_more_seeds_with_everything(seed):
+    run(seed, **EVERYTHING)
 
 
 def failed_seeds() -> list[tuple[int, list[str]]]:

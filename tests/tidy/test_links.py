@@ -63,7 +63,8 @@ def test_pages_and_headings_that_messages_and_comments_name_exist(project):
     broken = [
         f"{source.relative_to(project)}: {page} {before or after}"
         for source in sources
-        for before, page, after in named.findall(source.read_text())
+        if "docs/" in (text := source.read_text())
+        for before, page, after in named.findall(text)
         if not (project / page).is_file() or f"# {before or after}" not in (project / page).read_text()
     ]
     assert broken == []

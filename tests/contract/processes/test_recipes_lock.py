@@ -15,7 +15,6 @@ pytestmark = pytest.mark.integration
 TTL_S = 3.0
 
 
-@pytest.mark.quick
 def test_first_come_first_served_with_growing_tokens(healthy, kv):
     """Also among threads of one client, more than it has connections; a timeout gives the place up."""
     order: list[int] = []
@@ -51,7 +50,6 @@ def test_first_come_first_served_with_growing_tokens(healthy, kv):
     assert not any(kv.lease_ttl(lease, keys=True).keys for lease in kv.leases())
 
 
-@pytest.mark.quick
 def test_a_stale_holder_is_refused_and_told(kv):
     lock = kv.lock("guarded")
     lock.acquire()
@@ -102,7 +100,6 @@ def test_leaving_the_block_of_a_lost_lock_says_so(kv):
         lose(then=ZeroDivisionError)
 
 
-@pytest.mark.quick
 def test_readers_share_and_writers_do_not(kv):
     with kv.lock("rw", shared=True), kv.lock("rw", shared=True) as second:
         with pytest.raises(NotAcquired):
@@ -173,7 +170,6 @@ async def test_asyncio_and_cancellation(healthy):
         assert len(await kv.leases()) == 1
 
 
-@pytest.mark.quick
 def test_a_semaphore_by_weight_and_priority(kv):
     with kv.semaphore("sem", 5, weight=3) as place:
         with kv.semaphore("sem", 5, weight=2):

@@ -25,6 +25,10 @@ from tests.sim.fleet.world import PEOPLE, Host, Spec
 
 
 @pytest.mark.quick
+def test_two_hours_keep_the_promises():
+    assert simulate(Week(3, days=2 / 24), 3).seen["jobs succeeded"] >= 5
+
+
 @pytest.mark.parametrize("seed", [0, 1, 2])
 def test_half_a_day_keeps_the_promises(seed):
     assert simulate(Week(seed, days=0.5), seed).seen["jobs succeeded"] >= 5

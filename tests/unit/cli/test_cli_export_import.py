@@ -12,6 +12,7 @@ from raftkv.common.limits import MIB
 from raftkv.errors import NoSpace, OutcomeUnknown, Unreachable
 from raftkv.wire.commands import TXN
 from raftkv_cli import progress
+from tests.support.cases import first_quick
 from tests.unit.cli.cluster import Cluster
 
 ODD = {
@@ -240,7 +241,7 @@ def test_internal_keys_are_left_out_with_a_message(cli, cluster):
 
 
 @pytest.mark.parametrize("number", range(6))  # two batches are read and tried, and then written
-@pytest.mark.parametrize("kind", [Unreachable, NoSpace, KeyboardInterrupt])
+@pytest.mark.parametrize("kind", first_quick([Unreachable, NoSpace, KeyboardInterrupt]))
 def test_an_import_that_is_stopped_says_how_far_it_came_and_can_be_repeated(cli, cluster, monkeypatch, number, kind):
     fail_request(cluster, monkeypatch, number, kind())
     code, _, errors = cli("import", stdin=lines(150))

@@ -18,6 +18,7 @@ from raftkv_cli.main import signals_as_exceptions
 from raftkv_cli.supervision import held_command, supervisor
 from raftkv_cli.supervision.leftovers import Leftovers, Rules, Sent
 from raftkv_cli.supervision.supervisor import MARK_VARIABLE, Supervisor
+from tests.support.cases import first_quick
 from tests.systems import needs_linux
 
 HOLD = held_command.hold_until_signal.__code__
@@ -135,12 +136,14 @@ def test_a_held_command_sends_no_request_without_a_temporary_directory(cli, clus
 
 @pytest.mark.parametrize(
     ("content", "code", "text"),
-    [
-        ("exit 7\n", 7, ""),
-        ("#! /bin/sh -e\nexit 7\n", 7, ""),
-        ("#!/bin/sh\r\nexit 7\r\n", 127, "line ends of Windows"),
-        ("#!/no/such/python3 -u\n", 127, "there is no '/no/such/python3'"),
-    ],
+    first_quick(
+        [
+            ("exit 7\n", 7, ""),
+            ("#! /bin/sh -e\nexit 7\n", 7, ""),
+            ("#!/bin/sh\r\nexit 7\r\n", 127, "line ends of Windows"),
+            ("#!/no/such/python3 -u\n", 127, "there is no '/no/such/python3'"),
+        ]
+    ),
 )
 def test_scripts_run_as_in_a_shell(tmp_path, capfd, content, code, text):
     script = tmp_path / "script"

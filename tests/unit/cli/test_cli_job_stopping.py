@@ -10,6 +10,7 @@ import pytest
 from raftkv_cli.job_work import stopping
 from raftkv_cli.supervision import supervisor as supervision
 from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.cases import first_quick
 
 pytestmark = pytest.mark.skipif(not os.path.isdir("/proc/self"), reason="needs /proc")
 
@@ -97,17 +98,19 @@ def start(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(
     "line",
-    [
-        "popen().wait()",
-        "popen(stdout=subprocess.PIPE).stdout.read()",
-        "popen(stdout=subprocess.PIPE, stderr=subprocess.PIPE).communicate()",
-        "popen(start_new_session=True).wait()",
-        "subprocess.run(f'{sys.executable} program.py \"child()\"; true', shell=True)",
-        "process('fork').join()",
-        "process('spawn').join()",
-        "process('spawn').join(600)",
-        "process('forkserver').join()",
-    ],
+    first_quick(
+        [
+            "popen().wait()",
+            "popen(stdout=subprocess.PIPE).stdout.read()",
+            "popen(stdout=subprocess.PIPE, stderr=subprocess.PIPE).communicate()",
+            "popen(start_new_session=True).wait()",
+            "subprocess.run(f'{sys.executable} program.py \"child()\"; true', shell=True)",
+            "process('fork').join()",
+            "process('spawn').join()",
+            "process('spawn').join(600)",
+            "process('forkserver').join()",
+        ]
+    ),
 )
 def test_the_child_of_a_launcher_that_only_waits_has_nearly_all_of_the_grace(start, line):
     job = start(f"handle(); {line}")
@@ -115,15 +118,15 @@ def test_the_child_of_a_launcher_that_only_waits_has_nearly_all_of_the_grace(sta
     assert [job.signals_at(seconds) for seconds in (2, 3)] == [1, 1]
 
 
-@pytest.mark.parametrize("line", ["popen()", "popen(start_new_session=True)", "popen().wait(600)"])
+@pytest.mark.parametrize("line", first_quick(["popen()", "popen(start_new_session=True)", "popen().wait(600)"]))
 def test_a_script_and_its_helper_or_a_launcher_that_polls_and_its_child_have_half_of_the_grace_each(start, line):
     job = start(f"handle(); {line}")
     job.stop()
     assert [job.signals_at(seconds) for seconds in (2, 49, 50, 99)] == [0, 0, 1, 1]
 
 
-@pytest.mark.parametrize("wait", ["made.wait()", "time.sleep(600)"])
-@pytest.mark.parametrize(("options", "send"), [("", "os.kill"), ("start_new_session=True", "os.killpg")])
+@pytest.mark.parametrize("wait", first_quick(["made.wait()", "time.sleep(600)"]))
+@pytest.mark.parametrize(("options", "send"), first_quick([("", "os.kill"), ("start_new_session=True", "os.killpg")]))
 def test_the_child_of_a_launcher_that_passes_the_signal_on_gets_it_once(start, options, send, wait):
     job = start(f"handle(lambda: {send}(made.pid, 15)); made = popen({options}); {wait}")
     job.stop()
@@ -145,13 +148,15 @@ def test_a_child_in_a_group_of_its_own_has_half_of_the_grace(start):
 
 @pytest.mark.parametrize(
     "line",
-    [
-        "process('fork')",
-        "process('spawn')",
-        "process('forkserver')",
-        "process('spawn', True); one, other = multiprocessing.Pipe(); one.poll(600)",
-        "process('fork'); subprocess.run(['sleep', '600'])",
-    ],
+    first_quick(
+        [
+            "process('fork')",
+            "process('spawn')",
+            "process('forkserver')",
+            "process('spawn', True); one, other = multiprocessing.Pipe(); one.poll(600)",
+            "process('fork'); subprocess.run(['sleep', '600'])",
+        ]
+    ),
 )
 def test_the_worker_of_a_loader_is_spared_until_shortly_before_sigkill(start, line):
     job = start(f"handle(); {line}")

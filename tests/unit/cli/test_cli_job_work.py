@@ -17,6 +17,7 @@ from raftkv_cli.job_work.attempt import deadlines_of
 from raftkv_cli.job_work.causes import cause_of, last_lines
 from raftkv_cli.job_work.supervisor import Ending
 from raftkv_cli.job_work.worker import messages
+from tests.support.cases import first_quick
 
 linux = pytest.mark.skipif(not os.path.isdir("/proc/self"), reason="needs /proc")
 
@@ -144,7 +145,7 @@ def test_a_process_that_only_has_the_pid_of_a_job_is_left_alone(tmp_path, is_sam
     assert record.held() == ("jobs", "m:1", [7, 8])
 
 
-@pytest.mark.parametrize("content", [b"", b'{"endpo', b"\0" * 50, b"[]\n\xff\n"])
+@pytest.mark.parametrize("content", first_quick([b"", b'{"endpo', b"\0" * 50, b"[]\n\xff\n"]))
 def test_a_record_after_a_power_cut(tmp_path, content):
     (tmp_path / "0123abcd.job").write_bytes(content)
     [record] = state.records_in(tmp_path)

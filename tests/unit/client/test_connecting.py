@@ -13,6 +13,7 @@ import pytest
 
 from raftkv.client.process import name_lookup
 from raftkv.errors import Unreachable
+from tests.support.cases import first_quick
 from tests.systems import needs_linux
 from tests.unit.client.conftest import HOUR_S
 
@@ -139,7 +140,7 @@ asyncio.run(main())
 }
 
 
-@pytest.mark.parametrize("program", PROGRAMS.values(), ids=PROGRAMS)
+@pytest.mark.parametrize("program", first_quick(PROGRAMS.values()), ids=PROGRAMS)
 async def test_a_program_ends_without_the_answer_of_the_resolver(program):
     silent = "import socket, time, raftkv\nsocket.getaddrinfo = lambda *arguments, **options: time.sleep(600)\n"
     command = [sys.executable, "-c", silent + program]

@@ -14,6 +14,7 @@ from raftkv.client.sansio import session as sessions
 from raftkv.errors import InvalidRequest, NotHeld, SessionWindow
 from raftkv_jepsen.clients.copies import restore_snapshot
 from tests.forked import in_child, start
+from tests.support.cases import first_quick
 from tests.unit.client.watch_events import told
 
 
@@ -48,8 +49,8 @@ async def drop_connections(cluster, member):
     await asyncio.sleep(0.02)
 
 
-@pytest.mark.parametrize("make_copy", [unreported_fork, snapshot])
-@pytest.mark.parametrize("first_call", ["get", "increment"])
+@pytest.mark.parametrize("make_copy", first_quick([unreported_fork, snapshot]))
+@pytest.mark.parametrize("first_call", first_quick(["get", "increment"]))
 def test_each_write_of_the_original_and_its_copies_is_applied_once(cluster, make_copy, first_call):
     with raftkv.Client(cluster.endpoints, timeout=20.0) as kv:
         getattr(kv, first_call)("other")
@@ -140,7 +141,7 @@ def test_an_asyncio_client_refuses_calls_in_the_child_and_a_new_one_works(cluste
         runner.run(kv.close())
 
 
-@pytest.mark.parametrize("first_call", ["get", "increment"])
+@pytest.mark.parametrize("first_call", first_quick(["get", "increment"]))
 async def test_two_clients_with_one_state_lose_no_write_and_part(cluster, open_client, first_call):
     original = open_client(cluster.endpoints, timeout=10.0)
     await getattr(original, first_call)("other")

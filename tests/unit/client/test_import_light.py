@@ -8,6 +8,7 @@ import pytest
 
 import raftkv
 import raftkv.errors
+from tests.support.cases import first_quick
 
 HEAVY = [
     "asyncio",
@@ -91,7 +92,9 @@ def test_the_asyncio_client_needs_no_extra():
 
 
 @pytest.mark.parametrize(
-    "verb", [("proxy", "--run-id", "x"), ("lighthouse", "--job", "x", "--min-replicas", "1")], ids=lambda verb: verb[0]
+    "verb",
+    first_quick([["proxy", "--run-id", "x"], ["lighthouse", "--job", "x", "--min-replicas", "1"]]),
+    ids=lambda verb: verb[0],
 )
 def test_commands_for_pytorch_do_not_import_torch(tmp_path, closed_address, verb):
     (tmp_path / "torch.py").write_text("raise SystemExit('torch was imported')")

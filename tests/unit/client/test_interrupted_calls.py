@@ -181,6 +181,7 @@ def test_other_threads_have_leases_after_an_interrupted_one(cluster, kept):
     assert place > 30
 
 
+@pytest.mark.slow
 def test_other_threads_take_after_an_interrupted_take(cluster, kept):
     with raftkv.Client(cluster.endpoints, timeout=5.0) as kv, ThreadPoolExecutor(1) as other_thread:
         kv.put("in/first", "v")

@@ -14,6 +14,7 @@ import raftkv
 from raftkv.client.sansio.protocol import ClientProtocol
 from raftkv.client.threads.connection import BlockingConnection
 from raftkv.client.tls import Tls, TlsConnector
+from tests.support.cases import first_quick
 from tests.unit.client.tls_servers import forge, lone, serve, server_context  # noqa: F401
 
 PATIENT = {"timeout": 60.0, "attempt_timeout": 60.0}
@@ -55,11 +56,13 @@ async def test_a_missing_client_certificate_is_reported(forge, serve, open_clien
 
 @pytest.mark.parametrize(
     ("names", "options", "words"),
-    [
-        (["n1"], {}, "certificate is not valid for '127.0.0.1'"),
-        (["127.0.0.1"], {"server_name": "n1"}, "certificate is not valid for 'n1'"),
-        (["127.0.0.1"], {"ca_file": None}, "unable to get local issuer certificate"),
-    ],
+    first_quick(
+        [
+            (["n1"], {}, "certificate is not valid for '127.0.0.1'"),
+            (["127.0.0.1"], {"server_name": "n1"}, "certificate is not valid for 'n1'"),
+            (["127.0.0.1"], {"ca_file": None}, "unable to get local issuer certificate"),
+        ]
+    ),
 )
 async def test_an_untrusted_member_is_refused(forge, serve, open_client, names, options, words):
     front = serve(*names)

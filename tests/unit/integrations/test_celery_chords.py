@@ -19,6 +19,7 @@ from raftkv.integrations.celery.receiver import Delivery
 from raftkv.testing import Cluster, _Line
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM
+from tests.support.cases import first_quick
 
 pytestmark = pytest.mark.filterwarnings("ignore:Results are not stored")
 URL = "raftkv://127.0.0.1:1"
@@ -262,7 +263,7 @@ def test_chords_share_a_lease(shop):
     assert len({pair.lease for pair in shop.kv.scan("celery/r/chord")}) <= 2  # a slot of time may end meanwhile
 
 
-@pytest.mark.parametrize("sizes", [[50_000] * 30, [1_200_000]], ids=["many", "one"])
+@pytest.mark.parametrize("sizes", first_quick([[50_000] * 30, [1_200_000]]), ids=["many", "one"])
 def test_the_results_may_be_larger_than_a_value_also_for_a_retry(shop, sizes):
     shop.text.ignore_result = True
     chord([shop.text.s(size) for size in sizes])(shop.total.s(retries=1))

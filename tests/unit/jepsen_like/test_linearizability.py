@@ -183,6 +183,7 @@ def test_stale_reads_are_caught(model, seed):
     assert check_linearizable(history, model).word == INVALID
 
 
+@pytest.mark.slow
 def test_the_search_does_not_explode_on_thousands_of_operations():
     history = recorded(REGISTER, random.Random(1), count=20_000, processes=12, keys=40, open_share=0.03)
     # A key has about 500 operations, and needs about as many configurations.

@@ -13,17 +13,21 @@ from raftkv_jepsen.history import HistoryWriter, read_operations
 from raftkv_jepsen.recorder import Recorder
 from raftkv_jepsen.workloads.base import WorkloadContext
 from raftkv_jepsen.workloads.queue import Jobs
+from tests.support.cases import first_quick
 
 
 @pytest.mark.parametrize(
     ("delay_s", "has_stuck_job", "problems"),
-    [
-        (0, False, []),
-        (60, False, []),
-        (0, True, ["jobs: not worked off 30 s after healing"]),
-        (60, True, ["jobs: not worked off 30 s after healing"]),
-        (120, False, ["jobs: not worked off 90 s after healing"]),
-    ],
+    first_quick(
+        [
+            (0, False, []),
+            (60, False, []),
+            (0, True, ["jobs: not worked off 30 s after healing"]),
+            (60, True, ["jobs: not worked off 30 s after healing"]),
+            (120, False, ["jobs: not worked off 90 s after healing"]),
+        ],
+        3,
+    ),
 )
 async def test_only_a_delayed_job_gets_more_time(tmp_path, monkeypatch, delay_s, has_stuck_job, problems):
     file = tmp_path / "history.jsonl"
@@ -32,6 +36,7 @@ async def test_only_a_delayed_job_gets_more_time(tmp_path, monkeypatch, delay_s,
         closing(HistoryWriter(file)) as history,
         monkeypatch.context() as patch,
     ):
+        patch.setattr("raftkv.testing.cluster.STEP_S", 0.02)  # a waiting client is polled at each step
         cluster.set_clocks(patch.setattr)
         patch.setattr(asyncio.get_running_loop(), "time", lambda: cluster.now_s)
         kv, context = cluster.connect(), WorkloadContext(Recorder(history), (), pause_s=1)

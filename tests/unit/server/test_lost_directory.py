@@ -13,6 +13,7 @@ from raftkv.server.member.answer_waiter import AnswerWaiter
 from raftkv.server.storage.member_file import save_membership
 from raftkv.server.store.backup import inspect
 from raftkv.wire.commands import OK
+from tests.support.cases import first_quick
 from tests.support.waiting import eventually
 from tests.unit.server.running_server import put, server  # noqa: F401
 
@@ -47,7 +48,7 @@ async def hold(server):
     return asyncio.create_task(lost_directory.hold_data(server.member, stopped)), stopped
 
 
-@pytest.mark.parametrize("slip", [delete, move, exchange_for_copy])
+@pytest.mark.parametrize("slip", first_quick([delete, move, exchange_for_copy]))
 @pytest.mark.parametrize("pattern", ["", "wal", "wal/*.wal"])
 async def test_the_next_write_is_not_acknowledged(server, member, pattern, slip):
     for _ in range(3):

@@ -198,6 +198,7 @@ async def test_without_jobs_it_asks_for_nothing(cluster):
     assert not member._lost
 
 
+@pytest.mark.slow
 async def test_the_cost_does_not_grow_with_the_queue(cluster):
     jobs = AsyncJobs(cluster.connect(), "team/c/train", worker="w")
     member = leader(cluster)
@@ -319,6 +320,7 @@ def test_queues_can_have_any_name():
     assert list(jobs_of(b"c/c/c/c/c")) == [(b"c/c/", b"c")]
 
 
+@pytest.mark.slow
 async def test_a_queue_with_many_due_jobs_does_not_delay_another(cluster):
     kv = cluster.connect()
     flooded, jobs = AsyncJobs(kv, "flooded"), AsyncJobs(kv, "other")

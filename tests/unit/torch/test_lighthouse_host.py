@@ -23,6 +23,7 @@ from raftkv.torch.lighthouse_calls import QUORUM
 from raftkv.torch.lighthouse_host import JOB_TTL_S, JobHost
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM
+from tests.support.cases import first_quick
 from tests.unit.client.recipes.faults import Fault, at_each_request
 
 JOB = "job"
@@ -337,7 +338,7 @@ def test_the_last_host_records_the_end_through_a_fault(run, fault):
     run(scenario, fault)
 
 
-@pytest.mark.parametrize("succeeded", [True, False])
+@pytest.mark.parametrize("succeeded", first_quick([True, False]))
 def test_an_idle_job_writes_little_and_its_keys_expire_after_its_end(run, succeeded):
     async def scenario(world):
         hosts, kv = await pair(world), world.connect()

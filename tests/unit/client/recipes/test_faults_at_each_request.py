@@ -10,16 +10,21 @@ from contextlib import AsyncExitStack, suppress
 import pytest
 
 from raftkv.errors import FencingTokenStale, LeaseNotFound, LockLost, NotAcquired, RaftKVError
+from tests.support.cases import first_quick
 from tests.unit.client.recipes.faults import FAULTS, TTL_S, at_each_request
 
 WORK_S = 1.1  # so long that a hold is watched
 
-# One of each kind is in `make test`. With the other lengths, the test takes twice as long.
+# One of each kind is in CI. With the other lengths, the test takes twice as long.
 LONG = {"request lost for 2.5 s", "answer lost for 10 s", "quota for 2.5 s", "cluster away for 10 s", "cancel"}
 
-faults = pytest.mark.parametrize(
-    "fault", [pytest.param(fault, marks=[pytest.mark.long] * (str(fault) in LONG)) for fault in FAULTS], ids=str
-)
+
+def faults(quick):
+    """Runs a test with each fault. `make test` has only the fault named `quick`."""
+    assert quick in {str(fault) for fault in FAULTS} - LONG
+    marks = {quick: (), **dict.fromkeys(LONG, pytest.mark.long)}
+    cases = [pytest.param(fault, marks=marks.get(str(fault), pytest.mark.slow)) for fault in FAULTS]
+    return pytest.mark.parametrize("fault", cases, ids=str)
 
 
 async def finish(world, tasks):
@@ -43,8 +48,8 @@ HOLDS = {
 }
 
 
-@faults
-@pytest.mark.parametrize("lease_of", ["the recipe", "the caller"])
+@faults(quick="answer lost for 2.5 s")
+@pytest.mark.parametrize("lease_of", first_quick(["the recipe", "the caller"]))
 @pytest.mark.parametrize("recipe", HOLDS)
 def test_holders(monkeypatch, recipe, lease_of, fault):
     async def scenario(world):
@@ -88,7 +93,7 @@ def test_holders(monkeypatch, recipe, lease_of, fault):
     assert at_each_request(monkeypatch, fault, scenario) >= 6
 
 
-@faults
+@faults(quick="request lost for 10 s")
 def test_a_leader_that_keeps_leading(monkeypatch, fault):
     async def scenario(world):
         terms = []
@@ -114,7 +119,7 @@ def test_a_leader_that_keeps_leading(monkeypatch, fault):
     assert at_each_request(monkeypatch, fault, scenario) >= 6
 
 
-@faults
+@faults(quick="compaction")
 def test_a_gate(monkeypatch, fault):
     async def scenario(world):
         gate = world.connect().barrier("x")
@@ -133,7 +138,7 @@ def test_a_gate(monkeypatch, fault):
     assert at_each_request(monkeypatch, fault, scenario) >= 2
 
 
-@faults
+@faults(quick="session expired")
 def test_a_double_barrier(monkeypatch, fault):
     async def scenario(world):
         arrived = []
@@ -163,7 +168,7 @@ def test_a_double_barrier(monkeypatch, fault):
     assert at_each_request(monkeypatch, fault, scenario) >= 6
 
 
-@faults
+@faults(quick="cancel scope")
 def test_a_group(monkeypatch, fault):
     async def scenario(world):
         async def take_part():
@@ -195,8 +200,8 @@ WORKERS = {
 }
 
 
-@faults
-@pytest.mark.parametrize("recipe", WORKERS)
+@faults(quick="answer lost for 2.5 s")
+@pytest.mark.parametrize("recipe", first_quick(WORKERS))
 def test_workers(monkeypatch, recipe, fault):
     def open_(kv):
         return kv.queue("x", ttl=TTL_S) if recipe == "queue" else kv.jobs("x", ttl=TTL_S)

@@ -10,6 +10,7 @@ from raftkv.server.config.config import load_config
 from raftkv.server.config.tls import client_tls, peer_tls
 from raftkv.server.member.exposures import Exposures
 from raftkv.server.transport import tls
+from tests.support.cases import first_quick
 
 ROOT, OTHER = trustme.CA(), trustme.CA()
 LEFT, RIGHT = ROOT.create_child_ca(), ROOT.create_child_ca()
@@ -52,19 +53,22 @@ def accepts(server, authority, folder):
 
 @pytest.mark.parametrize(
     ("clients", "peers", "is_shared"),
-    [
-        pytest.param([ROOT], [ROOT], True, id="one CA in two files"),
-        pytest.param([ROOT], [OTHER], False, id="two CAs"),
-        pytest.param(TWINS[:1], TWINS[1:], False, id="two CAs of one name"),
-        pytest.param([OTHER, ROOT], [TWINS[0], ROOT], True, id="bundles that overlap"),
-        pytest.param([OTHER, TWINS[0]], [ROOT, TWINS[1]], False, id="bundles that do not"),
-        pytest.param([LEFT], [RIGHT], False, id="two intermediates"),
-        pytest.param([LEFT, ROOT], [RIGHT, ROOT], True, id="two intermediates with their root"),
-        pytest.param([LEFT], [ROOT], True, id="the peer port trusts the root"),
-        pytest.param([ROOT], [RIGHT], True, id="the client port trusts the root"),
-        pytest.param([DEEP], [ROOT], True, id="linked by the chain of the certificate file"),
-        pytest.param([DEEP], [RIGHT], False, id="different depths"),
-    ],
+    first_quick(
+        [
+            pytest.param([ROOT], [ROOT], True, id="one CA in two files"),
+            pytest.param([ROOT], [OTHER], False, id="two CAs"),
+            pytest.param(TWINS[:1], TWINS[1:], False, id="two CAs of one name"),
+            pytest.param([OTHER, ROOT], [TWINS[0], ROOT], True, id="bundles that overlap"),
+            pytest.param([OTHER, TWINS[0]], [ROOT, TWINS[1]], False, id="bundles that do not"),
+            pytest.param([LEFT], [RIGHT], False, id="two intermediates"),
+            pytest.param([LEFT, ROOT], [RIGHT, ROOT], True, id="two intermediates with their root"),
+            pytest.param([LEFT], [ROOT], True, id="the peer port trusts the root"),
+            pytest.param([ROOT], [RIGHT], True, id="the client port trusts the root"),
+            pytest.param([DEEP], [ROOT], True, id="linked by the chain of the certificate file"),
+            pytest.param([DEEP], [RIGHT], False, id="different depths"),
+        ],
+        2,
+    ),
 )
 def test_a_ca_is_shared_if_both_ports_accept_its_certificates(tmp_path, clients, peers, is_shared):
     files = port_files(tmp_path, "", clients) | port_files(tmp_path, "peer_", peers)

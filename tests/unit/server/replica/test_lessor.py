@@ -21,6 +21,7 @@ from raftkv.wire.commands import (
     decode_batch,
 )
 from raftkv.wire.protocol import KEEP_ALIVE
+from tests.support.cases import first_quick
 from tests.unit.server.replica.minicluster import TICK_MS, Member, MiniCluster
 from tests.unit.server.replica.response_sinks import ResponseRecorder, get_group, put_group
 
@@ -320,7 +321,7 @@ def pause(cluster: MiniCluster, pause_ms: int) -> None:
     cluster.pass_time(TICK_MS)
 
 
-@pytest.mark.parametrize("first", ["tick", "step"])
+@pytest.mark.parametrize("first", first_quick(["tick", "step"]))
 def test_after_a_pause_of_the_leader_a_lease_has_its_full_ttl(cluster: MiniCluster, leader: Member, first: str) -> None:
     grant(cluster, leader)
     cluster.pass_time(TTL_MS * 4 // 10)
@@ -473,6 +474,7 @@ def test_after_a_long_stall_and_with_all_leases_in_one_slot_nothing_is_forgotten
     assert not leader.service._lessor._slot_of
 
 
+@pytest.mark.slow
 def test_a_full_disk_delays_the_end_and_refuses_a_keep_alive_that_needs_the_log(
     cluster: MiniCluster, leader: Member
 ) -> None:
@@ -500,6 +502,7 @@ def refused(cluster: MiniCluster, leader: Member) -> None:
     leader.service.write_block = None
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("refused")
 def test_a_keep_alive_after_a_full_disk_waits_only_for_the_pause(cluster: MiniCluster, leader: Member) -> None:
     cluster.pass_time(lessor.RETRY_MS // 2)

@@ -34,6 +34,7 @@ from raftkv.wire.pools import POOL_CONFIGURE, POOL_QUEUE, POOL_RELEASE, POOL_REQ
 from raftkv.wire.protocol import WAIT, WATCH_CREATE
 from raftkv.wire.versions import FIRST_FORMAT, TEAMS_FORMAT
 from raftkv.wire.watching import UNTIL_EXISTS
+from tests.support.cases import first_quick
 from tests.unit.server.replica.access_rig import FAR_MS, Sink
 from tests.unit.server.replica.teams import AMY, ANN, BOB, EVE, ROOT, Answers, Teams
 
@@ -273,7 +274,9 @@ def test_listings_of_pools_are_answered_one_in_each_turn():
     assert answers.codes == ["ok"] * 4
 
 
-@pytest.mark.parametrize(("calls", "groups", "commands"), [(100, 1, 1), (1, 100, 1), (1, 1, 100), (5, 2, 10)])
+@pytest.mark.parametrize(
+    ("calls", "groups", "commands"), first_quick([(100, 1, 1), (1, 100, 1), (1, 1, 100), (5, 2, 10)])
+)
 @pytest.mark.parametrize(("is_txn", "keys"), [(True, 0), (True, 192), (False, 256)])
 def test_ranges_that_have_piled_up_are_not_all_answered_in_one_turn(calls, groups, commands, is_txn, keys):
     teams = Teams(has_users=False)

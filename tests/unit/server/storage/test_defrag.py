@@ -27,6 +27,7 @@ from raftkv.server.store.store import Store
 from raftkv.server.store.watch.watcher import Batch
 from raftkv.wire.commands import LEASE_GRANT, LEASE_REVOKE, OK, Answer, encode_batch
 from raftkv.wire.protocol import WATCH_CREATE
+from tests.support.cases import first_quick
 from tests.unit.server.storage_rig import LIMITS, VALUE, Rig, content_of, files_size, state_of
 from tests.unit.server.store.stores import SESSION, get, increment, meta_of, put, ranged
 
@@ -380,7 +381,7 @@ async def test_requests_during_an_attempt_get_its_result(rig: Rig) -> None:
     assert second.result() is first.result()
 
 
-@pytest.mark.parametrize("step", STEPS)
+@pytest.mark.parametrize("step", first_quick(STEPS))
 async def test_stopped_at_any_step_it_is_aborted_or_completed(rig: Rig, step: str) -> None:
     """For example by a snapshot: before the rename it is aborted, after it completed."""
     old, before = rig.storage.store, rig.state()

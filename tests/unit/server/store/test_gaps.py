@@ -6,6 +6,7 @@ import pytest
 
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.wire.commands import TAKE, UNCOUNTED
+from tests.support.cases import first_quick
 from tests.unit.server.store.stores import Driver, delete, put, ranged
 
 
@@ -39,7 +40,7 @@ def test_emptying_a_queue_reads_each_key_a_few_times(first):
     assert keyspace.items_read < 10 * len(keys)
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", first_quick(range(10), 2))
 def test_keys_that_are_created_in_gaps_are_found(seed):
     chance, driver, held = Random(seed), Driver(MemoryKeyspace()), set()
     names = [bytes([letter]) + tail for letter in b"abcdefgh" for tail in (b"", b"\0", b"x")]

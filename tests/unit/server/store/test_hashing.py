@@ -9,6 +9,7 @@ from raftkv.errors import Compacted, FutureRevision, Overloaded
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.mvcc.hashing import ContentHash
 from raftkv.wire.commands import COMPACT, LEASE_GRANT, LEASE_REVOKE
+from tests.support.cases import first_quick
 from tests.unit.server.store.stores import TWINS, Driver, delete, keyspace_of, put
 
 
@@ -128,8 +129,8 @@ def test_a_piece_is_refused_if_too_much_was_deleted_since(monkeypatch: pytest.Mo
         driver.store.hash_piece(revision, b"")
 
 
-@pytest.mark.parametrize(("count", "value_bytes"), [(40, 600_000), (5_000, 0)], ids=["large", "many"])
-@pytest.mark.parametrize("hidden", ["deleted", "deleted before another write", "created later"])
+@pytest.mark.parametrize(("count", "value_bytes"), first_quick([(40, 600_000), (5_000, 0)]), ids=["large", "many"])
+@pytest.mark.parametrize("hidden", first_quick(["deleted", "deleted before another write", "created later"]))
 def test_a_piece_reads_few_keys_that_it_does_not_hash(
     monkeypatch: pytest.MonkeyPatch, hidden: str, count: int, value_bytes: int
 ) -> None:

@@ -24,6 +24,7 @@ from raftkv.wire.pools import (
     request_key,
 )
 from raftkv.wire.protocol import WATCH_CREATE
+from tests.support.cases import first_quick
 from tests.unit.server.store.pool_bench import DEMAND, Bench
 from tests.unit.server.store.stores import UPGRADE_FORMAT, delete, put, ranged
 from tests.unit.server.store.watching import RecordingSink
@@ -75,7 +76,7 @@ def count_changes(monkeypatch) -> list[int]:
     return changes
 
 
-@pytest.mark.parametrize("has_teams", [False, True])
+@pytest.mark.parametrize("has_teams", first_quick([False, True]))
 @pytest.mark.parametrize("name", ENTRIES)
 def test_a_step_works_on_few_requests_and_the_outcome_is_that_of_one_step(name, has_teams, monkeypatch):
     whole, store = crowded(has_teams).store, crowded(has_teams).store

@@ -17,6 +17,7 @@ from raftkv.server.store.pools.schedule import BEHIND_OWN, OVER_QUOTA
 from raftkv.server.store.steps import at_once
 from raftkv.wire.pools import POOL_QUEUE, POOL_SET, POOL_WHY, POOLS
 from raftkv.wire.versions import FIRST_FORMAT, TEAMS_FORMAT
+from tests.support.cases import first_quick
 from tests.unit.server.store.pool_requests import arranged, grants_of, request, running
 from tests.unit.server.store.pool_teams import Teams
 
@@ -84,7 +85,7 @@ def sweep(bench: Teams, tenants: str, depth: int, releases: int) -> Iterator[Req
         yield oldest
 
 
-@pytest.mark.parametrize("seed", range(16))
+@pytest.mark.parametrize("seed", first_quick(range(16), 2))
 def test_an_endless_sweep_of_others_starves_no_request(seed: int) -> None:
     """Its tenant holds a grant: for ever if that is less than its fair share. A sweep need not fill the pool."""
     random = Random(seed)

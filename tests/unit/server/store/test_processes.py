@@ -45,6 +45,7 @@ def environment(project: Path, **changes: str) -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": str(project), **changes}
 
 
+@pytest.mark.slow
 def test_a_store_killed_during_commits_is_consistent(project: Path, tmp_path: Path) -> None:
     path = str(tmp_path / "store.mdb")
     last = 0

@@ -18,6 +18,7 @@ from raftkv.wire.commands import (
     Answer,
 )
 from raftkv.wire.watching import UNTIL_DELETED
+from tests.support.cases import first_quick
 from tests.unit.server.store.entries import entry_of
 from tests.unit.server.store.stores import LIMITS, SESSION, TWINS, delete, keyspace_of, put, ranged, txn
 from tests.unit.server.store.watching import RecordingSink
@@ -53,7 +54,7 @@ def commit(store: Store) -> None:
         store.finish_commit(job)
 
 
-@pytest.mark.parametrize("twin", TWINS)
+@pytest.mark.parametrize("twin", first_quick(TWINS))
 @pytest.mark.parametrize("name", LARGE)
 def test_steps_make_the_same_state_and_answers_as_one(name: str, twin: str, tmp_path: Path) -> None:
     session = SESSION if "session" in name else None

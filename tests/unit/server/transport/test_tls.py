@@ -23,6 +23,7 @@ from raftkv.server.transport.listening import accept_all, listen
 from raftkv.server.transport.peer_tls import PeerTls
 from raftkv.server.transport.tls import TlsContexts, TlsHandshakes, matches_host
 from tests.runbook import block
+from tests.support.cases import first_quick
 from tests.support.waiting import eventually
 from tests.unit.conftest import Run
 from tests.unit.server.transport.authority import Authority
@@ -353,15 +354,17 @@ class Renewing:
 
 @pytest.mark.parametrize(
     ("fault", "reason"),
-    [
-        ({"usages": [SERVER]}, "purpose"),
-        ({"usages": [CLIENT]}, "purpose"),
-        ({"ca": None}, "issuer"),
-        ({"host": "n2.test"}, "not valid for 'n1.test'"),
-        ({"common_name": "other"}, "peer_cert_allowed_cn"),
-        ({"days": (-2, -1)}, "expired"),
-        ({"days": (1, 2)}, "not yet valid"),
-    ],
+    first_quick(
+        [
+            ({"usages": [SERVER]}, "purpose"),
+            ({"usages": [CLIENT]}, "purpose"),
+            ({"ca": None}, "issuer"),
+            ({"host": "n2.test"}, "not valid for 'n1.test'"),
+            ({"common_name": "other"}, "peer_cert_allowed_cn"),
+            ({"days": (-2, -1)}, "expired"),
+            ({"days": (1, 2)}, "not yet valid"),
+        ]
+    ),
 )
 def test_a_certificate_that_other_members_would_refuse_is_not_taken(authority, caplog, fault, reason):
     port = Renewing(authority)

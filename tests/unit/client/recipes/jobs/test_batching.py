@@ -301,8 +301,8 @@ async def test_an_idle_worker_starts_a_job_with_one_write(cluster, kv, jobs):
 
 
 def fault_in_batch(fault):
-    is_default = str(fault) in ("answer lost for 2.5 s", "cancel")
-    return pytest.param(fault, marks=[] if is_default else [pytest.mark.long], id=str(fault))
+    marks = {"answer lost for 2.5 s": (), "cancel": pytest.mark.slow}
+    return pytest.param(fault, marks=marks.get(str(fault), pytest.mark.long), id=str(fault))
 
 
 @pytest.mark.parametrize("fault", [*map(fault_in_batch, FAULTS)])

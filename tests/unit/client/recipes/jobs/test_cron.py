@@ -24,6 +24,7 @@ from raftkv.errors import (
     Unreachable,
 )
 from raftkv.testing import Cluster
+from tests.support.cases import first_quick
 
 HOUR, DAY = 3600, 86_400
 HOURLY = "0 * * * *"
@@ -165,8 +166,10 @@ async def test_cancel_and_retry(jobs, cluster, kv):
     assert await run_hours(jobs) == [1, 4, 5]
 
 
-@pytest.mark.parametrize("recurrence", [{"cron": HOURLY}, {"every": HOUR}], ids=str)
-@pytest.mark.parametrize("how", ["changed", "changed after a removal", "retried", "retried and changed", "cancelled"])
+@pytest.mark.parametrize("recurrence", first_quick([{"cron": HOURLY}, {"every": HOUR}]), ids=str)
+@pytest.mark.parametrize(
+    "how", first_quick(["changed", "changed after a removal", "retried", "retried and changed", "cancelled"])
+)
 async def test_runs_do_not_overlap(cluster, recurrence, how):
     jobs = cluster.connect().jobs("jobs", ttl=1e6)
     await jobs.submit("x", job_id="a", **recurrence)
@@ -392,6 +395,7 @@ async def test_a_chain_has_no_cycle_and_no_unknown_job(jobs):
         await jobs.submit("x", job_id="a", cron=HOURLY, needs=["a"])
 
 
+@pytest.mark.slow
 def test_a_long_chain_that_was_submitted_from_its_end_is_sorted():
     count = 10_000  # a pass over all jobs for each link would take minutes
     jobs = [Job(str(number), "x", order=-number, needs=[str(number - 1)] * 2) for number in range(count)]

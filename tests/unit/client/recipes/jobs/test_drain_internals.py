@@ -5,10 +5,11 @@ import pytest
 
 from raftkv.wire.commands import TXN
 from tests.contract.recipes.jobs.drain_workers import worker  # noqa: F401
+from tests.support.cases import first_quick
 from tests.unit.client.recipes.jobs.outages import intercept
 
 
-@pytest.mark.parametrize("concurrency", [1, 4])
+@pytest.mark.parametrize("concurrency", first_quick([1, 4]))
 @pytest.mark.parametrize("request_number", range(1, 9))
 async def test_no_job_starts_after_the_drain_whenever_that_comes(jobs, worker, concurrency, request_number):
     own, sent, started_before = worker("gpu-1:7"), [], []

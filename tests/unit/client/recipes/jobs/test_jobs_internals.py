@@ -59,6 +59,7 @@ async def test_a_stored_job_that_cannot_start_does_not_block_others(jobs, cluste
     assert (job.state, job.error) == ("failed", "it is too large to start")
 
 
+@pytest.mark.slow
 async def test_items_that_come_again_and_again_hold_up_nobody(cluster):
     """More than a worker reads at once. They take turns when there is nothing else."""
     queue = AsyncQueue(cluster.connect(), "queue")

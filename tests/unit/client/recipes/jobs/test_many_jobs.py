@@ -9,6 +9,7 @@ from raftkv.client.recipes.jobs.model.options import NewJob
 from raftkv.errors import InvalidRequest, JobNotFound, JobState, NoSpace, NotAcquired
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM, INCREMENT, READ_TXN, TXN
+from tests.support.cases import first_quick
 from tests.support.waiting import until
 from tests.unit.client.recipes.conftest import new_cluster
 from tests.unit.client.recipes.jobs.cluster_steps import compact, settle
@@ -152,8 +153,10 @@ async def test_the_error_of_a_later_batch_names_the_submitted_jobs(jobs, other, 
     assert raised.value.details["submitted"] == [job.id for job in await other.list()] != []
 
 
-@pytest.mark.parametrize(("limits", "size", "count"), [({}, 600_000, 4), ({"txn_operations_max": 16}, 1, 16)])
-@pytest.mark.parametrize("hold", [False, True])
+@pytest.mark.parametrize(
+    ("limits", "size", "count"), first_quick([({}, 600_000, 4), ({"txn_operations_max": 16}, 1, 16)])
+)
+@pytest.mark.parametrize("hold", first_quick([False, True]))
 async def test_batches_fit_the_limits_of_the_cluster(monkeypatch, limits, size, count, hold):
     jobs = new_cluster(monkeypatch, Random(1), **limits).connect().jobs("jobs")
     ids = [job.id for job in await jobs.submit_all([NewJob("x" * size, hold=hold, labels={"run": "7"})] * count)]

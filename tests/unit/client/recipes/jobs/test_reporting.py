@@ -9,6 +9,7 @@ from raftkv.client.recipes.jobs.model.job import unpack_job
 from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.errors import FencingTokenStale, NoSpace, NotAcquired, OutcomeUnknown, Unsupported
 from raftkv.wire.commands import RESERVED, TXN
+from tests.support.cases import first_quick
 from tests.unit.client.recipes.conftest import lose_lease
 from tests.unit.client.recipes.jobs.outages import intercept, outage, set_full, until_state
 
@@ -191,7 +192,7 @@ TAKEN_AWAY = {
 }
 
 
-@pytest.mark.parametrize("options", TAKEN_AWAY.values(), ids=TAKEN_AWAY)
+@pytest.mark.parametrize("options", first_quick(TAKEN_AWAY.values()), ids=TAKEN_AWAY)
 @pytest.mark.parametrize("end", ["block", "exception", "interrupt", "nack", "lease"])
 async def test_the_next_attempt_waits_for_the_end_of_the_last_one(cluster, kv, options, end):
     jobs, others = kv.jobs("x", worker="old", ttl=60), cluster.connect().jobs("x", worker="old")

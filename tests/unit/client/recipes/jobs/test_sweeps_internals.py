@@ -11,6 +11,7 @@ from raftkv.errors import Unreachable
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM
 from tests.contract.recipes.jobs.sweeps import FOLLOWING, RUN, do, other, own_keys, state, sweep, waiting  # noqa: F401
+from tests.support.cases import first_quick
 
 
 class Requests:
@@ -77,7 +78,7 @@ async def test_a_sweep_ends_in_a_full_cluster(jobs, cluster):
     assert await jobs.summary(labels=RUN) == JobSummary(failed=1, cancelled=2)
 
 
-@pytest.mark.parametrize("step", range(1, 18, 2))
+@pytest.mark.parametrize("step", first_quick(range(1, 18, 2), 2))
 async def test_the_upkeep_finishes_what_a_lost_worker_has_begun(jobs, other, kv, monkeypatch, step):
     await sweep(other, 3, max_failures=1)
     await other.submit("x", job_id="last", follows_labels=RUN)

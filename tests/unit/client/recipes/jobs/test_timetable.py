@@ -8,6 +8,7 @@ import pytest
 
 from raftkv.client.recipes.jobs.model.timetable import Timetable, in_zone
 from raftkv.errors import InvalidRequest
+from tests.support.cases import first_quick
 
 MINUTE, HOUR, DAY = 60, 3600, 86_400
 # Each expression with its meaning, for a reading of the clock.
@@ -70,16 +71,18 @@ def check_change(name, change):
 
 @pytest.mark.parametrize(
     ("name", "year"),
-    [
-        ("Europe/Berlin", 2024),
-        ("Europe/Dublin", 2024),  # its standard time is that of the summer
-        ("Pacific/Chatham", 2027),  # changes at 02:45
-        ("Australia/Lord_Howe", 2024),  # by half an hour
-        ("Antarctica/Troll", 2024),  # by two hours
-        ("America/Santiago", 2024),  # skips midnight, and repeats the end of a day
-        ("America/Havana", 2024),  # repeats midnight
-        pytest.param("Pacific/Apia", 2011, marks=pytest.mark.slow),  # skips a whole day
-    ],
+    first_quick(
+        [
+            ("Europe/Berlin", 2024),
+            ("Europe/Dublin", 2024),  # its standard time is that of the summer
+            ("Pacific/Chatham", 2027),  # changes at 02:45
+            ("Australia/Lord_Howe", 2024),  # by half an hour
+            ("Antarctica/Troll", 2024),  # by two hours
+            ("America/Santiago", 2024),  # skips midnight, and repeats the end of a day
+            ("America/Havana", 2024),  # repeats midnight
+            pytest.param("Pacific/Apia", 2011, marks=pytest.mark.slow),  # skips a whole day
+        ]
+    ),
 )
 def test_each_kind_of_clock_change(name, year):
     changes = list(clock_changes(ZoneInfo(name), year, 1))

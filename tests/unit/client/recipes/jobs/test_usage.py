@@ -18,6 +18,7 @@ from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM
 from raftkv_cli.job_work.attempt import Attempt, Setup
 from raftkv_cli.job_work.supervisor import Ending
+from tests.support.cases import first_quick
 from tests.unit.client.recipes.faults import TTL_S, Fault, at_each_request
 from tests.unit.client.recipes.jobs.fleet.simulated import in_virtual_time
 from tests.unit.client.recipes.jobs.outages import outage, until_state
@@ -185,7 +186,7 @@ async def test_a_machine_counts_a_core_by_default_and_whole_gpus(site):
 
 
 @pytest.mark.parametrize("is_applied", [False, True])
-@pytest.mark.parametrize("end", ["complete", "fail", "nack"])
+@pytest.mark.parametrize("end", first_quick(["complete", "fail", "nack"]))
 async def test_an_outage_that_delays_the_report_is_not_work(kv, cluster, end, is_applied):
     jobs = kv.jobs("jobs", ttl=300, resources=HAS)
     await jobs.submit("x", job_id="a", resources={"gpu": 2})

@@ -30,6 +30,7 @@ from raftkv.wire.protocol import (
     WATCH_CREATE,
     hello_options,
 )
+from tests.support.cases import first_quick
 from tests.unit.conftest import Run
 from tests.unit.junk import changed
 from tests.unit.seeds import seeds
@@ -468,7 +469,7 @@ TINY_ITEMS = {
 }
 
 
-@pytest.mark.parametrize("data", TINY_ITEMS.values(), ids=TINY_ITEMS.keys())
+@pytest.mark.parametrize("data", first_quick(TINY_ITEMS.values()), ids=TINY_ITEMS.keys())
 def test_a_request_of_tiny_items_in_one_read_is_refused_before_it_is_decoded(run: Run, data: bytes) -> None:
     def scenario() -> None:
         client = NativeClient()

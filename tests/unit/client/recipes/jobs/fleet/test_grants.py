@@ -11,6 +11,7 @@ from raftkv.client.recipes.jobs.placement.pool_order import ASKING_MAX
 from raftkv.client.recipes.jobs.queries.pool_requests import jobs_by_request
 from raftkv.client.recipes.jobs.queries.short_reasons import short_reasons
 from raftkv.client.recipes.jobs.storage.table import JobTable
+from tests.support.cases import first_quick
 
 from .machines import GPUS, job, with_machines
 from .simulated import in_virtual_time, live
@@ -186,6 +187,7 @@ async def test_a_job_is_told_of_the_pools_run_limit(site):
     assert (reason, is_lost, round(seconds)) == ("it has reached the max_run of the pool", False, 5)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_job_without_room_holds_no_grant_and_its_run_limit_counts_from_its_start(site):
     pool = await pool_of(site, {"gpu": 16}, max_run=20)
@@ -238,8 +240,8 @@ def test_tenants_use_the_machines_by_their_weights(monkeypatch, seed, seconds):
 A100, T4 = ({"cpu": 16, "gpu": 4, "model": model} for model in ("a100", "t4"))
 
 
-@pytest.mark.parametrize("gpus", [1, 4])
-@pytest.mark.parametrize("share", [False, True])
+@pytest.mark.parametrize("gpus", first_quick([1, 4]))
+@pytest.mark.parametrize("share", first_quick([False, True]))
 def test_jobs_that_wait_for_one_model_leave_the_pool_to_jobs_for_another(monkeypatch, share, gpus):
     async def scenario(site):
         pool = await pool_of(site, {"gpu": 8}, share=share)
@@ -265,9 +267,11 @@ async def test_an_urgent_job_is_next_although_a_machine_of_the_pool_is_down(site
     assert site.runs[2].id == "urgent"
 
 
-@pytest.mark.parametrize("share", [False, True])
+@pytest.mark.parametrize("share", first_quick([False, True]))
 @pytest.mark.parametrize(
-    "large", [{"cpu": 16}, {"cpu": 16, "tenant": "other"}, {"gpu": 8, "tenant": "other"}], ids=["own", "cpu", "gpu"]
+    "large",
+    first_quick([{"cpu": 16}, {"cpu": 16, "tenant": "other"}, {"gpu": 8, "tenant": "other"}]),
+    ids=["own", "cpu", "gpu"],
 )
 def test_a_large_job_starts_during_a_sweep(monkeypatch, large, share):
     async def scenario(site):
@@ -313,7 +317,7 @@ def test_shares_hold_on_one_model_while_another_is_idle(monkeypatch, queues):
     live(monkeypatch, scenario)
 
 
-@pytest.mark.parametrize("blocker", [{"gpu": 2}, {"gpu": 1, "cpu": 16}], ids=["idle GPUs", "no CPUs"])
+@pytest.mark.parametrize("blocker", first_quick([{"gpu": 2}, {"gpu": 1, "cpu": 16}]), ids=["idle GPUs", "no CPUs"])
 def test_a_job_that_keeps_its_turn_does_not_put_its_queue_behind_another_one(monkeypatch, blocker):
     async def scenario(site):
         await pool_of(site, {"gpu": 8}, share=True)
@@ -331,6 +335,7 @@ def test_a_job_that_keeps_its_turn_does_not_put_its_queue_behind_another_one(mon
     live(monkeypatch, scenario)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_large_job_starts_although_the_small_jobs_behind_it_could_use_up_its_share(site):
     await pool_of(site, {"gpu": 8}, share=True)
@@ -385,10 +390,10 @@ def test_a_job_that_does_not_fit_leaves_the_room_to_an_earlier_one_without_a_gra
     live(monkeypatch, scenario)
 
 
-@pytest.mark.parametrize("share", [False, True])
+@pytest.mark.parametrize("share", first_quick([False, True]))
 @pytest.mark.parametrize(
     ("capacity", "quota", "reason"),
-    [(16, 16, "would exceed the quota"), (16, 2, "may have 2 of gpu"), (12, 12, "has 12 of gpu in total")],
+    first_quick([(16, 16, "would exceed the quota"), (16, 2, "may have 2 of gpu"), (12, 12, "has 12 of gpu in total")]),
 )
 def test_a_job_that_the_pool_would_not_grant_keeps_no_room(monkeypatch, capacity, quota, reason, share):
     async def scenario(site):

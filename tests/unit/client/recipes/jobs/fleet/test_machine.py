@@ -32,6 +32,7 @@ async def test_a_machine_runs_as_many_jobs_as_fit_on_their_own_devices(site):
     assert done.history[-2]["amounts"] == {"gpu": 4}
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_lost_device_is_neither_offered_nor_handed_out_until_it_is_back(site):
     await with_machines(site, "m", resources={"gpu": 3})
@@ -202,6 +203,7 @@ async def test_a_job_for_several_machines_avoids_the_broken_one(site):
     assert (done.state, done.failed_on) == ("succeeded", ["a"])
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_sweep_that_fails_everywhere_ends_and_holds_up_no_new_job(site):
     await with_machines(site, "a", "b", "c", "d")

@@ -8,6 +8,7 @@ import pytest
 
 from raftkv.client.recipes.rendezvous.runs import close_run
 from raftkv.client.recipes.rendezvous.torchrun.node import Node, State, unpack_node
+from tests.support.cases import first_quick
 
 from .hosts import Job
 from .scenarios import running, scenario, states
@@ -89,8 +90,10 @@ def test_version_0_4_takes_a_leaving_node_for_one_that_works():
     assert json.loads(Node("1", "a", 1, 15, state=State.LEAVING).pack())["state"] == "working"
 
 
-@pytest.mark.parametrize("lost", [0, 1], ids=["coordinator", "other"])
-@pytest.mark.parametrize("how", ["vanishes", "vanishes, compacted", "leaves at once", "saves", "has version 0.4"])
+@pytest.mark.parametrize("lost", first_quick([0, 1]), ids=["coordinator", "other"])
+@pytest.mark.parametrize(
+    "how", first_quick(["vanishes", "vanishes, compacted", "leaves at once", "saves", "has version 0.4"])
+)
 @scenario
 async def test_workers_lose_their_time_to_save_only_if_a_node_has_vanished(world, lost, how):
     job, hosts = Job(world, (2, 2)), []

@@ -11,6 +11,7 @@ from raftkv.client.recipes.rendezvous.runs import close_run
 from raftkv.client.recipes.rendezvous.torchrun.older import TorchrunRecord
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM
+from tests.support.cases import first_quick
 
 from .hosts import Job
 from .scenarios import running, scenario, states
@@ -91,7 +92,7 @@ async def test_workers_go_on_through_an_outage_with_their_store(world, away, sec
     await job.succeeds(*hosts)
 
 
-@pytest.mark.parametrize("seconds", [20, 140])
+@pytest.mark.parametrize("seconds", first_quick([20, 140]))
 @scenario
 async def test_a_node_that_starts_while_all_are_cut_off_is_joined_by_them(world, seconds):
     job, a, b = await running(world, (1, 3), "ab")
@@ -111,7 +112,7 @@ async def test_with_stop_when_cut_off_the_workers_stop_before_the_others_go_on(w
     await job.group_of(a, b)
 
 
-@pytest.mark.parametrize("end", ["closed", "finished", "closed, and used again", "finished, and expired"])
+@pytest.mark.parametrize("end", first_quick(["closed", "finished", "closed, and used again", "finished, and expired"]))
 @scenario
 async def test_a_node_that_was_cut_off_does_not_bring_a_run_back(world, end):
     job, a, b = await running(world, (1, 2), "ab", keep_s=30 if "expired" in end else 3600)
@@ -147,7 +148,7 @@ async def test_a_node_that_has_finished_starts_again_when_workers_of_another_fai
     await job.succeeds(a, b)
 
 
-@pytest.mark.parametrize("size_min", [1, 2])
+@pytest.mark.parametrize("size_min", first_quick([1, 2]))
 @scenario
 async def test_a_node_that_finishes_while_it_is_cut_off_does_not_report_success_for_the_job(world, size_min):
     job, a, b = await running(world, (size_min, 2), "ab")
@@ -180,7 +181,7 @@ async def test_a_command_that_starts_while_a_full_run_ends_is_the_next_run(world
     assert await job.group_of(b) == 2
 
 
-@pytest.mark.parametrize("seconds", OUTAGES_S)
+@pytest.mark.parametrize("seconds", first_quick(OUTAGES_S))
 @scenario
 async def test_the_end_is_reported_after_an_outage(world, seconds):
     job, a, b = await running(world, (2, 2), "ab")
@@ -231,7 +232,7 @@ async def test_a_node_that_dies_before_a_round_costs_only_the_time_to_notice(wor
     assert await job.group_of(*alive, seconds=10) == number
 
 
-@pytest.mark.parametrize("later_s", [0, 0.1, 0.2, 0.3, 3])
+@pytest.mark.parametrize("later_s", first_quick([0, 0.1, 0.2, 0.3, 3]))
 @scenario
 async def test_a_round_waits_for_workers_that_are_slow_to_stop(world, later_s):
     """The coordinator writes one note a second. A node that comes just after one must not take it for silent."""
