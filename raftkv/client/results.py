@@ -11,7 +11,7 @@ from typing import Any, Callable, Final, NamedTuple, TypeAlias
 from raftkv.common.units import NodeId, Revision
 from raftkv.errors import LeaseNotFound, ProtocolError
 from raftkv.wire.commands import DELETE_RANGE, PUT, RANGE, TXN, Answer, KeyValueItems
-from raftkv.wire.layouts import KeepAliveAnswer, LeaseGrantAnswer, WaitAnswer, view
+from raftkv.wire.layouts import KeepAliveAnswer, LeaseGrantAnswer, LeaseTtlAnswer, WaitAnswer, view
 
 
 class KeyValue(NamedTuple):
@@ -245,10 +245,10 @@ def renewed_ttl(answer: Answer, lease_id: int) -> float:
 
 def lease_info(answer: Answer, lease_id: int) -> LeaseInfo:
     """Raises LeaseNotFound."""
-    _, _, remaining_ms, ttl_ms, keys = answer
-    if remaining_ms < 0:
+    found = LeaseTtlAnswer(*answer)
+    if found.remaining_ms < 0:
         raise LeaseNotFound(f"lease {lease_id} does not exist")
-    return LeaseInfo(lease_id, remaining_ms / 1000, ttl_ms / 1000, keys)
+    return LeaseInfo(lease_id, found.remaining_ms / 1000, found.ttl_ms / 1000, found.keys)
 
 
 def txn_result(answer: Answer) -> TxnResult:

@@ -51,7 +51,7 @@ from raftkv.wire.commands import (
     failure,
     unwrap,
 )
-from raftkv.wire.layouts import KeepAliveCommand, LeaseGrantAnswer, NumberAnswer, view
+from raftkv.wire.layouts import KeepAliveCommand, LeaseGrantAnswer, LeaseTtlCommand, NumberAnswer, view
 from raftkv.wire.protocol import KEEP_ALIVE, MEMBERS, PING, STATUS, WAIT, WATCH_CREATE, WATCH_EVENTS
 from raftkv.wire.validate import validate
 
@@ -414,12 +414,13 @@ class Cluster:
         return lease.ttl_ms
 
     def _time_to_live(self, command: Command) -> Answer:
-        _, flags, lease_id = command
-        lease = self.store.leases.get(lease_id)
+        asked = LeaseTtlCommand(*command)
+        lease = self.store.leases.get(asked.lease)
         if lease is None:
             return [OK, self.store.revision, -1, 0, []]
-        remaining_ms = round(1000 * (self._deadlines[lease_id] - self.now_s))
-        return [OK, self.store.revision, remaining_ms, lease.ttl_ms, list(lease.keys) if flags & WITH_KEYS else []]
+        remaining_ms = round(1000 * (self._deadlines[asked.lease] - self.now_s))
+        keys = list(lease.keys) if asked.flags & WITH_KEYS else []
+        return [OK, self.store.revision, remaining_ms, lease.ttl_ms, keys]
 
 
 class _VirtualClock(clock.Clock):

@@ -107,7 +107,7 @@ class LeaderLeasesCommand(NamedTuple):
     leases: list[Any]
 
 
-# Pools and users. POOLS has only `op` and `flags` (SERIALIZABLE). builders.py has the other commands on users.
+# Pools and users. POOLS has only `op` and `flags` (SERIALIZABLE). user_layouts.py has the others on users.
 
 
 class NamedCommand(NamedTuple):

@@ -1,6 +1,6 @@
 """The commands of users, roles and logins: their operation numbers and their stateless validation.
 
-builders.py names the fields of each command. The answer to a write is a Header. Those to reads are AuthStatusAnswer and
+user_layouts.py has the fields of commands. The answer to a write is a Header. Those to reads are AuthStatusAnswer and
 RoleAnswer (layouts.py), and for USER_GET and AUTH_LIST a ListAnswer with names (admin_layouts.py). Ranges are as in
 layouts.py. No command contains a cleartext password.
 """

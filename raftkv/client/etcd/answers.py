@@ -9,6 +9,7 @@ from raftkv.wire.commands import FAILED, OK, Answer, Command
 from raftkv.wire.etcd import kv_pb2
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.etcd.pool import POOL, message
+from raftkv.wire.layouts import WatchCommand
 from raftkv.wire.protocol import WATCH_CREATE, WATCH_EVENTS
 from raftkv.wire.watching import NO_DELETE, NO_PUT, WATCH_PREV_KV
 
@@ -23,13 +24,13 @@ def parser(path: str) -> Any:
 
 def watch_request(command: Command, watch_id: int = 0) -> Any:
     """Translate a WATCH_CREATE command to etcd's request."""
-    _, key, range_end, start_revision, flags = command
-    filters: list[Any] = [number for flag, number in ((NO_PUT, 0), (NO_DELETE, 1)) if flags & flag]
+    watch = WatchCommand(*command)
+    filters: list[Any] = [number for flag, number in ((NO_PUT, 0), (NO_DELETE, 1)) if watch.flags & flag]
     create = rpc.WatchCreateRequest(
-        key=key,
-        range_end=range_end,
-        start_revision=start_revision,
-        prev_kv=bool(flags & WATCH_PREV_KV),
+        key=watch.key,
+        range_end=watch.range_end,
+        start_revision=watch.start_revision,
+        prev_kv=bool(watch.flags & WATCH_PREV_KV),
         progress_notify=True,
         fragment=True,
         watch_id=watch_id,

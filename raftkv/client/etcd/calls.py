@@ -38,7 +38,14 @@ from raftkv.wire.commands import (
     Command,
 )
 from raftkv.wire.etcd import rpc_pb2 as rpc
-from raftkv.wire.layouts import CompactCommand, GetCommand, KeepAliveCommand, LeaseRevokeCommand, LeaseTtlCommand
+from raftkv.wire.layouts import (
+    CompactCommand,
+    GetCommand,
+    KeepAliveCommand,
+    LeaseGrantCommand,
+    LeaseRevokeCommand,
+    LeaseTtlCommand,
+)
 from raftkv.wire.pools import POOL_READS, POOL_WRITES
 from raftkv.wire.protocol import (
     BACKUP_OPEN,
@@ -121,9 +128,9 @@ def _lease_grant(command: Command) -> Program:
 
     The client chooses the id, so that a retry finds the lease that the first attempt has granted.
     """
-    _, _, wanted, ttl_ms = command
-    lease_id = wanted or draw_lease_id()
-    request = rpc.LeaseGrantRequest(ID=lease_id, TTL=max(1, -(-ttl_ms // 1000)))
+    grant = LeaseGrantCommand(*command)
+    lease_id = grant.lease or draw_lease_id()
+    request = rpc.LeaseGrantRequest(ID=lease_id, TTL=max(1, -(-grant.ttl_ms // 1000)))
     again = False
     while True:
         try:
@@ -132,7 +139,7 @@ def _lease_grant(command: Command) -> Program:
         except Uncertain:
             again = True
         except LeaseExists as error:
-            if not again or wanted:
+            if not again or grant.lease:
                 error.may_have_happened = again  # the first attempt or another client may have granted it
                 raise
             found = yield Rpc(rpcs.LEASE_TTL, rpc.LeaseTimeToLiveRequest(ID=lease_id), safe=True)

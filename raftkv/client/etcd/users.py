@@ -10,6 +10,7 @@ from raftkv.wire.admin_layouts import NamedCommand
 from raftkv.wire.commands import OK, Command
 from raftkv.wire.etcd import auth_pb2
 from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.user_layouts import AuthListCommand
 from raftkv.wire.users import (
     AUTH_DISABLE,
     AUTH_ENABLE,
@@ -86,8 +87,7 @@ def _role(command: Command) -> Program:
 
 
 def _list(command: Command) -> Program:
-    _, _, listed = command
-    if listed == LIST_USERS:
+    if AuthListCommand(*command).listed == LIST_USERS:
         users = yield Rpc(AUTH + "UserList", rpc.AuthUserListRequest(), safe=True)
         return [OK, users.header.revision, list(users.users)]
     roles = yield Rpc(AUTH + "RoleList", rpc.AuthRoleListRequest(), safe=True)

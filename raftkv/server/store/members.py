@@ -56,14 +56,15 @@ class Cluster:
         """
         if len(command) not in (5, 6):
             raise InvalidRequest(f"CREATE_CLUSTER must have 5 or 6 items, not {len(command)}")
-        _, _, cluster_id, name, members, named_settings = CreateClusterCommand(*command)
+        create = CreateClusterCommand(*command)
+        cluster_id, name, members = create.cluster_id, create.cluster_name, create.members
         if type(cluster_id) is not int or not 0 < cluster_id <= _INT64_MAX or not _is_text(name):
             raise InvalidRequest("CREATE_CLUSTER needs an id above 0 and a name")
         if type(members) is not list or len(members) > _MEMBERS_MAX or not all(map(_is_initial_member, members)):
             raise InvalidRequest("CREATE_CLUSTER must list members as id, name and peer address")
         settings = self.settings
         if len(command) == 6:
-            given = settings_from(named_settings)
+            given = settings_from(create.settings)
             if given is None:
                 raise InvalidRequest("the settings in CREATE_CLUSTER must map names to integers above 0")
             settings = given
@@ -80,9 +81,9 @@ class Cluster:
         """
         if len(command) not in (8, 9):
             raise InvalidRequest(f"PUBLISH_MEMBER must have 8 or 9 items, not {len(command)}")
-        _, _, node_id, name, incarnation, client_address, peer_address, version, priority = PublishMemberCommand(
-            *command
-        )
+        given = PublishMemberCommand(*command)
+        node_id, name, incarnation, priority = given.node_id, given.name, given.incarnation, given.priority
+        client_address, peer_address, version = given.client_address, given.peer_address, given.version
         if type(priority) is not int or not 0 <= priority <= PRIORITY_MAX:
             raise InvalidRequest(f"the priority must be an integer from 0 to {PRIORITY_MAX}")
         if not _is_node_id(node_id) or not all(map(_is_text, (name, client_address, peer_address, version))):
@@ -102,7 +103,8 @@ class Cluster:
         """RECORD_MEMBER: record a node before it is added, or a member's new address. Raises InvalidRequest."""
         if len(command) != 6:
             raise InvalidRequest(f"RECORD_MEMBER must have 6 items, not {len(command)}")
-        _, _, node_id, name, peer_address, wants_vote = RecordMemberCommand(*command)
+        given = RecordMemberCommand(*command)
+        node_id, name, peer_address, wants_vote = given.node_id, given.name, given.peer_address, given.wants_vote
         if not _is_node_id(node_id) or not _is_text(name) or not _is_text(peer_address) or type(wants_vote) is not bool:
             raise InvalidRequest("RECORD_MEMBER needs an id above 0, two texts and a flag")
         self._check_can_add(node_id)

@@ -39,7 +39,7 @@ async def range_stream(
     request.sort_order = rpc.RangeRequest.NONE  # Keys are returned in ascending order even without a sort.
     command = range_command(request)
     answer = await server.api.execute(command, call.caller, call.timeout_ms)
-    _, revision, _, _, count = answer
+    revision, count = view(RangeAnswer, answer).revision, view(RangeAnswer, answer).total
     part, size_bytes = rpc.RangeStreamResponse(), 0
     while True:
         for items in view(RangeAnswer, answer).kvs:

@@ -31,15 +31,25 @@ from raftkv.server.store.auth.users import Auth, IssuedToken, User, quota_key, r
 from raftkv.wire.admin_layouts import NamedCommand
 from raftkv.wire.commands import OK, Answer, Command
 from raftkv.wire.layouts import view
+from raftkv.wire.user_layouts import (
+    AuthListCommand,
+    GrantPermissionCommand,
+    IssueTokenCommand,
+    PasswordCommand,
+    QuotaCommand,
+    RevokePermissionCommand,
+    UserAddCommand,
+    UserRoleCommand,
+)
 from raftkv.wire.users import (
     AUTH_DISABLE,
     AUTH_ENABLE,
+    AUTH_LIST,
     AUTH_STATUS,
     ISSUE_TOKEN,
     LIST_USERS,
     ROLE_ADD,
     ROLE_DELETE,
-    ROLE_GET,
     ROLE_GRANT_PERMISSION,
     ROLE_REVOKE_PERMISSION,
     ROLE_SET_QUOTA,
@@ -84,18 +94,18 @@ def _disable(state: "State", command: Command) -> Answer:
 
 def _user_add(state: "State", command: Command) -> Answer:
     auth = state.auth
-    _, _, name, password, no_password = command
-    if not name:
+    add = UserAddCommand(*command)
+    if not add.user:
         raise UserEmpty("the name of a user is empty")
-    if name in auth.users:
-        raise UserExists(f"user {name!r} already exists")
+    if add.user in auth.users:
+        raise UserExists(f"user {add.user!r} already exists")
     if len(auth.users) >= state.cluster.settings.users_max:
         raise AuthFull(
             f"the limit of {state.cluster.settings.users_max} users is reached (users_max); "
             + how_to_raise("users_max")
         )
-    auth.users[name] = User(password, no_password, [], auth.revision + 1)
-    return _done(state, user_key(name))
+    auth.users[add.user] = User(add.password_hash, add.no_password, [], auth.revision + 1)
+    return _done(state, user_key(add.user))
 
 
 def _user_delete(state: "State", command: Command) -> Answer:
@@ -126,35 +136,35 @@ def check_password_is_used(auth: Auth, caller: str | None, command: Command) -> 
 
 def _change_password(state: "State", command: Command) -> Answer:
     """Change a password. As in etcd, the new password is ignored for a user who was added with --no-password."""
-    _, _, name, password = command
-    user = _user(state, name)
+    change = PasswordCommand(*command)
+    user = _user(state, change.user)
     if not user.no_password:
-        user.password = password
+        user.password = change.password_hash
     user.since = state.auth.revision + 1
-    return _done(state, user_key(name))
+    return _done(state, user_key(change.user))
 
 
 def _grant_role(state: "State", command: Command) -> Answer:
     """Grant a role to a user. The role root can be granted even if it has not been created."""
-    _, _, name, role = command
-    user = _user(state, name)
-    if role != ROOT:
-        _role(state, role)
-    if role in user.roles:
+    grant = UserRoleCommand(*command)
+    user = _user(state, grant.user)
+    if grant.role != ROOT:
+        _role(state, grant.role)
+    if grant.role in user.roles:
         return [OK, state.mvcc.revision]
-    insort(user.roles, role)
-    return _done(state, user_key(name))
+    insort(user.roles, grant.role)
+    return _done(state, user_key(grant.user))
 
 
 def _revoke_role(state: "State", command: Command) -> Answer:
-    _, _, name, role = command
-    if state.auth.enabled and name == role == ROOT:
+    revoke = UserRoleCommand(*command)
+    if state.auth.enabled and revoke.user == revoke.role == ROOT:
         raise InvalidAuthManagement("the user root keeps the role root while authentication is enabled")
-    user = _user(state, name)
-    if role not in user.roles:
-        raise RoleNotGranted(f"user {name!r} does not have the role {role!r}")
-    user.roles.remove(role)
-    return _done(state, user_key(name))
+    user = _user(state, revoke.user)
+    if revoke.role not in user.roles:
+        raise RoleNotGranted(f"user {revoke.user!r} does not have the role {revoke.role!r}")
+    user.roles.remove(revoke.role)
+    return _done(state, user_key(revoke.user))
 
 
 def _role_add(state: "State", command: Command) -> Answer:
@@ -191,53 +201,53 @@ def _grant_permission(state: "State", command: Command) -> Answer:
 
     Permissions that start at the same key stay in the order of their grants, as in etcd.
     """
-    _, _, role, kind, key, range_end = command
-    if kind is None:
+    grant = GrantPermissionCommand(*command)
+    if grant.kind is None:
         raise PermissionNotGiven()
-    if not is_valid_range(key, range_end):
+    if not is_valid_range(grant.key, grant.range_end):
         raise InvalidAuthManagement("the range of the permission is empty")
-    permissions = _role(state, role)
+    permissions = _role(state, grant.role)
     for position, granted in enumerate(permissions):
-        if granted[1:] == (key, range_end):
-            permissions[position] = (kind, key, range_end)
-            return _done(state, role_key(role))
+        if granted[1:] == (grant.key, grant.range_end):
+            permissions[position] = (grant.kind, grant.key, grant.range_end)
+            return _done(state, role_key(grant.role))
     if len(permissions) >= state.cluster.settings.role_permissions_max:
         raise AuthFull(
-            f"role {role!r} has reached the limit of "
+            f"role {grant.role!r} has reached the limit of "
             f"{state.cluster.settings.role_permissions_max} permissions (role_permissions_max); "
             + how_to_raise("role_permissions_max")
         )
-    insort(permissions, (kind, key, range_end), key=lambda granted: granted[1])
-    return _done(state, role_key(role))
+    insort(permissions, (grant.kind, grant.key, grant.range_end), key=lambda granted: granted[1])
+    return _done(state, role_key(grant.role))
 
 
 def _revoke_permission(state: "State", command: Command) -> Answer:
-    _, _, role, key, range_end = command
-    permissions = _role(state, role)
-    kept = [granted for granted in permissions if granted[1:] != (key, range_end)]
+    revoke = RevokePermissionCommand(*command)
+    permissions = _role(state, revoke.role)
+    kept = [granted for granted in permissions if granted[1:] != (revoke.key, revoke.range_end)]
     if len(kept) == len(permissions):
-        raise PermissionNotGranted(f"role {role!r} has no permission for exactly this range")
-    state.auth.roles[role] = kept
-    return _done(state, role_key(role))
+        raise PermissionNotGranted(f"role {revoke.role!r} has no permission for exactly this range")
+    state.auth.roles[revoke.role] = kept
+    return _done(state, role_key(revoke.role))
 
 
 def _set_quota(state: "State", command: Command) -> Answer:
     """Set a role's quotas. A quota may be below the current usage: nothing is deleted, but nothing can be added."""
-    _, _, role, changes = command
-    if role == ROOT:
+    change = QuotaCommand(*command)
+    if change.role == ROOT:
         raise InvalidAuthManagement("the role root cannot have a quota")
-    _role(state, role)
+    _role(state, change.role)
     quotas = state.auth.quotas
-    old = quotas.get(role, {})
-    new = {kind: limit for kind, limit in sorted({**old, **changes}.items()) if limit is not None}
+    old = quotas.get(change.role, {})
+    new = {kind: limit for kind, limit in sorted({**old, **change.limits}.items()) if limit is not None}
     if new == old:
         return [OK, state.mvcc.revision]
     state.upgrade_format(TEAMS_FORMAT)
     if new:
-        quotas[role] = new
+        quotas[change.role] = new
     else:
-        del quotas[role]
-    return _done(state, quota_key(role))
+        del quotas[change.role]
+    return _done(state, quota_key(change.role))
 
 
 def _issue_token(state: "State", command: Command) -> Answer:
@@ -246,13 +256,13 @@ def _issue_token(state: "State", command: Command) -> Answer:
     They keep it in memory, as in etcd. The replicated state does not change.
     """
     check_issue_token(command)
-    _, _, user, auth_revision, digest = command
+    issue = IssueTokenCommand(*command)
     auth = state.auth
     if not auth.enabled:
         raise AuthNotEnabled()
-    if not auth.is_current(user, auth_revision):
+    if not auth.is_current(issue.user, issue.auth_revision):
         raise AuthOldRevision("the user's password has changed since this login")
-    auth.issued.append(IssuedToken(digest, user, auth_revision))
+    auth.issued.append(IssuedToken(issue.token_digest, issue.user, issue.auth_revision))
     return [OK, state.mvcc.revision]
 
 
@@ -315,10 +325,10 @@ def read_auth(state: "State", command: Sequence[Any]) -> Answer:
     auth, revision, kind = state.auth, state.mvcc.revision, command[0]
     if kind == AUTH_STATUS:
         return [OK, revision, auth.enabled, auth.revision]
-    _, _, name = command
+    if kind == AUTH_LIST:
+        return [OK, revision, sorted(auth.users if AuthListCommand(*command).listed == LIST_USERS else auth.roles)]
+    name = NamedCommand(*command).name
     if kind == USER_GET:
         return [OK, revision, list(_user(state, name).roles)]
-    if kind == ROLE_GET:
-        permissions = [list(permission) for permission in _role(state, name)]
-        return [OK, revision, permissions, *([state.quota_use.report(name)] if name in auth.quotas else [])]
-    return [OK, revision, sorted(auth.users if name == LIST_USERS else auth.roles)]
+    permissions = [list(permission) for permission in _role(state, name)]
+    return [OK, revision, permissions, *([state.quota_use.report(name)] if name in auth.quotas else [])]

@@ -16,7 +16,7 @@ from raftkv.server.store.auth.permissions import Coverage, Grants
 from raftkv.server.store.members import Cluster
 from raftkv.server.store.pools.model import Request
 from raftkv.server.store.pools.pools import Pools
-from raftkv.wire.admin_layouts import NamedCommand
+from raftkv.wire.admin_layouts import ListAnswer, NamedCommand
 from raftkv.wire.commands import Answer, prefix_range_end
 from raftkv.wire.layouts import view
 from raftkv.wire.pools import (
@@ -249,7 +249,9 @@ class PoolRights:
             return answer
         pools = self._pools.pools
         seen = set(filter(grants.sees, pools)) if isinstance(grants, PoolGrants) else set(pools)
-        status, revision, rows = answer
+        listing = ListAnswer(*answer)
         if command[0] != POOLS:
-            return [status, revision, [row for row in rows if not seen.isdisjoint(row["demand"])]]
-        return [status, revision, [row for row in rows if row["name"] in seen]]
+            rows = [row for row in listing.rows if not seen.isdisjoint(row["demand"])]
+        else:
+            rows = [row for row in listing.rows if row["name"] in seen]
+        return list(listing._replace(rows=rows))

@@ -31,23 +31,24 @@ if TYPE_CHECKING:
 
 def user_and_tenant(state: "State", command: Command) -> tuple[str, str]:
     """The owning user ("" if none) and the tenant (quota account) of a valid pool request. Raises PermissionDenied."""
-    _, _, request_id, _, demand, options = command
-    named: str = options.get("tenant", "")
-    known = state.pools.requests.get(request_id)
-    if known is not None and (known.user or "restart" in options) and not named:
+    asked = PoolRequestCommand(*command)
+    named: str = asked.options.get("tenant", "")
+    known = state.pools.requests.get(asked.request_id)
+    if known is not None and (known.user or "restart" in asked.options) and not named:
         # A repeated request keeps its tenant (quota account), even if the user's default tenant has changed since.
         named = known.tenant
     if not state.auth_enabled or state.cluster.format < TEAMS_FORMAT:
-        return "", named or options.get("for_user", "")
+        return "", named or asked.options.get("for_user", "")
     grants = state.auth.grants_of(state.user, state.auth_revision)
-    pools = {name: state.pools.pools[name] for name in sorted(demand) if name in state.pools.pools}
-    if ("for_user" in options or "restart" in options) and not all(administers(grants, name) for name in pools):
+    pools = {name: state.pools.pools[name] for name in sorted(asked.demand) if name in state.pools.pools}
+    needs_administrator = "for_user" in asked.options or "restart" in asked.options
+    if needs_administrator and not all(administers(grants, name) for name in pools):
         raise PermissionDenied(
             f"user {grants.user!r} may not ask for another user or restart a run limit: "
             f"it needs write on {pool_key(min(pools)).decode()}"
         )
-    if known is None or known.weight != options.get("weight", 0):
-        _check_weight(grants, pools, options)
+    if known is None or known.weight != asked.options.get("weight", 0):
+        _check_weight(grants, pools, asked.options)
     if known is not None:
         # The request exists already. `request_grant` later refuses the command if it names a different tenant.
         return grants.user, named
@@ -64,18 +65,18 @@ def expected_tenant(auth: Auth, all_pools: Pools, user: str | None, command: Com
 
 
 def _new_tenant(auth: Auth, all_pools: Pools, grants: Grants, command: Command) -> str:
-    _, _, request_id, _, demand, options = command
-    named: str = options.get("tenant", "")
-    pools = {name: all_pools.pools[name] for name in sorted(demand) if name in all_pools.pools}
-    if "for_user" in options:
+    asked = PoolRequestCommand(*command)
+    named: str = asked.options.get("tenant", "")
+    pools = {name: all_pools.pools[name] for name in sorted(asked.demand) if name in all_pools.pools}
+    if "for_user" in asked.options:
         # A request on behalf of another user may name a user who submitted jobs and has since been deleted.
-        if options["for_user"] not in auth.users:
-            return named or options["for_user"]
-        grants = auth.grants_of(options["for_user"], NEVER_OUTDATED)
+        if asked.options["for_user"] not in auth.users:
+            return named or asked.options["for_user"]
+        grants = auth.grants_of(asked.options["for_user"], NEVER_OUTDATED)
     is_administrator = all(administers(grants, name) for name in pools)
     if named and is_administrator:
         return named
-    has_older_right = grants.write.covers_key(grant_key(request_id))
+    has_older_right = grants.write.covers_key(grant_key(asked.request_id))
     if _is_free_name(auth, named) and has_older_right and all(_takes_free_name(pool, named) for pool in pools.values()):
         return named
     allowed = _allowed_tenants(all_pools, grants, pools, named or grants.user)

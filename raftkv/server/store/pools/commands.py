@@ -28,7 +28,13 @@ from raftkv.server.store.mvcc.records import create_revision_of
 from raftkv.server.store.pools.model import Amounts, Pool, Request, grace_ms, settings_of
 from raftkv.server.store.pools.schedule import choose_grants
 from raftkv.server.store.steps import Steps
-from raftkv.wire.admin_layouts import NamedCommand
+from raftkv.wire.admin_layouts import (
+    NamedCommand,
+    PoolMachinesCommand,
+    PoolReleaseCommand,
+    PoolRequestCommand,
+    PoolSetCommand,
+)
 from raftkv.wire.commands import OK, Answer, Command
 from raftkv.wire.layouts import view
 from raftkv.wire.pool_changes import changed_settings
@@ -64,14 +70,14 @@ def set_pool(state: "State", command: Command) -> Steps[Answer]:
     Grants on a machine that is removed are kept, too.
     """
     validate(command, state.cluster.settings)
-    _, _, name, flags, settings, *machines = command
-    pool = _pool_to_set(state, name, flags)
-    if machines:
+    change = PoolMachinesCommand(*command) if command[0] == POOL_SET_MACHINES else PoolSetCommand(*command)
+    pool = _pool_to_set(state, change.pool, change.flags)
+    if isinstance(change, PoolMachinesCommand):
         most = MACHINES_MAX if state.cluster.format >= TEAMS_FORMAT else FIRST_MACHINES_MAX
-        pool = yield from _with_machines(state, name, pool, {**pool.machines, **machines[0]}, most)
-    elif pool.machines and "capacity" in settings:
-        raise InvalidRequest(f"the capacity of pool {name!r} is that of its machines: change those")
-    yield from state.pools.set_pool(name, replace(pool, **settings))
+        pool = yield from _with_machines(state, change.pool, pool, {**pool.machines, **change.machines}, most)
+    elif pool.machines and "capacity" in change.settings:
+        raise InvalidRequest(f"the capacity of pool {change.pool!r} is that of its machines: change those")
+    yield from state.pools.set_pool(change.pool, replace(pool, **change.settings))
     return [OK, (yield from schedule_pools(state))]
 
 
@@ -81,13 +87,13 @@ def configure_pool(state: "State", command: Command) -> Steps[Answer]:
     Unlike `set_pool`, it can change single entries of a setting, such as one tenant's quota, and keep the others.
     """
     validate(command, state.cluster.settings)
-    _, _, name, flags, changes = command
-    pool = _pool_to_set(state, name, flags)
-    settings = changed_settings(name, settings_of(pool), changes, replace=bool(flags & REPLACE))
+    change = PoolSetCommand(*command)
+    pool = _pool_to_set(state, change.pool, change.flags)
+    settings = changed_settings(change.pool, settings_of(pool), change.settings, replace=bool(change.flags & REPLACE))
     if "machines" in settings:
-        pool = yield from _with_machines(state, name, pool, settings.pop("machines"), MACHINES_MAX)
+        pool = yield from _with_machines(state, change.pool, pool, settings.pop("machines"), MACHINES_MAX)
     state.upgrade_format(TEAMS_FORMAT)
-    yield from state.pools.set_pool(name, replace(pool, **settings))
+    yield from state.pools.set_pool(change.pool, replace(pool, **settings))
     return [OK, (yield from schedule_pools(state))]
 
 
@@ -151,20 +157,20 @@ def request_grant(state: "State", command: Command) -> Steps[Answer]:
     If the same request exists already, the answer is its current state. POOL_ASK also changes its options.
     """
     validate(command, state.cluster.settings)
-    _, _, request_id, lease, _, options = command
+    asked = PoolRequestCommand(*command)
     pools = state.pools
     yield from pools.sync(state.mvcc.events)
     request = _request_of(state, command)
-    known = pools.requests.get(request_id)
-    restarts = options.get("restart", False)
+    known = pools.requests.get(asked.request_id)
+    restarts = asked.options.get("restart", False)
     if restarts and (known is None or known.waits or known.notice_ms):
-        raise PoolRequestNotFound(f"request {request_id!r} has no grant whose run limit could begin again")
+        raise PoolRequestNotFound(f"request {asked.request_id!r} has no grant whose run limit could begin again")
     if known is not None:
         if not known.is_same(request):
             pools_of_it = " and ".join(sorted(known.demand))
             raise PoolRequestExists(
-                f"request {request_id!r} exists already, in pool {pools_of_it}, with another lease, demand, tenant or "
-                "class: all pools share the ids, use another one"
+                f"request {asked.request_id!r} exists already, in pool {pools_of_it}, with another lease, demand, "
+                "tenant or class: all pools share the ids, use another one"
             )
         if command[0] != POOL_REQUEST:
             return (yield from _change_request(state, known, request, restarts))
@@ -175,10 +181,10 @@ def request_grant(state: "State", command: Command) -> Steps[Answer]:
             f"the limit of {requests_max} pool requests is reached (pool_requests_max): "
             + how_to_raise("pool_requests_max")
         )
-    state.mvcc.leases.check(lease, request_key(request_id))
+    state.mvcc.leases.check(asked.lease, request_key(asked.request_id))
     pools.set_request(request)
-    revision = yield from schedule_pools(state, new_id=request_id)
-    return _granted(revision, pools.requests[request_id])
+    revision = yield from schedule_pools(state, new_id=asked.request_id)
+    return _granted(revision, pools.requests[asked.request_id])
 
 
 def ask_extended(state: "State", command: Command) -> Steps[Answer]:
@@ -207,11 +213,11 @@ def _change_request(state: "State", known: Request, later: Request, restarts: bo
 
 def _request_of(state: "State", command: Command) -> Request:
     """Build the Request for a command. Raises PoolNotFound, PermissionDenied, DemandTooLarge or InvalidRequest."""
-    _, _, request_id, lease, demand, options = command
+    asked = PoolRequestCommand(*command)
     pools = state.pools.pools
     user, tenant = state.user_and_tenant(command)
-    klass = options.get("class", "")
-    for name, amounts in demand.items():
+    klass = asked.options.get("class", "")
+    for name, amounts in asked.demand.items():
         pool = pools.get(name)
         if pool is None:
             raise PoolNotFound(f"there is no pool {name!r}")
@@ -232,23 +238,23 @@ def _request_of(state: "State", command: Command) -> Request:
                 raise DemandTooLarge(
                     f"tenant {tenant!r} may have {quota[resource]} of {resource} in pool {name!r}, not {amount}"
                 )
-    if "avoid" in options and not any(pools[name].machines for name in demand):
-        raise InvalidRequest(f"no machine can be avoided: pool {min(demand)!r} has none")
-    longest_wait = [options.get("max_wait_ms", 0), *(pools[name].max_wait_ms for name in demand)]
-    longest_run = [options.get("max_run_ms", 0), *(pools[name].max_run_ms for name in demand)]
+    if "avoid" in asked.options and not any(pools[name].machines for name in asked.demand):
+        raise InvalidRequest(f"no machine can be avoided: pool {min(asked.demand)!r} has none")
+    longest_wait = [asked.options.get("max_wait_ms", 0), *(pools[name].max_wait_ms for name in asked.demand)]
+    longest_run = [asked.options.get("max_run_ms", 0), *(pools[name].max_run_ms for name in asked.demand)]
     return Request(
-        request_id,
-        lease,
-        demand,
+        asked.request_id,
+        asked.lease,
+        asked.demand,
         tenant,
         klass,
-        options.get("weight", 0),
-        options.get("staleness_ms", 0),
+        asked.options.get("weight", 0),
+        asked.options.get("staleness_ms", 0),
         _lowest_limit(longest_wait),
         _lowest_limit(longest_run),
         state.clock_ms,
         state.mvcc.revision + 1,
-        avoid=sorted(set(options.get("avoid", ()))),
+        avoid=sorted(set(asked.options.get("avoid", ()))),
         user=user,
     )
 
@@ -261,20 +267,20 @@ def _lowest_limit(limits: list[int]) -> int:
 def release(state: "State", command: Command) -> Steps[Answer]:
     """POOL_RELEASE: release a grant, or cancel a waiting request. Refused if the token is wrong."""
     validate(command, state.cluster.settings)
-    _, _, request_id, token = command
+    asked = PoolReleaseCommand(*command)
     pools, mvcc = state.pools, state.mvcc
     yield from pools.sync(mvcc.events)
-    request = pools.requests.get(request_id)
+    request = pools.requests.get(asked.request_id)
     if request is None:
         raise PoolRequestNotFound(
-            f"there is no request {request_id!r}: it was released or cancelled, or its lease has ended"
+            f"there is no request {asked.request_id!r}: it was released or cancelled, or its lease has ended"
         )
-    if request.token != token:
+    if request.token != asked.token:
         raise FencingTokenStale(
-            f"request {request_id!r} "
+            f"request {asked.request_id!r} "
             + (f"was granted with token {request.token}" if request.token else "waits, it has no token yet")
-            + f", not {token}",
-            details={"key": grant_key(request_id), "create_revision": token, "actual": request.token},
+            + f", not {asked.token}",
+            details={"key": grant_key(asked.request_id), "create_revision": asked.token, "actual": request.token},
         )
     _drop(state, request)
     return [OK, (yield from schedule_pools(state))]

@@ -17,7 +17,7 @@ from raftkv.server.store.pools.model import Pool, Request, settings_of, weight_m
 from raftkv.server.store.pools.pools import Pools
 from raftkv.server.store.pools.requests import Requests
 from raftkv.server.store.pools.schedule import Decision, Reason, explain
-from raftkv.wire.admin_layouts import NamedCommand, PoolQueueCommand
+from raftkv.wire.admin_layouts import ListAnswer, NamedCommand, PoolQueueCommand
 from raftkv.wire.commands import OK, Answer
 from raftkv.wire.layouts import view
 from raftkv.wire.pools import POOL_QUEUE, POOL_WHY, POOLS
@@ -64,7 +64,7 @@ def read_pools(
 
 def listing_bytes(answer: Answer) -> int:
     """The encoded size of a successful answer to POOLS, POOL_QUEUE or POOL_WHY."""
-    _, _, found = answer
+    found: Any = ListAnswer(*answer).rows  # A WhyAnswer has a single row in this place.
     rows = found if type(found) is list else [found]
     return sum(map(len, map(msgpack.Packer().pack, rows)))
 

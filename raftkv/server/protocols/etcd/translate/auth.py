@@ -13,7 +13,7 @@ from raftkv.wire import builders
 from raftkv.wire.admin_layouts import ListAnswer
 from raftkv.wire.commands import Answer, Command
 from raftkv.wire.etcd import rpc_pb2 as rpc
-from raftkv.wire.layouts import view
+from raftkv.wire.layouts import AuthStatusAnswer, view
 
 
 def has_password(request: rpc.AuthUserAddRequest) -> bool:
@@ -46,8 +46,10 @@ def grant_permission_command(request: rpc.AuthRoleGrantPermissionRequest) -> Com
 
 
 def status_response(request: rpc.AuthStatusRequest, answer: Answer, ids: HeaderIds) -> rpc.AuthStatusResponse:
-    _, revision, enabled, auth_revision = answer
-    return rpc.AuthStatusResponse(header=header(ids, revision), enabled=enabled, authRevision=auth_revision)
+    status = AuthStatusAnswer(*answer)
+    return rpc.AuthStatusResponse(
+        header=header(ids, status.revision), enabled=status.enabled, authRevision=status.auth_revision
+    )
 
 
 def user_get_response(request: rpc.AuthUserGetRequest, answer: Answer, ids: HeaderIds) -> rpc.AuthUserGetResponse:
