@@ -211,17 +211,17 @@ def key_value_or_none(items: KeyValueItems | None) -> KeyValue | None:
 
 
 def put_result(answer: Answer) -> PutResult:
-    _, revision, previous = answer[:3]
+    _, revision, previous = answer[:3]  # PutAnswer
     return PutResult(revision, key_value_or_none(previous))
 
 
 def delete_result(answer: Answer) -> DeleteResult:
-    _, revision, deleted, previous = answer[:4]
+    _, revision, deleted, previous = answer[:4]  # DeleteAnswer
     return DeleteResult(revision, deleted, [KeyValue(*items) for items in previous or ()])
 
 
 def range_result(answer: Answer) -> RangeResult:
-    _, revision, kvs, more, total = answer[:5]
+    _, revision, kvs, more, total = answer[:5]  # RangeAnswer
     return RangeResult(list(map(KeyValue._make, kvs)), more, total, revision)
 
 
@@ -253,14 +253,14 @@ def lease_info(answer: Answer, lease_id: int) -> LeaseInfo:
 
 def txn_result(answer: Answer) -> TxnResult:
     """Raises ProtocolError for an operation that this client does not know."""
-    _, revision, succeeded, answers = answer[:4]
-    responses: list[OperationResult] = []
-    for items in answers:
+    _, revision, succeeded, responses = answer[:4]  # TxnAnswer
+    results: list[OperationResult] = []
+    for items in responses:
         parse = _OPERATION_RESULTS.get(items[0])
         if parse is None:
             raise ProtocolError(f"a transaction answered with operation {items[0]}, which this client does not know")
-        responses.append(parse(items))
-    return TxnResult(succeeded, responses, revision)
+        results.append(parse(items))
+    return TxnResult(succeeded, results, revision)
 
 
 # The result of an operation in a transaction has the layout of a plain answer, with the operation in place of the

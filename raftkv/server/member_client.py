@@ -117,6 +117,6 @@ class MemberEngine:
         asked = LeaseTtlCommand(*command)
         lease = self._api.view.leases.get(asked.lease)
         if lease is None:
-            return [OK, self._api.view.revision, -1, 0, []]
+            return [OK, self._api.view.revision, -1, 0, []]  # LeaseTtlAnswer
         keys = list(lease.keys) if asked.flags & WITH_KEYS else []
-        return [OK, self._api.view.revision, lease.remaining_ms, lease.ttl_ms, keys]
+        return [OK, self._api.view.revision, lease.remaining_ms, lease.ttl_ms, keys]  # LeaseTtlAnswer

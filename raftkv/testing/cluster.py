@@ -417,10 +417,10 @@ class Cluster:
         asked = LeaseTtlCommand(*command)
         lease = self.store.leases.get(asked.lease)
         if lease is None:
-            return [OK, self.store.revision, -1, 0, []]
+            return [OK, self.store.revision, -1, 0, []]  # LeaseTtlAnswer
         remaining_ms = round(1000 * (self._deadlines[asked.lease] - self.now_s))
         keys = list(lease.keys) if asked.flags & WITH_KEYS else []
-        return [OK, self.store.revision, remaining_ms, lease.ttl_ms, keys]
+        return [OK, self.store.revision, remaining_ms, lease.ttl_ms, keys]  # LeaseTtlAnswer
 
 
 class _VirtualClock(clock.Clock):
@@ -633,10 +633,10 @@ class _Sink:
         return not self._line.is_closed and self._line.is_connected
 
     def on_events(self, tag: int, batch: Batch) -> None:
-        self.take([OK, WATCH_EVENTS, batch.revision, batch.more, batch.items()])
+        self.take([OK, WATCH_EVENTS, batch.revision, batch.more, batch.items()])  # WatchEvents
 
     def on_progress(self, tag: int, revision: int) -> None:
-        self.take([OK, WATCH_EVENTS, revision, False, []])
+        self.take([OK, WATCH_EVENTS, revision, False, []])  # WatchEvents
 
     def on_canceled(self, tag: int, error: RaftKVError) -> None:
         self.take(failure(error))

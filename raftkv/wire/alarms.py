@@ -24,7 +24,7 @@ _VERSION_CHARACTERS_MAX: Final = 64
 def _check_alarm(command: list[Any], bounds: "Limits | Settings") -> int:
     if len(command) != 5:
         raise InvalidRequest(f"ALARM must have 5 items, not {len(command)}")
-    member, kind, on = command[2:]
+    _, _, member, kind, on = command  # AlarmCommand
     if type(member) is not int or not 0 <= member <= _UINT64_MAX or type(on) is not bool:
         raise InvalidRequest("ALARM needs the id of a member and a flag")
     if kind not in ALARM_KINDS or type(kind) is not int:
@@ -35,8 +35,8 @@ def _check_alarm(command: list[Any], bounds: "Limits | Settings") -> int:
 def _check_downgrade(command: list[Any], bounds: "Limits | Settings") -> int:
     if len(command) != 3:
         raise InvalidRequest(f"DOWNGRADE must have 3 items, not {len(command)}")
-    _, _, target = command
-    if type(target) is not str or len(target) > _VERSION_CHARACTERS_MAX or not target.isprintable():
+    _, _, version = command  # DowngradeCommand
+    if type(version) is not str or len(version) > _VERSION_CHARACTERS_MAX or not version.isprintable():
         raise InvalidRequest("DOWNGRADE needs a version as text")
     return 0
 

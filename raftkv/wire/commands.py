@@ -167,7 +167,7 @@ def failure(error: RaftKVError) -> Answer:
 
 def error_of(answer: Answer) -> RaftKVError:
     """The error that a failure answer carries."""
-    _, code, may_have_happened, message, details = answer[:5]
+    _, code, may_have_happened, message, details = answer[:5]  # Failure
     return from_code(code, message, may_have_happened=may_have_happened, details=details)
 
 
@@ -217,7 +217,7 @@ def walk(command: Command) -> list[Command]:
     command = unwrap(command)
     found = [command]
     if command[0] in (TXN, READ_TXN):
-        _, _, _, on_success, on_failure = command
+        _, _, _, on_success, on_failure = command  # TxnCommand
         for operation in (*on_success, *on_failure):
             if operation[0] == TXN:
                 found += walk(operation)
@@ -238,11 +238,11 @@ def command_bytes(command: Command) -> int:
     for inner in walk(command):
         operation: int = inner[0]
         if operation == PUT:
-            _, _, key, value, _, flags = inner
+            _, _, key, value, _, flags = inner  # PutCommand
             total += len(key) + len(value) + _COMMAND_OVERHEAD_BYTES
             rewrites += 1 if flags & IGNORE_VALUE else 0
         elif operation == TXN:
-            _, _, compares, _, _ = inner
+            _, _, compares, _, _ = inner  # TxnCommand
             total += (len(compares) + 1) * _COMPARE_BYTES
         elif operation == APPEND:
             append = AppendCommand(*inner)
@@ -268,6 +268,7 @@ def _guards_bytes(guards: Sequence[Sequence[Any]]) -> int:
 
 def plain_puts_bytes(commands: Sequence[Command]) -> int:
     """The sum of `command_bytes` for valid PUTs without flags."""
+    # PutCommand
     return len(commands) * _COMMAND_OVERHEAD_BYTES + sum([len(key) + len(value) for _, _, key, value, _, _ in commands])
 
 

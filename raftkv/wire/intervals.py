@@ -65,14 +65,14 @@ def check_intervals(operations: Sequence[Any]) -> tuple[set[bytes], Intervals]:
         elif kind == TXN:
             nested.append(operation)
         elif kind == DELETE_RANGE:
-            _, _, key, range_end, _ = operation
+            _, _, key, range_end, _ = operation  # DeleteCommand
             if range_end:
                 deletes.add(key, range_end)
             else:
                 deletes.keys.add(key)
     puts: set[bytes] = set()
     for operation in nested:
-        _, _, _, success, failure = operation
+        _, _, _, success, failure = operation  # TxnCommand
         puts_then, deletes_then = check_intervals(success)
         # Only one of the two branches runs, so they may share keys. Neither may put a key that was written before.
         if not _only_ranges(failure):

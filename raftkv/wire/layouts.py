@@ -1,7 +1,9 @@
-"""The fields of the commands and answers that every client needs. Others: admin_layouts.py, control_layouts.py.
+"""The fields of the commands and answers that every client needs. The files *_layouts.py have the others.
 
 Lists are sent and stored (commands.py). These classes are views for reading one: `TakeCommand(*command).new_prefix`.
-Make a view only of a valid command. A hot path unpacks the list into variables with these names instead.
+Make a view only of a valid command. Validation and hot paths unpack the list into variables with these names instead,
+and name the class in a comment: `_, _, key = command  # GetCommand`. tests/tidy/test_fields.py checks these lines. It
+also checks that a handler uses the class whose docstring begins with its operation.
 
 `op` is the operation's number. `sequence` is the number of a write in its session, or 0: always in a nested write.
 Ranges are etcd's: [key, range_end), where b"" means one key, and b"\\0" means to the end.
@@ -46,7 +48,7 @@ class DeleteCommand(NamedTuple):
 
 
 class TxnCommand(NamedTuple):
-    """TXN. An operation in a branch is a PUT, DELETE_RANGE, RANGE or TXN.
+    """TXN and READ_TXN. An operation in a branch is a PUT, DELETE_RANGE, RANGE or TXN.
 
     A READ_TXN has only RANGE and TXN in its branches, and its flags (SERIALIZABLE) in the place of `sequence`.
     """

@@ -258,8 +258,8 @@ def check_request_id(request_id: Any) -> None:
 
 
 def _check_set(command: Sequence[Any], bounds: Bounds) -> int:
-    _, _, name, flags, settings = _fields(command, 5)
-    check_pool_name(name)
+    _, _, pool, flags, settings = _fields(command, 5)  # PoolSetCommand
+    check_pool_name(pool)
     if type(flags) is not int or flags & ~CREATE:
         raise InvalidRequest("POOL_SET has unknown flags")
     _check_map(settings, SETTINGS, "the settings of a pool")
@@ -269,8 +269,8 @@ def _check_set(command: Sequence[Any], bounds: Bounds) -> int:
 
 
 def _check_set_machines(command: Sequence[Any], bounds: Bounds) -> int:
-    _, _, name, flags, settings, machines = _fields(command, 6)
-    check_pool_name(name)
+    _, _, pool, flags, settings, machines = _fields(command, 6)  # PoolMachinesCommand
+    check_pool_name(pool)
     if type(flags) is not int or flags & ~CREATE:
         raise InvalidRequest("POOL_SET_MACHINES has unknown flags")
     _check_map(settings, _SETTINGS_WITH_MACHINES, "the settings of a pool with machines")
@@ -285,16 +285,16 @@ def check_configured(settings: Any) -> None:
 
 def check_configure(command: Sequence[Any], bounds: Bounds) -> int:
     """Raises InvalidRequest if a POOL_CONFIGURE command is malformed."""
-    _, _, name, flags, changes = _fields(command, 5)
-    check_pool_name(name)
+    _, _, pool, flags, settings = _fields(command, 5)  # PoolSetCommand
+    check_pool_name(pool)
     if type(flags) is not int or flags & ~(CREATE | REPLACE):
         raise InvalidRequest("POOL_CONFIGURE has unknown flags")
-    if type(changes) is not dict:
+    if type(settings) is not dict:
         raise InvalidRequest("the settings of a pool must be a map")
-    check_configured({setting: _without_removals(setting, value) for setting, value in changes.items()})
-    if "capacity" in changes and "machines" in changes:
+    check_configured({setting: _without_removals(setting, value) for setting, value in settings.items()})
+    if "capacity" in settings and "machines" in settings:
         raise InvalidRequest("a pool has a capacity or machines: with machines, its capacity is the sum of theirs")
-    if flags & CREATE and "capacity" not in changes and "machines" not in changes:
+    if flags & CREATE and "capacity" not in settings and "machines" not in settings:
         raise InvalidRequest("a new pool needs a capacity")
     return 0
 
@@ -309,13 +309,13 @@ def _without_removals(setting: Any, value: Any) -> Any:
 
 
 def _check_delete(command: Sequence[Any], bounds: Bounds) -> int:
-    _, _, pool = _fields(command, 3)
-    check_pool_name(pool)
+    _, _, name = _fields(command, 3)  # NamedCommand
+    check_pool_name(name)
     return 0
 
 
 def _check_request(command: Sequence[Any], bounds: Bounds) -> int:
-    _, _, request_id, lease, demand, options = _fields(command, 6)
+    _, _, request_id, lease, demand, options = _fields(command, 6)  # PoolRequestCommand
     check_request_id(request_id)
     if type(lease) is not int or not 0 < abs(lease) < 2**63:
         raise InvalidRequest("a request needs the id of a lease, a 64-bit integer other than 0")
@@ -329,7 +329,7 @@ def _check_request(command: Sequence[Any], bounds: Bounds) -> int:
 
 
 def _check_release(command: Sequence[Any], bounds: Bounds) -> int:
-    _, _, request_id, token = _fields(command, 4)
+    _, _, request_id, token = _fields(command, 4)  # PoolReleaseCommand
     check_request_id(request_id)
     _amount(token, "the token", 0, 2**63 - 1)
     return 0
@@ -340,22 +340,22 @@ def _check_list(command: Sequence[Any], bounds: Bounds) -> int:
 
 
 def _check_queue(command: Sequence[Any], bounds: Bounds) -> int:
-    _, _, pool = _fields(command, 3)
+    _, _, pool = _fields(command, 3)  # PoolQueueCommand
     if pool != "":
         check_pool_name(pool)
     return _read(command)
 
 
 def _check_queue_head(command: Sequence[Any], bounds: Bounds) -> int:
-    _, _, pool, waiting_max = _fields(command, 4)
+    _, _, pool, waiting_max = _fields(command, 4)  # PoolQueueCommand
     _amount(waiting_max, "the limit", 0, AMOUNT_MAX)
     check_pool_name(pool)
     return _read(command)
 
 
 def _check_why(command: Sequence[Any], bounds: Bounds) -> int:
-    _, _, request_id = _fields(command, 3)
-    check_request_id(request_id)
+    _, _, name = _fields(command, 3)  # NamedCommand
+    check_request_id(name)
     return _read(command)
 
 

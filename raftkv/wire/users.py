@@ -53,46 +53,46 @@ def _check_bare(command: Sequence[Any], bounds: Bounds) -> int:
 
 
 def _check_name(command: Sequence[Any], bounds: Bounds) -> int:
-    _, _, name = _fields(command, 3)
+    _, _, name = _fields(command, 3)  # NamedCommand
     return _name_bytes(name)
 
 
 def _check_user_add(command: Sequence[Any], bounds: Bounds) -> int:
-    _, _, name, password, no_password = _fields(command, 5)
-    if type(no_password) is not bool or not (password == "" if no_password else is_password_hash(password)):
+    _, _, user, password_hash, no_password = _fields(command, 5)  # UserAddCommand
+    if type(no_password) is not bool or not (password_hash == "" if no_password else is_password_hash(password_hash)):
         raise InvalidRequest("a user needs the scrypt hash of a password, or the flag for no password")
-    return _name_bytes(name)
+    return _name_bytes(user)
 
 
 def _check_change_password(command: Sequence[Any], bounds: Bounds) -> int:
-    _, _, name, password = _fields(command, 4)
-    if not is_password_hash(password):
+    _, _, user, password_hash = _fields(command, 4)  # PasswordCommand
+    if not is_password_hash(password_hash):
         raise InvalidRequest("a password must be given as its scrypt hash")
-    return _name_bytes(name)
+    return _name_bytes(user)
 
 
 def _check_user_and_role(command: Sequence[Any], bounds: Bounds) -> int:
-    _, _, user, role = _fields(command, 4)
+    _, _, user, role = _fields(command, 4)  # UserRoleCommand
     return _name_bytes(user) + _name_bytes(role)
 
 
 def _check_grant_permission(command: Sequence[Any], bounds: Bounds) -> int:
-    _, _, role, kind, key, range_end = _fields(command, 6)
+    _, _, role, kind, key, range_end = _fields(command, 6)  # GrantPermissionCommand
     if kind is not None and (type(kind) is not int or not READ <= kind <= READWRITE):
         raise InvalidRequest("the kind of a permission must be READ, WRITE or READWRITE")
     return _name_bytes(role) + _range_bytes(key, range_end, bounds)
 
 
 def _check_revoke_permission(command: Sequence[Any], bounds: Bounds) -> int:
-    _, _, role, key, range_end = _fields(command, 5)
+    _, _, role, key, range_end = _fields(command, 5)  # RevokePermissionCommand
     return _name_bytes(role) + _range_bytes(key, range_end, bounds)
 
 
 def _check_set_quota(command: Sequence[Any], bounds: Bounds) -> int:
-    _, _, role, changes = _fields(command, 4)
-    if type(changes) is not dict or not changes or any(kind not in QUOTAS for kind in changes):
+    _, _, role, limits = _fields(command, 4)  # QuotaCommand
+    if type(limits) is not dict or not limits or any(kind not in QUOTAS for kind in limits):
         raise InvalidRequest(f"name at least one quota, and only these: {', '.join(QUOTAS)}")
-    for kind, limit in changes.items():
+    for kind, limit in limits.items():
         if limit is not None and (type(limit) is not int or not 0 <= limit <= _INT64_MAX):
             raise InvalidRequest(f"the quota of {kind} must be a whole number of 0 or more, or None to remove it")
     return _name_bytes(role)
@@ -100,10 +100,10 @@ def _check_set_quota(command: Sequence[Any], bounds: Bounds) -> int:
 
 def check_issue_token(command: Sequence[Any]) -> None:
     """Check an ISSUE_TOKEN. It is not in AUTH_CHECKS, because no client may send it. Raises InvalidRequest."""
-    _, _, user, auth_revision, digest = _fields(command, 5)
+    _, _, user, auth_revision, token_digest = _fields(command, 5)  # IssueTokenCommand
     if type(user) is not str or type(auth_revision) is not int or not 0 < auth_revision <= _INT64_MAX:
         raise InvalidRequest("ISSUE_TOKEN needs a user and the auth revision of its login")
-    if type(digest) is not bytes or len(digest) != TOKEN_DIGEST_BYTES:
+    if type(token_digest) is not bytes or len(token_digest) != TOKEN_DIGEST_BYTES:
         raise InvalidRequest(f"ISSUE_TOKEN needs a digest of {TOKEN_DIGEST_BYTES} bytes")
 
 
@@ -112,12 +112,12 @@ def _check_status(command: Sequence[Any], bounds: Bounds) -> int:
 
 
 def _check_get(command: Sequence[Any], bounds: Bounds) -> int:
-    _, _, name = _fields(command, 3)
+    _, _, name = _fields(command, 3)  # NamedCommand
     return _read(command) + _name_bytes(name)
 
 
 def _check_list(command: Sequence[Any], bounds: Bounds) -> int:
-    _, _, listed = _fields(command, 3)
+    _, _, listed = _fields(command, 3)  # AuthListCommand
     if type(listed) is not int or listed not in (LIST_USERS, LIST_ROLES):
         raise InvalidRequest("AUTH_LIST must ask for users or roles")
     return _read(command)

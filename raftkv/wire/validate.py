@@ -123,10 +123,10 @@ def count_plain_puts(commands: Sequence[Any], start: int, key_bytes_max: int, va
         command = commands[number]
         if type(command) is not list or len(command) != 6:
             return number - start
-        operation, sequence, key, value, lease, flags = command
+        op, sequence, key, value, lease, flags = command  # PutCommand
         if not (
-            operation == PUT
-            and type(operation) is type(lease) is type(flags) is type(sequence) is int
+            op == PUT
+            and type(op) is type(lease) is type(flags) is type(sequence) is int
             and type(key) is type(value) is bytes
             and not (lease or flags)
             and 0 < len(key) <= key_bytes_max
@@ -148,10 +148,10 @@ def count_plain_gets(commands: Sequence[Any], start: int, key_bytes_max: int) ->
         command = commands[number]
         if type(command) is not list or len(command) != 3:
             return number - start
-        operation, flags, key = command
+        op, flags, key = command  # GetCommand
         if not (
-            operation == GET
-            and type(operation) is type(flags) is int
+            op == GET
+            and type(op) is type(flags) is int
             and not flags
             and type(key) is bytes
             and 0 < len(key) <= key_bytes_max
@@ -166,7 +166,7 @@ def plain_value_bytes_max(bounds: Limits | Settings) -> int:
 
 
 def _check_put(command: Sequence[Any], bounds: Limits | Settings) -> int:
-    _, _, key, value, lease, flags = _fields(command, 6, "PUT")
+    _, _, key, value, lease, flags = _fields(command, 6, "PUT")  # PutCommand
     key_bytes = _key_bytes(key, bounds.key_bytes_max)
     if type(flags) is not int or flags & ~_PUT_FLAGS:
         raise InvalidRequest("PUT has unknown flags")
@@ -181,21 +181,21 @@ def _check_put(command: Sequence[Any], bounds: Limits | Settings) -> int:
 
 
 def _check_delete_range(command: Sequence[Any], bounds: Limits | Settings) -> int:
-    _, _, key, range_end, flags = _fields(command, 5, "DELETE_RANGE")
+    _, _, key, range_end, flags = _fields(command, 5, "DELETE_RANGE")  # DeleteCommand
     if type(flags) is not int or flags & ~PREV_KV:
         raise InvalidRequest("DELETE_RANGE has unknown flags")
     return _range_bytes(key, range_end, bounds)
 
 
 def _check_increment(command: Sequence[Any], bounds: Limits | Settings) -> int:
-    _, _, key, delta = _fields_and_lease(command, "INCREMENT")
+    _, _, key, delta = _fields_and_lease(command, "INCREMENT")  # IncrementCommand
     if not _is_int64(delta):
         raise InvalidRequest("the delta is not a 64-bit integer")
     return _key_bytes(key, bounds.key_bytes_max)
 
 
 def _check_append(command: Sequence[Any], bounds: Limits | Settings) -> int:
-    _, _, key, value = _fields_and_lease(command, "APPEND")
+    _, _, key, value = _fields_and_lease(command, "APPEND")  # AppendCommand
     return _key_bytes(key, bounds.key_bytes_max) + _value_bytes(value, bounds)
 
 
@@ -207,7 +207,7 @@ def _fields_and_lease(command: Sequence[Any], name: str) -> Sequence[Any]:
 
 
 def _check_lease_grant(command: Sequence[Any], bounds: Limits | Settings) -> int:
-    _, _, lease_id, ttl_ms = _fields(command, 4, "LEASE_GRANT")
+    _, _, lease_id, ttl_ms = _fields(command, 4, "LEASE_GRANT")  # LeaseGrantCommand
     if not _is_int64(lease_id) or not _is_int64(ttl_ms):
         raise InvalidRequest("id and TTL of a lease must be 64-bit integers")
     if ttl_ms > LEASE_TTL_MS_MAX:
@@ -228,7 +228,7 @@ def _check_compact(command: Sequence[Any], bounds: Limits | Settings) -> int:
 
 
 def _check_lease_ttl(command: Sequence[Any], bounds: Limits | Settings) -> int:
-    _, flags, lease_id = _fields(command, 3, "LEASE_TTL")
+    _, flags, lease_id = _fields(command, 3, "LEASE_TTL")  # LeaseTtlCommand
     if flags & ~WITH_KEYS or not _is_int64(lease_id):
         raise InvalidRequest("LEASE_TTL has unknown flags, or an id that is not a 64-bit integer")
     return 0
@@ -251,7 +251,7 @@ def _check_guarded(command: Sequence[Any], bounds: Limits | Settings) -> int:
 
     Only the outer command has a sequence number, which the client's session uses to deduplicate retries.
     """
-    _, _, guards, inner = _fields(command, 4, "GUARDED")
+    _, _, guards, inner = _fields(command, 4, "GUARDED")  # GuardedCommand
     if not guards:
         raise InvalidRequest("GUARDED needs a list of guards")
     total = _guard_bytes(guards, bounds)
@@ -291,7 +291,7 @@ def _guard_bytes(guards: Any, bounds: Limits | Settings) -> int:
 
 
 def _check_take(command: Sequence[Any], bounds: Limits | Settings) -> int:
-    _, _, guards, prefix, limit, new_prefix = _fields(command, 6, "TAKE")
+    _, _, guards, prefix, limit, new_prefix = _fields(command, 6, "TAKE")  # TakeCommand
     total = _guard_bytes(guards, bounds) + _key_bytes(prefix, bounds.readable_key_bytes_max)
     if type(limit) is not int or not 0 < limit <= TAKE_KEYS_MAX:
         raise InvalidRequest(f"the limit of TAKE must be 1 to {TAKE_KEYS_MAX} keys")
@@ -305,14 +305,14 @@ def _check_take(command: Sequence[Any], bounds: Limits | Settings) -> int:
 
 
 def _check_get(command: Sequence[Any], bounds: Limits | Settings) -> int:
-    _, flags, key = _fields(command, 3, "GET")
+    _, flags, key = _fields(command, 3, "GET")  # GetCommand
     if flags & ~_READ_FLAGS:
         raise InvalidRequest("GET has unknown flags")
     return _key_bytes(key, bounds.readable_key_bytes_max)
 
 
 def _check_range(command: Sequence[Any], bounds: Limits | Settings, known_flags: int = _RANGE_FLAGS) -> int:
-    _, flags, key, range_end, _, _, sort_order, sort_target, _, _, _, _ = _fields(command, 12, "RANGE")
+    _, flags, key, range_end, _, _, sort_order, sort_target, _, _, _, _ = _fields(command, 12, "RANGE")  # RangeCommand
     if flags & ~known_flags:
         raise InvalidRequest("RANGE has unknown flags")
     for number in command[4:]:
@@ -337,7 +337,7 @@ def _check_txn(command: Sequence[Any], bounds: Limits | Settings) -> int:
     check = _TxnCheck(bounds, _RANGE_FLAGS)
     total = check.txn_bytes(command, bounds.txn_operations_max, 0)
     if check.may_write_a_key_twice():
-        _, _, _, success, failure = command
+        _, _, _, success, failure = command  # TxnCommand
         for branch in (success, failure):
             check_intervals(branch)
     return total
@@ -400,7 +400,7 @@ class _TxnCheck:
         The operation limit of a nested transaction is its parent's limit minus the parent's longest list of compares or
         operations. This bounds the recursion.
         """
-        _, _, compares, success, failure = _fields(command, 5, "TXN")
+        _, _, compares, success, failure = _fields(command, 5, "TXN")  # TxnCommand
         if type(compares) is not list or type(success) is not list or type(failure) is not list:
             raise InvalidRequest("compares and branches of TXN must be lists")
         # The calls are nested because mypyc optimizes `max` only if it has two arguments.
@@ -426,7 +426,7 @@ class _TxnCheck:
         """Fast path for a compare of a revision, a version or a lease."""
         if type(compare) is not list or len(compare) != 5:
             return 0
-        result, target, key, operand, range_end = compare
+        result, target, key, operand, range_end = compare  # CompareFields
         if (
             type(result) is int
             and type(target) is int
@@ -500,7 +500,7 @@ class _TxnCheck:
         if kind == PUT:
             self.puts.append(operation[KEY_FIELD])
             return total
-        _, _, key, range_end, _ = operation
+        _, _, key, range_end, _ = operation  # DeleteCommand
         if range_end:
             self.deletes_ranges = True
         else:
@@ -514,7 +514,7 @@ _BRANCH_OPERATIONS: Final = frozenset({PUT, DELETE_RANGE, RANGE, TXN})
 def _compare_bytes(compare: Any, bounds: Limits | Settings) -> int:
     if type(compare) is not list or len(compare) != 5:
         raise InvalidRequest("a compare must be a list of result, target, key, operand and range_end")
-    result, target, key, operand, range_end = compare
+    result, target, key, operand, range_end = compare  # CompareFields
     if type(result) is not int or not 0 <= result <= NOT_EQUAL:
         raise InvalidRequest("the result of a compare is not known")
     if type(target) is not int or not 0 <= target <= COMPARE_LEASE:

@@ -31,7 +31,7 @@ def check_watch(command: list[Any], limits: "Limits") -> None:
     """Raises InvalidRequest or KeyTooLarge for an invalid WATCH_CREATE. An empty key means the first key."""
     if len(command) != 5:
         raise InvalidRequest("WATCH_CREATE must have 5 items")
-    _, key, range_end, start_revision, flags = command
+    _, key, range_end, start_revision, flags = command  # WatchCommand
     if type(key) is not bytes or type(range_end) is not bytes:
         raise InvalidRequest("key and range_end of a watch must be bytes")
     if max(len(key), len(range_end)) > limits.readable_key_bytes_max + 1:
@@ -49,10 +49,10 @@ def check_wait(command: list[Any], limits: "Limits") -> None:
     """Raises InvalidRequest, KeyEmpty or KeyTooLarge for an invalid WAIT."""
     if len(command) != 5:
         raise InvalidRequest("WAIT must have 5 items")
-    _, condition, all_of_them, keys, revision = command
-    if type(condition) is not int or not UNTIL_EXISTS <= condition <= UNTIL_DIFFERS or type(all_of_them) is not bool:
+    _, condition, needs_all, keys, after = command  # WaitCommand
+    if type(condition) is not int or not UNTIL_EXISTS <= condition <= UNTIL_DIFFERS or type(needs_all) is not bool:
         raise InvalidRequest("WAIT has an unknown condition")
-    if type(revision) is not int or not 0 <= revision <= _INT64_MAX:
+    if type(after) is not int or not 0 <= after <= _INT64_MAX:
         raise InvalidRequest("the revision of WAIT must be an integer of 0 or more")
     if type(keys) is not list or not 0 < len(keys) <= limits.wait_keys_max:
         raise InvalidRequest(f"WAIT needs 1 to {limits.wait_keys_max} keys (wait_keys_max)")

@@ -55,7 +55,7 @@ def watch_answer(response: Any) -> Answer:
         return [OK, WATCH_CREATE, response.header.revision]
     events = [event_items(event) for event in response.events]
     revision = events[-1][1][2] if events else response.header.revision
-    return [OK, WATCH_EVENTS, revision, response.fragment, events]
+    return [OK, WATCH_EVENTS, revision, response.fragment, events]  # WatchEvents
 
 
 def _reason(response: Any) -> str:

@@ -135,7 +135,7 @@ def _lease_grant(command: Command) -> Program:
     while True:
         try:
             response = yield Rpc(rpcs.LEASE_GRANT, request, safe=False)
-            return [OK, response.header.revision, response.ID, response.TTL * 1000]
+            return [OK, response.header.revision, response.ID, response.TTL * 1000]  # LeaseGrantAnswer
         except Uncertain:
             again = True
         except LeaseExists as error:
@@ -143,7 +143,7 @@ def _lease_grant(command: Command) -> Program:
                 error.may_have_happened = again  # the first attempt or another client may have granted it
                 raise
             found = yield Rpc(rpcs.LEASE_TTL, rpc.LeaseTimeToLiveRequest(ID=lease_id), safe=True)
-            return [OK, found.header.revision, lease_id, found.grantedTTL * 1000]
+            return [OK, found.header.revision, lease_id, found.grantedTTL * 1000]  # LeaseGrantAnswer
 
 
 def _lease_revoke(command: Command) -> Program:
@@ -183,6 +183,7 @@ def _lease_ttl(command: Command) -> Program:
     request = rpc.LeaseTimeToLiveRequest(ID=asked.lease, keys=bool(asked.flags & WITH_KEYS))
     response = yield Rpc(rpcs.LEASE_TTL, request, safe=True)
     remaining_ms = -1 if response.TTL < 0 else response.TTL * 1000
+    # LeaseTtlAnswer
     return [OK, response.header.revision, remaining_ms, response.grantedTTL * 1000, sorted(response.keys)]
 
 

@@ -308,5 +308,5 @@ def _rebuild_item(branch: Sequence[Command], position: int, command: Command, re
 
 
 def _covers(delete: Command, key: bytes) -> bool:
-    _, _, start, end, _ = delete
-    return bool(start <= key and (end == b"\0" or key < end) if end else start == key)
+    _, _, first_key, range_end, _ = delete  # DeleteCommand
+    return bool(first_key <= key and (range_end == b"\0" or key < range_end) if range_end else first_key == key)

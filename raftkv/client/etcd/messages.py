@@ -45,14 +45,17 @@ def kv_items(kv: Any) -> KeyValueItems:
 
 
 def range_request(command: Command) -> Any:
-    _, flags, key, range_end, limit, revision, order, target, min_mod, max_mod, min_create, max_create = command
+    # RangeCommand
+    _, flags, key, range_end, limit, revision, sort_order, sort_target, min_mod, max_mod, min_create, max_create = (
+        command
+    )
     return rpc.RangeRequest(
         key=key,
         range_end=range_end,
         limit=limit,
         revision=revision,
-        sort_order=order,
-        sort_target=target,
+        sort_order=sort_order,
+        sort_target=sort_target,
         serializable=bool(flags & SERIALIZABLE),
         keys_only=bool(flags & KEYS_ONLY),
         count_only=bool(flags & COUNT_ONLY),
@@ -76,7 +79,7 @@ def operation(command: Command) -> Any:
     """Translate one operation of a transaction's branch."""
     kind = command[0]
     if kind == PUT:
-        _, _, key, value, lease, flags = command
+        _, _, key, value, lease, flags = command  # PutCommand
         return rpc.RequestOp(
             request_put=rpc.PutRequest(
                 key=key,
@@ -88,7 +91,7 @@ def operation(command: Command) -> Any:
             )
         )
     if kind == DELETE_RANGE:
-        _, _, key, range_end, flags = command
+        _, _, key, range_end, flags = command  # DeleteCommand
         request = rpc.DeleteRangeRequest(key=key, range_end=range_end, prev_kv=bool(flags & PREV_KV))
         return rpc.RequestOp(request_delete_range=request)
     if kind == RANGE:
@@ -98,7 +101,7 @@ def operation(command: Command) -> Any:
 
 
 def txn_request(command: Command) -> Any:
-    _, _, compares, success, failure = command
+    _, _, compares, success, failure = command  # TxnCommand
     return rpc.TxnRequest(
         compare=[compare(*items) for items in compares],
         success=[operation(one) for one in success],

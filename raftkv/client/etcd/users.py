@@ -72,7 +72,7 @@ def _write(command: Command) -> Program:
 
 def _status(command: Command) -> Program:
     response = yield Rpc(AUTH + "AuthStatus", rpc.AuthStatusRequest(), safe=True)
-    return [OK, response.header.revision, response.enabled, response.authRevision]
+    return [OK, response.header.revision, response.enabled, response.authRevision]  # AuthStatusAnswer
 
 
 def _user(command: Command) -> Program:

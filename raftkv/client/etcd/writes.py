@@ -145,7 +145,7 @@ def _execute(
         txn = TxnCommand(*command)
         compares = [compare(*items) for items in txn.compares]
         done = yield from attempt(session, idempotency_key, Request(guards, compares, txn.success, txn.failure))
-        return [OK, done.revision, done.succeeded, done.items]
+        return [OK, done.revision, done.succeeded, done.items]  # TxnAnswer
     assert kind in (PUT, DELETE_RANGE), "calls.py passes no other commands"
     done = yield from attempt(session, idempotency_key, Request(guards, (), [command], ()))
     return [OK, *done.items[0][1:]]

@@ -78,6 +78,6 @@ def check_txn(guards: Sequence[Guard], command: Command) -> None:
         guards = [*guards, *((key, revision) for key, revision in GuardedCommand(*command).guards)]
     for operation in walk(command):
         if operation[0] == DELETE_RANGE:
-            _, _, key, range_end, _ = operation
+            _, _, key, range_end, _ = operation  # DeleteCommand
             if range_end:
                 check_range(guards, key, range_end, "the transaction")

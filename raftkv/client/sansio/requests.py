@@ -392,7 +392,7 @@ def is_wait_over(command: Command, kvs: Sequence[Sequence[Any] | None]) -> bool:
 
 def is_met(command: Command, kv: Sequence[Any] | None) -> bool:
     """Whether one key fulfils the condition of a WAIT. None stands for a key that does not exist."""
-    _, condition, _, _, after = command
+    _, condition, _, _, after = command  # WaitCommand
     if kv is None:
         return condition in (UNTIL_DELETED, UNTIL_DIFFERS)
     return bool(condition == UNTIL_EXISTS or (condition != UNTIL_DELETED and KeyValueFields(*kv).mod_revision > after))

@@ -136,7 +136,7 @@ class WatchState:
                 return []
             if answer[1] != WATCH_EVENTS:
                 raise ValueError(f"kind {answer[1]!r}")
-            _, _, revision, more, events = answer
+            _, _, revision, more, events = answer  # WatchEvents
             return self._add_events(revision, more, [_event(*items) for items in events])
         except (ValueError, TypeError, IndexError, KeyError) as error:
             raise ProtocolError(f"the member sent a malformed watch message: {error}") from None

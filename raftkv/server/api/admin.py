@@ -42,7 +42,7 @@ def answer_bytes(command: Command) -> int:
     """The expected size of the answer, for the connection's in-flight limit. It is 0 except for a BACKUP_READ."""
     if command[0] != BACKUP_READ or len(command) != 4:
         return 0
-    _, _, _, size_bytes = command
+    _, _, _, size_bytes = command  # BackupReadCommand
     return max(0, min(size_bytes, PIECE_BYTES_MAX)) if type(size_bytes) is int else 0
 
 

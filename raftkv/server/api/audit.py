@@ -107,7 +107,7 @@ def begin(service: Service, command: Command, caller: Caller, session: bytes | N
         return None
     if operation == TXN:
         # When raftkv's client uses the etcd API, it sends the transaction as the only operation of an outer one.
-        _, _, _, success, _ = command
+        _, _, _, success, _ = command  # TxnCommand
         is_wrapped = len(success) == 1 and success[0][0] == TXN
         hold = broken_hold(success[0] if is_wrapped else command)
         if hold is None:

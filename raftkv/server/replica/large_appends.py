@@ -29,14 +29,14 @@ def refusals_of_appends(store: Store, commands: Sequence[Command]) -> dict[int, 
         append = unwrap(command)
         if append[0] != APPEND or read_bytes >= READ_BYTES_MAX:
             continue
-        _, _, key, tail, *_ = append
+        _, _, key, added_value, *_ = append  # AppendCommand
         try:
             old_bytes = store.value_bytes(key)
         except RaftKVError as error:
             refusals[position] = failure(error)
             continue
         read_bytes += old_bytes
-        if old_bytes + len(tail) > bytes_max:
+        if old_bytes + len(added_value) > bytes_max:
             # The size is not named, because the caller's right to the key is checked only in apply.
             text = f"the value would have more than {bytes_max} bytes (value_bytes_max); "
             refusals[position] = failure(ValueTooLarge(text + how_to_raise("value_bytes_max")))

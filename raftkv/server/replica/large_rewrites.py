@@ -46,7 +46,7 @@ def _rewritten_keys(operations: list[Command]) -> set[bytes]:
     keys = set()
     for operation in operations:
         if operation[0] == PUT:
-            _, _, key, _, _, flags = operation
+            _, _, key, _, _, flags = operation  # PutCommand
             if flags & IGNORE_VALUE:
                 keys.add(key)
     return keys

@@ -210,16 +210,16 @@ class Lessor:
         return None
 
     def _time_to_live(self, command: Command) -> Answer:
-        _, flags, lease_id = command
+        _, flags, lease_id = command  # LeaseTtlCommand
         revision = self._state_machine.store.revision
         lease = self._state_machine.store.leases.get(lease_id)
         if lease is None:
-            return [OK, revision, -1, 0, []]
+            return [OK, revision, -1, 0, []]  # LeaseTtlAnswer
         keys = list(lease.keys) if flags & WITH_KEYS else []
         bytes_max = answer_bytes_max(self._state_machine.store.cluster.settings)
         if sum(map(len, keys)) > bytes_max:
             return failure(read_too_large(bytes_max, "ask for the time to live without the keys"))
-        return [OK, revision, self.remaining_ms(lease_id, self._now_ms), lease.ttl_ms, keys]
+        return [OK, revision, self.remaining_ms(lease_id, self._now_ms), lease.ttl_ms, keys]  # LeaseTtlAnswer
 
     def remaining_ms(self, lease_id: int, now_ms: Milliseconds) -> Milliseconds:
         """The remaining time of an existing lease; 0 if it has expired and is not deleted yet."""

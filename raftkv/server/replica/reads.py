@@ -477,10 +477,10 @@ def _size_of(command: Command, answer: Answer) -> int:
     if answer[0] == FAILED:
         return 0
     if command[0] == GET:
-        _, _, kv = answer
+        _, _, kv = answer  # GetAnswer
         if kv is None:
             return 0
-        _, _, _, _, _, value = kv
+        _, _, _, _, _, value = kv  # KeyValueFields
         return len(value)
     if command[0] in POOL_READS:
         return listing_bytes(answer)
@@ -493,10 +493,10 @@ def _size_of(command: Command, answer: Answer) -> int:
 
 def _txn_bytes(answer: Answer) -> int:
     """The size of the keys and values in the answer to a READ_TXN, nested transactions included."""
-    _, _, _, responses = answer
+    _, _, _, responses = answer  # TxnAnswer
     return sum(_txn_bytes(response) if response[0] == TXN else _range_bytes(response) for response in responses)
 
 
 def _range_bytes(answer: Answer) -> int:
-    _, _, kvs, _, _ = answer
-    return sum(len(key) + len(value) for key, _, _, _, _, value in kvs)
+    _, _, kvs, _, _ = answer  # RangeAnswer
+    return sum(len(key) + len(value) for key, _, _, _, _, value in kvs)  # KeyValueFields

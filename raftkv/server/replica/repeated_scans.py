@@ -61,13 +61,13 @@ def _scans_of(operations: list[Command]) -> list[Range]:
     indexed: Range | None = None  # This range was the last one to be read in creation order.
     for operation in operations:
         if operation[0] == TXN:
-            _, _, compares, _, _ = operation
-            for result, target, key, operand, range_end in compares:
+            _, _, compares, _, _ = operation  # TxnCommand
+            for result, target, key, operand, range_end in compares:  # CompareFields
                 # A compare that asks whether a range is empty stops at the first key.
                 if range_end and not (result == EQUAL and target in _NEVER_ZERO and not operand):
                     scans.append((key, range_bound(key, range_end)))
         elif operation[0] == RANGE:
-            _, _, key, range_end, *_ = operation
+            _, _, key, range_end, *_ = operation  # RangeCommand
             if not (range_end and _is_scan(operation)):
                 continue
             keys = key, range_bound(key, range_end)
@@ -81,12 +81,12 @@ def _scans_of(operations: list[Command]) -> list[Range]:
 
 def _is_scan(operation: Command) -> bool:
     """Whether a RANGE may read far more keys than it returns (ranges.py). The size of the answer limits the others."""
-    _, flags, _, _, limit, revision, order, target, *filters = operation
+    _, flags, _, _, limit, revision, sort_order, sort_target, *filters = operation  # RangeCommand
     if revision > 0 and (flags & COUNT_ONLY or not flags & UNCOUNTED):
         return True  # Only the current number of keys is cached.
     if flags & COUNT_ONLY:
         return False
-    is_sorted = order == SORT_DESCEND or (target != SORT_KEY and (order != SORT_NONE or limit <= 0))
+    is_sorted = sort_order == SORT_DESCEND or (sort_target != SORT_KEY and (sort_order != SORT_NONE or limit <= 0))
     return bool(is_sorted or any(filters))
 
 

@@ -50,10 +50,10 @@ def _contains(command: Command, kinds: frozenset[int]) -> bool:
         return False
     kind = command[0]
     if kind == GUARDED and len(command) == 4:
-        _, _, _, inner = command
+        _, _, _, inner = command  # GuardedCommand
         return _contains(inner, kinds)
     if kind == TAKE and len(command) == 6:
-        _, _, _, _, _, new_prefix = command
+        _, _, _, _, _, new_prefix = command  # TakeCommand
         return (PUT if new_prefix else DELETE_RANGE) in kinds
     if kind == TXN and len(command) == 5:
         branches = [branch for branch in command[3:] if isinstance(branch, list)]

@@ -353,7 +353,7 @@ def _put(state: State, command: Command) -> Answer:
     if count_plain_puts((command,), 0, state.key_bytes_max, state.fast_value_bytes_max):
         return [OK, mvcc.put_all((command,)).start, None]
     validate(command, state.cluster.settings)
-    _, _, key, _, lease, _ = command
+    _, _, key, _, lease, _ = command  # PutCommand
     mvcc.leases.check(lease, key)
     previous = operations.put(mvcc, command)
     if previous is not None:
@@ -363,8 +363,8 @@ def _put(state: State, command: Command) -> Answer:
 
 def _delete_range(state: State, command: Command) -> Steps[Answer]:
     validate(command, state.cluster.settings)
-    count, previous = yield from operations.delete_range(state.mvcc, command, state.answers.size)
-    return [OK, state.mvcc.finish(), count, previous]
+    deleted, previous = yield from operations.delete_range(state.mvcc, command, state.answers.size)
+    return [OK, state.mvcc.finish(), deleted, previous]  # DeleteAnswer
 
 
 def _txn(state: State, command: Command) -> Steps[Answer]:
@@ -427,7 +427,7 @@ def _lease_after(mvcc: Mvcc, old: bytes | None, command: IncrementCommand | Appe
 def _guarded(state: State, command: Command) -> Answer | Steps[Answer]:
     """GUARDED: run the inner write only if every guard key still exists and was created at the given revision."""
     validate(command, state.cluster.settings)
-    _, _, guards, inner = command
+    _, _, guards, inner = command  # GuardedCommand
     _check_guards(state.mvcc, guards)
     return _HANDLERS[inner[0]](state, inner)
 

@@ -249,7 +249,7 @@ class CommandBatcher:
                 responses.on_failure(tag, self._server.status_of_refusal(error_of(answer)))
                 continue
             if command[0] == RANGE:
-                _, _, kvs, more, _ = answer
+                _, _, kvs, more, _ = answer  # RangeAnswer
                 is_long = more or call.long_range is not None or len(kvs) > KEYS_PER_TURN
                 if is_long and self._start_page(tag, call, command, answer):
                     continue

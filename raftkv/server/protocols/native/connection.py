@@ -615,12 +615,12 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             # Each batch of writes is submitted with the current `_ack_below` and `_register`, which this ACK changes.
             # The writes that arrived before it must use the old values, so they are submitted first.
             self._submit_writes()
-        _, self._ack_below, self._register = command
+        _, self._ack_below, self._register = command  # AckCommand
 
     def _receive_forward(self, request_id: int, timeout_ms: int, command: Command) -> None:
         if len(command) != 5 or type(command[3]) is not int or type(command[4]) is not list or not command[4]:
             raise ProtocolError("FORWARD needs session, register, ack_below and a command")
-        _, session, register, ack_below, inner = command
+        _, session, register, ack_below, inner = command  # ForwardCommand
         check_session(session)
         if type(inner[0]) is int and inner[0] in (CHANGE_MEMBERS, MOVE_LEADER):
             self._receive_admin(request_id, timeout_ms, inner, may_forward=True)

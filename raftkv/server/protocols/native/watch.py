@@ -151,13 +151,14 @@ class NativeWatches:
             return
         packed = batch.encoded.get(ENCODING)
         if packed is None:
+            # WatchEvents
             packed = batch.encoded[ENCODING] = _pack([OK, WATCH_EVENTS, batch.revision, batch.more, batch.items()])
         # 0x92 starts a msgpack array of two items: the watch's id, and the packed events that all watchers share.
         transport.write(b"\x92" + _pack(tag) + packed)
         self._on_sent(len(packed))
 
     def on_progress(self, tag: int, revision: Revision) -> None:
-        self._answer(tag, [OK, WATCH_EVENTS, revision, False, []])
+        self._answer(tag, [OK, WATCH_EVENTS, revision, False, []])  # WatchEvents
 
     def on_canceled(self, tag: int, error: RaftKVError) -> None:
         if self._watchers.pop(tag, None) is not None or tag in self._opening:

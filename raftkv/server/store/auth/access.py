@@ -209,7 +209,7 @@ def _any_user(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
 
 def _put(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
     """A put with a lease needs write permission on all keys of that lease, because they are deleted together."""
-    _, _, key, _, lease_id, flags = command
+    _, _, key, _, lease_id, flags = command  # PutCommand
     _require(grants.write.covers_key(key))
     if flags & PREV_KV:
         _require(grants.read.covers_key(key))
@@ -218,7 +218,7 @@ def _put(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
 
 
 def _delete_range(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    _, _, key, range_end, flags = command
+    _, _, key, range_end, flags = command  # DeleteCommand
     _require(grants.write.covers(key, range_end))
     if flags & PREV_KV:
         _require(grants.read.covers(key, range_end))
@@ -234,8 +234,8 @@ def _txn(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
 
     The compared keys must be readable, because the chosen branch reveals something about them.
     """
-    _, _, compares, success, failure = command
-    for _, _, key, _, range_end in compares:
+    _, _, compares, success, failure = command  # TxnCommand
+    for _, _, key, _, range_end in compares:  # CompareFields
         # Each request for a resource pool's capacity has a key. `covers_key` lets a user read that key if the user may
         # see the pool. At older revisions, the same key may have belonged to a pool that the user may not see. A
         # compare reads only the current revision, so it cannot reveal those revisions.
@@ -301,7 +301,7 @@ def _lease_ttl(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
 
 
 def _get(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    _, _, key = command
+    _, _, key = command  # GetCommand
     _require(grants.read.covers_key(key) or (isinstance(grants, PoolGrants) and grants.owns_key(key)))
 
 

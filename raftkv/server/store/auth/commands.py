@@ -30,7 +30,7 @@ from raftkv.server.store.auth.permissions import Permission, is_valid_range
 from raftkv.server.store.auth.users import Auth, IssuedToken, User, quota_key, role_key, user_key
 from raftkv.wire.admin_layouts import NamedCommand
 from raftkv.wire.commands import OK, Answer, Command
-from raftkv.wire.layouts import view
+from raftkv.wire.layouts import AuthStatusAnswer, view
 from raftkv.wire.user_layouts import (
     AuthListCommand,
     GrantPermissionCommand,
@@ -324,11 +324,11 @@ def read_auth(state: "State", command: Sequence[Any]) -> Answer:
     """
     auth, revision, kind = state.auth, state.mvcc.revision, command[0]
     if kind == AUTH_STATUS:
-        return [OK, revision, auth.enabled, auth.revision]
+        return list(AuthStatusAnswer(OK, revision, enabled=auth.enabled, auth_revision=auth.revision))
     if kind == AUTH_LIST:
         return [OK, revision, sorted(auth.users if AuthListCommand(*command).listed == LIST_USERS else auth.roles)]
     name = NamedCommand(*command).name
     if kind == USER_GET:
         return [OK, revision, list(_user(state, name).roles)]
     permissions = [list(permission) for permission in _role(state, name)]
-    return [OK, revision, permissions, *([state.quota_use.report(name)] if name in auth.quotas else [])]
+    return [OK, revision, permissions, *([state.quota_use.report(name)] if name in auth.quotas else [])]  # RoleAnswer

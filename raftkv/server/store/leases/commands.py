@@ -34,7 +34,7 @@ def grant(state: "State", command: Command) -> Answer:
     """LEASE_GRANT. A TTL below the minimum is raised to it, as etcd does."""
     settings = state.cluster.settings
     validate(command, settings)
-    _, _, lease_id, ttl_ms = command
+    _, _, lease_id, ttl_ms = command  # LeaseGrantCommand
     leases = state.mvcc.leases
     if lease_id in leases:
         raise LeaseExists(f"lease {lease_id} already exists")
@@ -50,7 +50,7 @@ def grant(state: "State", command: Command) -> Answer:
     leases.grant(lease_id, ttl_ms, user, stores_user=state.cluster.format >= TEAMS_FORMAT)
     state.mvcc.stats.leases_granted += 1
     state.effects.append(_EFFECT.pack(b"g", lease_id, ttl_ms))
-    return [OK, state.mvcc.revision, lease_id, ttl_ms]
+    return [OK, state.mvcc.revision, lease_id, ttl_ms]  # LeaseGrantAnswer
 
 
 def new_lease_id(state: "State") -> int:

@@ -33,8 +33,8 @@ SHORT_KEYS: Final = 64  # A range with at most this many keys is simply read and
 
 def uses_creation_order(command: Sequence[Any]) -> bool:
     """Whether a valid RANGE can be answered from the index."""
-    _, flags, _, range_end, limit, revision, order, target, min_mod, max_mod, _, _ = command
-    is_queue = target == SORT_CREATE and order != SORT_NONE and 0 < limit <= LIMIT_MAX and range_end
+    _, flags, _, range_end, limit, revision, sort_order, sort_target, min_mod, max_mod, _, _ = command  # RangeCommand
+    is_queue = sort_target == SORT_CREATE and sort_order != SORT_NONE and 0 < limit <= LIMIT_MAX and range_end
     return bool(is_queue and revision <= 0 and not (flags & COUNT_ONLY or min_mod or max_mod))
 
 
@@ -44,7 +44,7 @@ def open_range(
     """The cursor for a valid RANGE. For the arguments and errors see RangeCursor."""
     if uses_creation_order(command):
         return CreationCursor(mvcc, command, reply_bytes_max, live, at)
-    _, flags, _, range_end, _, _, _, _, min_mod, _, _, _ = command
+    _, flags, _, range_end, _, _, _, _, min_mod, _, _, _ = command  # RangeCommand
     if min_mod > 0 and range_end and not live and flags & UNCOUNTED and not flags & COUNT_ONLY:
         return ChangedCursor(mvcc, command, reply_bytes_max, at)
     return RangeCursor(mvcc, command, reply_bytes_max, live=live, at=at)
@@ -82,7 +82,7 @@ class CreationCursor:
         """Continue for a few milliseconds. Returns True when the range is complete."""
         if self._plain is not None:
             return self._plain.step()
-        _, flags, key, range_end, limit, _, order, _, _, _, oldest, newest = self._command
+        _, flags, key, range_end, limit, _, sort_order, _, _, _, min_create, max_create = self._command  # RangeCommand
         ordered = self._mvcc.in_creation_order(key, range_bound(key, range_end), bool(flags & ENTRIES_ONLY))
         # A request for an overlapping range may have evicted this range's index. The cursor then falls back to a plain
         # scan. If it rebuilt the index, two cursors could evict each other's indexes forever.
@@ -96,13 +96,13 @@ class CreationCursor:
         if is_replaced or (self._at is not None and self._at != self._mvcc.revision):
             self._read_plainly()
             return False
-        keys = (ordered.descending if order == SORT_DESCEND else ordered.ascending)(oldest, newest)
+        keys = (ordered.descending if sort_order == SORT_DESCEND else ordered.ascending)(min_create, max_create)
         found = map(self._mvcc.get, islice(keys, limit + 1))
         records = [record for record in found if record is not None]
         budget = ReplyBudget(limit, self._reply_bytes_max)
         fit = budget.take(list(map(without_value, records)) if flags & KEYS_ONLY else records)
         header = self._mvcc.revision_in_progress()
-        self._answer = [OK, header, list(map(key_value, fit)), budget.more, len(ordered)]
+        self._answer = [OK, header, list(map(key_value, fit)), budget.more, len(ordered)]  # RangeAnswer
         return True
 
     def answer(self) -> Answer:

@@ -102,9 +102,9 @@ class ContentHash:
     def _hash_range(self, cursor: RangeCursor) -> None:
         if not cursor.step():
             return
-        _, _, key_values, more, _ = cursor.answer()
-        self.checksum = crc32(b"".join(map(_pack_key_value, key_values)), self.checksum)
-        self._range = self._range_from(key_values[-1][0] + b"\0") if more else None
+        _, _, kvs, more, _ = cursor.answer()  # RangeAnswer
+        self.checksum = crc32(b"".join(map(_pack_key_value, kvs)), self.checksum)
+        self._range = self._range_from(kvs[-1][0] + b"\0") if more else None
 
     def _hash_events(self, position: bytes) -> None:
         records, following = read_events(self._mvcc, position, EVENTS_PER_STEP, BYTES_PER_STEP)
@@ -195,6 +195,6 @@ def after_compaction(place: bytes, compact_revision: Revision) -> bytes:
 
 
 def _pack_key_value(items: KeyValueItems) -> bytes:
-    key, create_revision, mod_revision, version, lease, value = items
+    key, create_revision, mod_revision, version, lease, value = items  # KeyValueFields
     packed: bytes = _KEY_VALUE.pack(create_revision, mod_revision, version, lease, len(key)) + key + value
     return packed

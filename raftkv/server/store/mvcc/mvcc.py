@@ -207,7 +207,7 @@ class Mvcc:
         first = revision = self.revision + 1
         size_bytes = superseded_bytes = 0
         sizes = self.sizes
-        for _, _, key, value, _, _ in commands:
+        for _, _, key, value, _, _ in commands:  # PutCommand
             old = head.get(key, MISSING)
             if old is MISSING:
                 active.unsorted.append(key)

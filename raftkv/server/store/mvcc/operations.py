@@ -29,7 +29,7 @@ from raftkv.wire.commands import (
 def put(mvcc: Mvcc, command: Command) -> list[Any] | None:
     """Apply one PUT. Returns the previous key-value if requested. Raises KeyNotFound."""
     flags: int
-    _, _, key, value, lease, flags = command
+    _, _, key, value, lease, flags = command  # PutCommand
     old = mvcc.get(key)
     if flags & (IGNORE_VALUE | IGNORE_LEASE):
         if old is None:
@@ -44,7 +44,7 @@ def put(mvcc: Mvcc, command: Command) -> list[Any] | None:
 
 def delete_key(mvcc: Mvcc, command: Command) -> tuple[int, list[list[Any]]]:
     """Like `delete_range` for a single key, but a plain function instead of a generator."""
-    _, _, key, _, flags = command
+    _, _, key, _, flags = command  # DeleteCommand
     record = mvcc.get(key)
     if record is None:
         return 0, []
@@ -54,7 +54,7 @@ def delete_key(mvcc: Mvcc, command: Command) -> tuple[int, list[list[Any]]]:
 
 def is_one_key(command: Command) -> bool:
     """Whether `read_key` can answer this RANGE."""
-    _, flags, _, range_end, _, revision, _, _, min_mod, max_mod, min_create, max_create = command
+    _, flags, _, range_end, _, revision, _, _, min_mod, max_mod, min_create, max_create = command  # RangeCommand
     has_filters = min_mod or max_mod or min_create or max_create
     return not (range_end or flags & COUNT_ONLY or revision > 0 or has_filters)
 
@@ -64,7 +64,7 @@ def read_key(mvcc: Mvcc, command: Command) -> list[Any]:
 
     The response is the same as that of a RangeCursor.
     """
-    _, flags, key, _, _, _, _, _, _, _, _, _ = command
+    _, flags, key, _, _, _, _, _, _, _, _, _ = command  # RangeCommand
     record = mvcc.get(key)
     if record is None:
         return [RANGE, mvcc.revision_in_progress(), [], False, 0]
@@ -78,7 +78,7 @@ def delete_range(mvcc: Mvcc, command: Sequence[Any], size: AnswerSize) -> Steps[
 
     They are counted in `size`, and are incomplete if that drops the answer.
     """
-    _, _, key, range_end, flags = command
+    _, _, key, range_end, flags = command  # DeleteCommand
     count = 0
     previous: list[list[Any]] = []
     for number, records in enumerate(pieces(mvcc, key, range_end)):
@@ -98,7 +98,7 @@ def take(mvcc: Mvcc, command: Sequence[Any], bytes_max: int, key_bytes_max: int)
 
     Returns their key-values, up to `bytes_max` in total. The first one is returned even if it is larger.
     """
-    _, _, _, prefix, limit, new_prefix = command
+    _, _, _, prefix, limit, new_prefix = command  # TakeCommand
     budget, records = ReplyBudget(limit, bytes_max), list[bytes]()
     start, end, window = prefix, range_bound(prefix, prefix_range_end(prefix)), limit
     while start is not None and budget.count < limit and not budget.more:

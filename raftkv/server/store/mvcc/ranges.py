@@ -166,7 +166,7 @@ class RangeCursor:
         live: bool = False,
         at: Revision | None = None,
     ) -> None:
-        _, flags, key, range_end, limit, revision, order, target, *bounds = command
+        _, flags, key, range_end, limit, revision, sort_order, sort_target, *bounds = command  # RangeCommand
         if revision > 0:
             check_revision(mvcc, revision)
         self._mvcc = mvcc
@@ -181,10 +181,10 @@ class RangeCursor:
         self._limit, self._reply_bytes_max = max(limit, 0), reply_bytes_max
         self._bounds = bounds if any(bounds) else None
         self._sorter: Sorter | None = None
-        if not self._count_only and (target != SORT_KEY or order == SORT_DESCEND):
-            self._sorter = Sorter(_SORT_KEYS[target], order == SORT_DESCEND)
+        if not self._count_only and (sort_target != SORT_KEY or sort_order == SORT_DESCEND):
+            self._sorter = Sorter(_SORT_KEYS[sort_target], sort_order == SORT_DESCEND)
         # With KEYS_ONLY, values are dropped at once, unless the range is sorted by value.
-        self._values_dropped = self._keys_only and (self._sorter is None or target != SORT_VALUE)
+        self._values_dropped = self._keys_only and (self._sorter is None or sort_target != SORT_VALUE)
         self._budget = ReplyBudget(self._limit, reply_bytes_max)
         self._key_values: list[KeyValueItems] = []
         self._is_merging = False
@@ -203,7 +203,7 @@ class RangeCursor:
         # (its range.go). `_fetch_max` imitates that.
         self._fetched = 0
         self._fetch_max = 0
-        if order == SORT_NONE and target != SORT_KEY and self._limit and self._bounds is None:
+        if sort_order == SORT_NONE and sort_target != SORT_KEY and self._limit and self._bounds is None:
             self._fetch_max = self._limit + 1
 
     def switch_store(self, mvcc: Mvcc) -> None:
@@ -232,7 +232,7 @@ class RangeCursor:
     def answer(self) -> Answer:
         """The answer, once `step` has returned True."""
         assert self._next is None and not self._is_merging, "the range is complete"
-        return [OK, self._header, self._key_values, self._more, self._count]
+        return [OK, self._header, self._key_values, self._more, self._count]  # RangeAnswer
 
     def _walk(self) -> None:
         """Read the next keys of the range."""

@@ -71,7 +71,7 @@ def apply_txn(mvcc: Mvcc, command: Command, reply_bytes_max: int, size: AnswerSi
         _check_ranges(mvcc, plan)
     mvcc.stats.txns += 1
     responses = yield from _execute(mvcc, plan, reply_bytes_max, size)
-    return [OK, mvcc.finish(), plan.outcomes[0], responses]
+    return [OK, mvcc.finish(), plan.outcomes[0], responses]  # TxnAnswer
 
 
 def read_txn(mvcc: Mvcc, command: Command, reply_bytes_max: int, size: AnswerSize, revision: Revision) -> Steps[Answer]:
@@ -82,7 +82,7 @@ def read_txn(mvcc: Mvcc, command: Command, reply_bytes_max: int, size: AnswerSiz
     responses = yield from _execute(mvcc, plan, reply_bytes_max, size, revision)
     if size.is_too_large:
         raise read_too_large(size.bytes_max, "split the transaction, or set a limit on its ranges")
-    return [OK, revision, plan.outcomes[0], responses]
+    return [OK, revision, plan.outcomes[0], responses]  # TxnAnswer
 
 
 def _plan(mvcc: Mvcc, command: Command, revision: Revision | None = None) -> Steps[Plan]:
@@ -94,19 +94,19 @@ def _plan(mvcc: Mvcc, command: Command, revision: Revision | None = None) -> Ste
         plan.operations.append(operation)
         kind: int = operation[0]
         if kind == PUT:
-            _, _, _, _, lease, flags = operation
+            _, _, _, _, lease, flags = operation  # PutCommand
             if lease or flags:
                 plan.can_fail = True
         elif kind == RANGE:
             plan.can_fail = True
         if kind != TXN:
             continue
-        _, _, compares, success, failure = operation
+        _, _, compares, success, failure = operation  # TxnCommand
         succeeded = True
         for compare in compares:
             if mvcc.has_worked_a_step():
                 yield from _pause(mvcc, revision)
-            _, _, key, _, range_end = compare
+            _, _, key, _, range_end = compare  # CompareFields
             is_now = revision is None or revision == mvcc.revision
             if not range_end:
                 record = mvcc.get(key) if revision is None else mvcc.get_at(key, revision)
@@ -138,8 +138,8 @@ def _holds(compare: Command, record: bytes | None) -> bool:
     """Evaluate a compare for one key. A missing key has no value, and its revisions, version and lease are 0."""
     result: int
     target: int
-    result, target, _, given, _ = compare
-    operand: Any = given or 0
+    result, target, _, given_operand, _ = compare  # CompareFields
+    operand: Any = given_operand or 0
     actual: Any
     if target == COMPARE_VALUE:
         if record is None:
@@ -164,7 +164,7 @@ def _holds_for_all(mvcc: Mvcc, compare: Command, revision: Revision | None) -> S
     """Evaluate a compare for each key of its range. An empty range is treated like a missing key."""
     is_empty = True
     mvcc.work += RANGE_WORK
-    _, _, key, _, range_end = compare
+    _, _, key, _, range_end = compare  # CompareFields
     for number, records in enumerate(operations.pieces(mvcc, key, range_end, revision)):
         if number:
             yield from _pause(mvcc, revision)
@@ -182,7 +182,7 @@ def _check_puts(mvcc: Mvcc, plan: Plan) -> Steps[None]:
         if kind == DELETE_RANGE:
             deletes.append(operation)
         elif kind == PUT:
-            _, _, key, _, lease, flags = operation
+            _, _, key, _, lease, flags = operation  # PutCommand
             if flags & (IGNORE_VALUE | IGNORE_LEASE):
                 record = None if _is_deleted(key, deletes) else mvcc.get(key)
                 if record is None:
@@ -212,7 +212,7 @@ def _check_ranges(mvcc: Mvcc, plan: Plan) -> None:
     for operation in plan.operations:
         kind: int = operation[0]
         if kind == RANGE:
-            _, _, _, _, _, revision, _, _, _, _, _, _ = operation
+            _, _, _, _, _, revision, _, _, _, _, _, _ = operation  # RangeCommand
             if revision > 0:
                 check_revision(mvcc, revision)
             elif revision < 0 and revision < mvcc.compact_revision:
@@ -252,7 +252,7 @@ def _execute(
             if not size.is_dropped:
                 responses.append([PUT, mvcc.revision + 1, previous])
         elif kind == DELETE_RANGE:
-            _, _, _, range_end, _ = operation
+            _, _, _, range_end, _ = operation  # DeleteCommand
             if range_end:
                 mvcc.work += RANGE_WORK
                 count, previous_all = yield from operations.delete_range(mvcc, operation, size)

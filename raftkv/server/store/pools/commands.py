@@ -74,7 +74,8 @@ def set_pool(state: "State", command: Command) -> Steps[Answer]:
     pool = _pool_to_set(state, change.pool, change.flags)
     if isinstance(change, PoolMachinesCommand):
         most = MACHINES_MAX if state.cluster.format >= TEAMS_FORMAT else FIRST_MACHINES_MAX
-        pool = yield from _with_machines(state, change.pool, pool, {**pool.machines, **change.machines}, most)
+        listed: dict[str, Any] = {**pool.machines, **change.machines}
+        pool = yield from _with_machines(state, change.pool, pool, listed, most)
     elif pool.machines and "capacity" in change.settings:
         raise InvalidRequest(f"the capacity of pool {change.pool!r} is that of its machines: change those")
     yield from state.pools.set_pool(change.pool, replace(pool, **change.settings))
@@ -199,7 +200,7 @@ def _granted(revision: Revision, request: Request | None) -> Answer:
     if request is None:
         # The request was dropped: the client lowered its `max_wait_ms` below the time that it had already waited.
         return [OK, revision, 0]
-    return [OK, revision, request.token, *([request.machines] if request.machines else [])]
+    return [OK, revision, request.token, *([request.machines] if request.machines else [])]  # GrantAnswer
 
 
 def _change_request(state: "State", known: Request, later: Request, restarts: bool) -> Steps[Answer]:

@@ -158,7 +158,7 @@ class WatchHub:
 
         Raises Compacted, InvalidRequest, Overloaded, or the errors of Access.check.
         """
-        _, key, range_end, start_revision, flags = command
+        _, key, range_end, start_revision, flags = command  # WatchCommand
         mvcc = self._mvcc
         if mvcc is None:
             raise Overloaded("this member is installing a snapshot")

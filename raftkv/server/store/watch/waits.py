@@ -50,11 +50,11 @@ class Condition:
     """The condition on a set of keys that a WAIT request waits for. Equal requests share one object."""
 
     __slots__ = (
-        "_all",
+        "_after",
+        "_condition",
         "_keys",
         "_large",
-        "_revision",
-        "_until",
+        "_needs_all",
         "command",
         "met_at",
         "name",
@@ -67,7 +67,7 @@ class Condition:
     def __init__(self, command: Sequence[Any], name: tuple[Any, ...]) -> None:
         self.command = command
         self.name = name  # The name is a tuple of the command's arguments, so equal conditions have equal names.
-        _, self._until, self._all, self._keys, self._revision = command
+        _, self._condition, self._needs_all, self._keys, self._after = command  # WaitCommand
         self.records: dict[bytes, bytes | None] = dict.fromkeys(self._keys)
         self._large: dict[bytes, int] = {}  # The size of each record of which `records` has only the header.
         self.unmet: set[bytes] = set(self._keys)
@@ -89,17 +89,17 @@ class Condition:
             self.unmet.add(key)
 
     def _is_met(self, record: bytes | None) -> bool:
-        if self._until == UNTIL_EXISTS:
+        if self._condition == UNTIL_EXISTS:
             return record is not None
-        if self._until == UNTIL_CHANGED:
-            return record is not None and revision_of(record) > self._revision
-        if self._until == UNTIL_DIFFERS:
-            return record is None or revision_of(record) > self._revision
+        if self._condition == UNTIL_CHANGED:
+            return record is not None and revision_of(record) > self._after
+        if self._condition == UNTIL_DIFFERS:
+            return record is None or revision_of(record) > self._after
         return record is None
 
     @property
     def is_satisfied(self) -> bool:
-        return not self.unmet if self._all else len(self.unmet) < len(self.records)
+        return not self.unmet if self._needs_all else len(self.unmet) < len(self.records)
 
     def records_bytes(self) -> int:
         """The size of the records of its keys."""

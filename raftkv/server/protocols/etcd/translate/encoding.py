@@ -38,7 +38,7 @@ class Headers:
 
 def encoded_put(answer: Answer, headers: Headers) -> bytes:
     """Encode the response to a PUT."""
-    _, revision, previous = answer
+    _, revision, previous = answer  # PutAnswer
     if previous is None:
         return headers.at(revision)
     response = rpc.PutResponse()
@@ -53,9 +53,9 @@ def encoded_read(answer: Answer, headers: Headers) -> bytes | None:
     """
     if len(answer) != 3:
         return None
-    _, revision, found = answer
-    if found is None:
+    _, revision, found_kv = answer  # GetAnswer
+    if found_kv is None:
         return headers.at(revision)
     response = rpc.RangeResponse(count=1)
-    fill_key_value(response.kvs.add(), found)
+    fill_key_value(response.kvs.add(), found_kv)
     return headers.at(revision) + response.SerializeToString()

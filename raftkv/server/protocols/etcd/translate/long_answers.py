@@ -77,7 +77,7 @@ def size_of(kind: int, answer: Answer) -> tuple[int, int]:
     """The number of key-values in an answer or in a response of a transaction, and the size of their data."""
     found: Sequence[Any]
     if kind == PUT:
-        _, _, previous = answer
+        _, _, previous = answer  # PutAnswer
         found = () if previous is None else (previous,)
     elif kind == RANGE:
         found = RangeAnswer(*answer).kvs
@@ -86,7 +86,7 @@ def size_of(kind: int, answer: Answer) -> tuple[int, int]:
     else:
         sizes = [size_of(response[0], response) for response in view(TxnAnswer, answer).responses]
         return sum(count for count, _ in sizes), sum(data_bytes for _, data_bytes in sizes)
-    return len(found), sum([len(key) + len(value) for key, _, _, _, _, value in found])
+    return len(found), sum([len(key) + len(value) for key, _, _, _, _, value in found])  # KeyValueFields
 
 
 def long_answer(kind: int, answer: Answer, ids: HeaderIds, encoding: Encoding) -> "LongAnswer | None":

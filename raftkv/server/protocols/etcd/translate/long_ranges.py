@@ -33,20 +33,20 @@ def next_page(command: Command, answer: Answer, *, serializable: bool = False) -
     With `serializable`, the page is read without ReadIndex, even if the first page used it. Raises RequestTooLarge if
     the range is not sorted by key, because the start of the next page is then unknown.
     """
-    _, flags, key, range_end, limit, revision, order, target, *bounds = command
-    _, header_revision, key_values, more, _ = answer
-    if not more or 0 < limit <= len(key_values):
+    _, flags, key, range_end, limit, revision, sort_order, sort_target, *bounds = command  # RangeCommand
+    _, header_revision, kvs, more, _ = answer  # RangeAnswer
+    if not more or 0 < limit <= len(kvs):
         return None
-    if target != SORT_KEY:
+    if sort_target != SORT_KEY:
         raise RequestTooLarge("a range that is not sorted by key must fit into one answer: set a limit")
-    assert key_values, "a range that is cut has at least one key"
-    last = key_values[-1][0]
-    if order == SORT_DESCEND:
+    assert kvs, "a range that is cut has at least one key"
+    last = kvs[-1][0]
+    if sort_order == SORT_DESCEND:
         range_end = last
     else:
-        assert order in (SORT_NONE, SORT_ASCEND), "validated"
+        assert sort_order in (SORT_NONE, SORT_ASCEND), "validated"
         key = last + b"\0"
-    rest = limit - len(key_values) if limit > 0 else limit
+    rest = limit - len(kvs) if limit > 0 else limit
     return [
         command[0],
         flags | UNCOUNTED | (SERIALIZABLE if serializable else 0),  # Only the first page counts the keys.
@@ -54,8 +54,8 @@ def next_page(command: Command, answer: Answer, *, serializable: bool = False) -
         range_end,
         rest,
         revision if revision > 0 else header_revision,
-        order,
-        target,
+        sort_order,
+        sort_target,
         *bounds,
     ]
 

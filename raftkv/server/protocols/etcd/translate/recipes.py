@@ -64,12 +64,12 @@ def enter_command(name: bytes, lease: int, value: bytes) -> Command:
 
 def entered(name: bytes, lease: int, value: bytes, answer: Answer) -> QueueEntry:
     """Extract the client's entry in the lock or election queue from the answer to `enter_command`."""
-    _, revision, succeeded, (own, oldest) = answer
+    _, revision, succeeded, (own, oldest) = answer  # TxnAnswer
     first_revision = oldest[2][0][1]
-    created = revision
+    create_revision = revision
     if not succeeded:
-        _, created, _, _, _, value = own[2][0]
-    return QueueEntry(key_of(name, lease), created, value, first_revision == created, revision)
+        _, create_revision, _, _, _, value = own[2][0]  # KeyValueFields
+    return QueueEntry(key_of(name, lease), create_revision, value, first_revision == create_revision, revision)
 
 
 def leave_command(key: bytes, revision: int) -> Command:

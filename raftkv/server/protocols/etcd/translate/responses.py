@@ -36,6 +36,7 @@ def header(ids: HeaderIds, revision: int) -> rpc.ResponseHeader:
 
 def fill_key_value(target: kv.KeyValue, items: Sequence[Any]) -> None:
     """Fill a KeyValue from the items of a key-value in an answer."""
+    # KeyValueFields
     target.key, target.create_revision, target.mod_revision, target.version, target.lease, target.value = items
 
 
@@ -49,8 +50,8 @@ def range_response(request: rpc.RangeRequest, answer: Answer, ids: HeaderIds) ->
 def read_response(request: rpc.RangeRequest, answer: Answer, ids: HeaderIds) -> rpc.RangeResponse:
     """The response to a GET or a RANGE."""
     if len(answer) == 3:
-        status, revision, found = answer
-        answer = [status, revision, [] if found is None else [found], False, int(found is not None)]
+        status, revision, found_kv = answer  # GetAnswer
+        answer = [status, revision, [] if found_kv is None else [found_kv], False, int(found_kv is not None)]
     return range_response(request, answer, ids)
 
 
@@ -119,7 +120,7 @@ def _fill_operation(response: rpc.ResponseOp, kind: int, revision: int, *items: 
 
 
 def lease_grant_response(request: rpc.LeaseGrantRequest, answer: Answer, ids: HeaderIds) -> rpc.LeaseGrantResponse:
-    _, revision, lease_id, ttl_ms = answer
+    _, revision, lease_id, ttl_ms = answer  # LeaseGrantAnswer
     return rpc.LeaseGrantResponse(header=header(ids, revision), ID=lease_id, TTL=_seconds(ttl_ms))
 
 
@@ -127,7 +128,7 @@ def lease_time_to_live_response(
     request: rpc.LeaseTimeToLiveRequest, answer: Answer, ids: HeaderIds
 ) -> rpc.LeaseTimeToLiveResponse:
     """A lease that does not exist is not an error: it has a TTL of -1."""
-    _, revision, remaining_ms, ttl_ms, keys = answer
+    _, revision, remaining_ms, ttl_ms, keys = answer  # LeaseTtlAnswer
     return rpc.LeaseTimeToLiveResponse(
         header=header(ids, revision),
         ID=request.ID,
@@ -140,7 +141,7 @@ def lease_time_to_live_response(
 def lease_keep_alive_response(
     request: rpc.LeaseKeepAliveRequest, answer: Answer, ids: HeaderIds
 ) -> rpc.LeaseKeepAliveResponse:
-    _, revision, (ttl_ms,) = answer
+    _, revision, (ttl_ms,) = answer  # KeepAliveAnswer
     return rpc.LeaseKeepAliveResponse(header=header(ids, revision), ID=request.ID, TTL=_seconds(ttl_ms))
 
 
