@@ -8,7 +8,6 @@ So a rule such as "after a minute" keeps its time, and takes effect at the next 
 
 import asyncio
 import math
-import selectors
 from functools import partialmethod
 from heapq import heappop, heappush
 from itertools import count
@@ -23,28 +22,17 @@ from raftkv.wire.commands import OK, Answer, Command, encode_batch, error_of
 from raftkv.wire.identity import NEVER_OUTDATED
 from raftkv.wire.protocol import WAIT
 from raftkv.wire.users import ROOT
+from tests.support.virtual_time import VirtualLoop
 
 TIMEOUT_S = 5.0
 LATENCY_S = (0.001, 0.01)
 
 
-class _Selector(selectors.DefaultSelector):
-    def __init__(self, advance: Callable[[float], None]) -> None:
-        super().__init__()
-        self._advance = advance
-
-    def select(self, timeout: float | None = None) -> list[Any]:
-        if timeout != 0:
-            self._advance(timeout or 1.0)
-        return []
-
-
-class Loop(asyncio.SelectorEventLoop):
-    """An event loop in virtual time. `chance` draws the latency of each request."""
+class Loop(VirtualLoop):
+    """Adds skips and timers on the cluster's clock. `chance` draws the latency of each request."""
 
     def __init__(self, cluster: Cluster, chance: Random) -> None:
-        super().__init__(_Selector(self._advance))
-        self._cluster = cluster
+        super().__init__(cluster)
         self._chance = chance
         self._skipped_s = 0.0
         self._events: list[tuple[float, int, Callable[[], object]]] = []
@@ -87,10 +75,10 @@ class Loop(asyncio.SelectorEventLoop):
             cluster._renew(renewal.lease_id)
             cluster.expect(renewal.next_at)
 
-    def _advance(self, seconds: float) -> None:
+    def _advance(self, seconds: float | None) -> None:
         """Advance the clock by `seconds`, but only up to the next thing that is due."""
-        due = min(self._cluster._next_event_s, self._events[0][0] if self._events else math.inf)
-        self._cluster.advance(max(min(seconds, due - self.now), 1e-6))
+        due = self._events[0][0] if self._events else math.inf
+        super()._advance(min(seconds or 1.0, due - self.now))
         while self._events and self._events[0][0] <= self.now:
             self.call_soon(heappop(self._events)[2])
 

@@ -4,7 +4,6 @@ The event loop and the cluster have one virtual time, which jumps to the next ti
 """
 
 import asyncio
-import selectors
 from random import Random
 from typing import NamedTuple
 
@@ -16,6 +15,7 @@ from raftkv.server.store.alarms import modifies_data
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM, OK, error_of
 from raftkv.wire.protocol import WAIT
+from tests.support.virtual_time import run_in_virtual_time
 from tests.unit.client.recipes.conftest import new_cluster
 
 TTL_S = 8.0
@@ -50,28 +50,6 @@ FAULTS = [
     Fault("cancel"),
     Fault("cancel scope"),  # as in anyio: the task is cancelled again at each of its awaits
 ]
-
-
-class _Selector(selectors.DefaultSelector):
-    def __init__(self, cluster):
-        super().__init__()
-        self._cluster = cluster
-
-    def select(self, timeout=None):
-        cluster = self._cluster
-        if timeout != 0:  # what is due in the cluster may wake a task
-            cluster.advance(max(min(timeout or 1.0, cluster._next_event_s - cluster.now_s), 1e-6))
-        return []
-
-
-class _Loop(asyncio.SelectorEventLoop):
-    def __init__(self, cluster):
-        super().__init__(_Selector(cluster))
-        self._cluster = cluster
-        cluster._pace.elapsed_s = lambda since: 0.0  # real time would make the order of tasks depend on the machine
-
-    def time(self):
-        return self._cluster.now_s
 
 
 class World:
@@ -181,9 +159,7 @@ def at_each_request(monkeypatch, fault, scenario, timeout_s=300):
                 return world
 
             try:
-                with asyncio.Runner(loop_factory=lambda cluster=cluster: _Loop(cluster)) as runner:
-                    world = runner.run(run())
-                    cluster.close()
+                world = run_in_virtual_time(cluster, run())
             except BaseException as error:
                 error.add_note(f"{fault}, from request {at} on")
                 raise

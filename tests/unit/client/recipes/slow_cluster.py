@@ -1,35 +1,13 @@
 """Clients whose requests take time and overlap, in virtual time: a minute passes in a moment."""
 
 import asyncio
-import selectors
 
 from raftkv.client.recipes.base import waiting
 from raftkv.client.recipes.jobs.upkeep import settling as job_upkeep
+from tests.support.virtual_time import VirtualLoop
 from tests.unit.client.recipes.conftest import new_cluster
 
 POLL_S = 0.05
-
-
-class _NoWait(selectors.DefaultSelector):
-    """Time passes instead of waiting for events: there are no others than timers."""
-
-    now_s = 0.0
-
-    def select(self, timeout=None):
-        assert timeout is not None, "all tasks wait for each other"
-        self.now_s += max(timeout, 0.0)
-        return super().select(0)
-
-
-class VirtualLoop(asyncio.SelectorEventLoop):
-    """Its time passes as soon as all tasks wait."""
-
-    def __init__(self):
-        self._no_wait = _NoWait()
-        super().__init__(self._no_wait)
-
-    def time(self):
-        return self._no_wait.now_s
 
 
 def slow_client(cluster, delay):

@@ -1,4 +1,8 @@
-"""Machines on a cluster in memory, in virtual time. Their jobs only sleep, and each run is recorded."""
+"""Machines on a cluster in memory, in virtual time. Their jobs only sleep, and each run is recorded.
+
+These tests drive `Machine` alone, with its real polls and a fault at any request. tests/sim/fleet runs all of
+`job work` for weeks, and has to skip polls and renewals for that.
+"""
 
 import asyncio
 import itertools
@@ -9,9 +13,10 @@ from raftkv.client.process import clock
 from raftkv.client.recipes.base import claim_watch
 from raftkv.client.recipes.jobs.fleet import machine as machine_module
 from raftkv.client.recipes.jobs.fleet.machine import Machine
+from tests.support.virtual_time import run_in_virtual_time
 from tests.support.waiting import eventually
 from tests.unit.client.recipes.conftest import new_cluster
-from tests.unit.client.recipes.faults import Fault, World, _Loop
+from tests.unit.client.recipes.faults import Fault, World
 
 
 @dataclass
@@ -126,9 +131,7 @@ def live(monkeypatch, scenario, seed=1, **limits):
         await site.close()
         assert not site.doubles
 
-    with asyncio.Runner(loop_factory=lambda: _Loop(cluster)) as runner:
-        runner.run(run())
-        cluster.close()
+    run_in_virtual_time(cluster, run())
 
 
 def in_virtual_time(scenario):

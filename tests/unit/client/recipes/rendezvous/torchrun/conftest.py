@@ -7,8 +7,9 @@ import pytest
 from raftkv.client.process import clock
 from raftkv.client.recipes.rendezvous.torchrun import agent
 from raftkv.client.sansio import requests
+from tests.support.virtual_time import run_in_virtual_time
 from tests.unit.client.recipes.conftest import new_cluster
-from tests.unit.client.recipes.faults import Fault, World, _Loop
+from tests.unit.client.recipes.faults import Fault, World
 
 
 @pytest.fixture
@@ -24,9 +25,7 @@ def in_virtual_time(monkeypatch, request):
         async def main():
             await scenario(World(cluster, Fault(""), None))
 
-        with asyncio.Runner(loop_factory=lambda: _Loop(cluster)) as runner:
-            runner.run(main())
-            cluster.close()
+        run_in_virtual_time(cluster, main())
 
     return run
 

@@ -1,0 +1,54 @@
+"""The event loop in virtual time: its clock jumps to the next timer as soon as all tasks wait. It polls no sockets."""
+
+import asyncio
+import selectors
+from typing import Any, Callable, Coroutine, TypeVar
+
+from raftkv.testing import Cluster
+
+T = TypeVar("T")
+
+
+class _Selector(selectors.DefaultSelector):
+    def __init__(self, advance: Callable[[float | None], None]) -> None:
+        super().__init__()
+        self._advance = advance
+
+    def select(self, timeout: float | None = None) -> list[Any]:
+        if timeout != 0:
+            self._advance(timeout)
+        return []
+
+
+class VirtualLoop(asyncio.SelectorEventLoop):
+    """Runs on the clock of a cluster in memory. Without a cluster, it has its own clock, which starts at 0."""
+
+    def __init__(self, cluster: Cluster | None = None) -> None:
+        super().__init__(_Selector(self._advance))
+        self._cluster = cluster
+        self._now_s = 0.0
+        if cluster is not None:
+            # Real time would make the order of tasks depend on the machine.
+            cluster._pace.elapsed_s = lambda since: 0.0
+
+    def time(self) -> float:
+        return self._now_s if self._cluster is None else self._cluster.now_s
+
+    def _advance(self, seconds: float | None) -> None:
+        """Called when all tasks wait. `seconds` is the time until the next timer, or None if there is no timer."""
+        cluster = self._cluster
+        if cluster is None:
+            assert seconds is not None, "all tasks wait for each other"
+            self._now_s += seconds
+        else:
+            # The clock stops at the cluster's next event, which may wake a task.
+            until_event_s = cluster._next_event_s - cluster.now_s
+            cluster.advance(max(min(1.0 if seconds is None else seconds, until_event_s), 1e-6))
+
+
+def run_in_virtual_time(cluster: Cluster, main: Coroutine[Any, Any, T]) -> T:
+    """Runs `main` on the cluster's clock, and then closes the cluster."""
+    with asyncio.Runner(loop_factory=lambda: VirtualLoop(cluster)) as runner:
+        result = runner.run(main)
+        cluster.close()
+        return result
