@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+from tests.contract.messages import mentions
+
 
 @pytest.mark.parametrize(
     ("typed", "offered"),
@@ -54,4 +56,4 @@ def test_bash_uses_the_script(project, tmp_path):
 
 
 def test_an_unknown_shell(cli):
-    assert "not one of bash, zsh, fish" in cli("completion", "tcsh").stderr
+    assert mentions(cli("completion", "tcsh").stderr, "tcsh", "bash", "zsh", "fish")

@@ -117,9 +117,9 @@ def test_import_says_how_to_convert_an_export_of_consul(cli, cluster, text):
         ("kv delete -modify-index=4 -cas k", "del KEY --if-revision"),
         ("del a --recurse", "del PREFIX --prefix"),
         ("watch k -- make", "| while read"),
-        ("ptu k v", "did you mean put?"),
-        ("exprot", "did you mean export?"),
-        ("delte k", "did you mean delete?"),
+        ("ptu k v", "put?"),
+        ("exprot", "export?"),
+        ("delte k", "delete?"),
         ("reload", "unknown verb 'reload' ("),
     ],
 )

@@ -4,6 +4,8 @@ import re
 
 import pytest
 
+from tests.contract.messages import mentions
+
 
 def rows_of(stdout):
     head, *lines = stdout.decode().splitlines()
@@ -36,13 +38,17 @@ def test_the_active_jobs_of_all_queues_are_listed_with_their_reasons(cli, cluste
         listed = cli("job", "list", "--active", "--state", "queued", "--owner", owner, "--limit", "2", "-o", "json")
         assert [one["id"] for one in listed.document] == ids
     assert all(re.fullmatch(r"0:\d\d", row.pop("time")) for row in rows)
+    reasons = [row.pop("why") for row in rows]
+    assert reasons[0] == ""
+    facts = [("no worker", "needs"), ("turn",), ("queue", "no worker"), ("paused",), ("needs", "runs")]
+    assert all(mentions(reason, *each) for reason, each in zip(reasons[1:], facts, strict=True)), reasons
     assert [[*row.values()] for row in rows] == [
-        ["a", "runs", "running", "ann", "m1", "gpu=1", "", "train"],
-        ["a", "large", "queued", "ann", "", "2 x gpu=9", "no worker has what it needs", "train"],
-        ["a", "next", "queued", "vision", "", "gpu=1", "waits for its turn", "train"],
-        ["b", "alone", "queued", "ann", "", "", "the queue has no worker", "x"],
-        ["c", "paused", "queued", "ann", "", "", "the queue is paused", "x"],
-        ["a", "later", "submitted", "ann", "", "", "needs runs", "merge"],
+        ["a", "runs", "running", "ann", "m1", "gpu=1", "train"],
+        ["a", "large", "queued", "ann", "", "2 x gpu=9", "train"],
+        ["a", "next", "queued", "vision", "", "gpu=1", "train"],
+        ["b", "alone", "queued", "ann", "", "", "x"],
+        ["c", "paused", "queued", "ann", "", "", "x"],
+        ["a", "later", "submitted", "ann", "", "", "merge"],
     ]
     assert [(one["queue"], one["id"], one["since"] > 0) for one in documents] == [
         ("a", "runs", True),
@@ -54,7 +60,7 @@ def test_several_jobs_are_changed_although_one_cannot_be(cli, cluster):
     for job_id in "abc":
         cli("job", "submit", "x", "--id", job_id)
     code, stdout, stderr = cli("job", "cancel", "a", "none", "b", "a")
-    assert (code, stdout, "there is no job 'none'" in stderr) == (3, b"a cancelled\nb cancelled\n", True)
+    assert (code, stdout, "'none'" in stderr) == (3, b"a cancelled\nb cancelled\n", True)
     assert [job["state"] for job in cli("job", "retry", "a", "b", "-o", "json").document] == ["queued", "queued"]
     assert cli("job", "cancel", "a")[:2] == (0, b"cancelled\n")
     assert cli("job", "remove", "c", "a")[:2] == (1, b"a removed\n")

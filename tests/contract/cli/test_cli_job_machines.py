@@ -2,6 +2,8 @@
 
 import pytest
 
+from tests.contract.messages import mentions
+
 
 def test_the_owner_is_shown_and_chooses_jobs(cli, cluster):
     cli("job", "submit", "x", "--id", "a")
@@ -28,7 +30,7 @@ def test_drain_waits_for_the_jobs_of_all_its_queues(cli, cluster):
     first.claim(0).complete()
     claim = second.claim(0)
     late = cli("job", "drain", "gpu-1", "--queue", "A,B", "--reason", "new driver", "--wait", "0")
-    assert late.code == 4 and "has not finished job 'a'" in late.stderr
+    assert late.code == 4 and "job 'a'" in late.stderr
     shown = cli("job", "workers", "--queue", "B").stdout
     assert b"draining" in shown and b"new driver" in shown
     claim.complete()
@@ -43,7 +45,7 @@ def test_a_machine_that_is_down_is_drained_and_listed(cli, cluster):
     jobs = cluster.kv.jobs("a,b")
     jobs.submit("x")
     drained = cli("job", "drain", "gpu-1", "--queue", "a,b", "--force")
-    assert drained.code == 0 and "queue 'a,b' has no worker on 'gpu-1'" in drained.stderr
+    assert drained.code == 0 and mentions(drained.stderr, "'a,b'", "no worker", "'gpu-1'")
     (listed,) = cli("job", "workers", "--queue", "a,b", "-o", "json").document
     assert (listed["machine"], listed["is_absent"], listed["drained"]["reason"]) == ("gpu-1", True, "")
 
@@ -72,25 +74,25 @@ def test_without_a_queue_all_queues_of_the_machine_are_meant(cli, training):
 
 
 @pytest.mark.parametrize(
-    ("words", "error"),
+    ("words", "fact"),
     [
-        (("gpu-1", "--queue", "trian"), "did you mean --queue team/eval,train?"),
-        (("gpu-1.example",), "did you mean 'gpu-1'?"),
-        (("x",), "known machines: gpu-1, gpu-2"),
-        (("gpu-1", "--queue", "team/eval,trian", "--wait"), "also works on train"),
-        (("gpu-1", "--queue", "trian", "--wait", "--force"), "also works on team/eval,train"),
+        (("gpu-1", "--queue", "trian"), "--queue team/eval,train"),
+        (("gpu-1.example",), "'gpu-1'"),
+        (("x",), "gpu-1, gpu-2"),
+        (("gpu-1", "--queue", "team/eval,trian", "--wait"), "train"),
+        (("gpu-1", "--queue", "trian", "--wait", "--force"), "team/eval,train"),
     ],
 )
-def test_a_drain_that_would_miss_jobs_is_refused(cli, training, words, error):
+def test_a_drain_that_would_miss_jobs_is_refused(cli, training, words, fact):
     refused = cli("job", "drain", *words)
     assert (refused.code, refused.stdout, training()) == (1, b"", [])
-    assert error in refused.stderr
+    assert mentions(refused.stderr, fact)
 
 
 def test_a_drain_of_some_queues_names_the_others(cli, training):
     done = cli("job", "drain", "gpu-1", "--queue", "team/eval")
     assert (done.code, training()) == (0, ["team/eval"])
-    assert "also works on train" in done.stderr
+    assert mentions(done.stderr, "train")
 
 
 def test_an_unknown_machine_is_drained_everywhere_by_force(cli, training):

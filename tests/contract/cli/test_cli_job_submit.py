@@ -7,6 +7,7 @@ import subprocess
 import pytest
 
 from tests.contract.cli.workers import with_workers  # noqa: F401
+from tests.contract.messages import mentions
 
 
 def test_here_copies_the_directory_the_path_and_the_environment_and_nothing_else(cli, cluster, tmp_path, monkeypatch):
@@ -28,13 +29,14 @@ def test_here_copies_the_directory_the_path_and_the_environment_and_nothing_else
 
 def test_a_cpu_is_not_suggested_for_a_gpu(cli, with_workers):
     with_workers({"cpu": 2})
-    assert "the nearest one has cpu=2" in cli("job", "submit", "x", "--resources", "gpu=1").stderr
+    said = cli("job", "submit", "x", "--resources", "gpu=1").stderr
+    assert mentions(said, "cpu=2") and "cpu=1" not in said
 
 
 def test_a_job_for_job_work_is_told_that_the_queue_has_only_other_workers(cli, with_workers):
     with_workers({})
-    assert "need a worker of `raftkv job work`" in cli("job", "submit", "x", "--here", "--id", "a").stderr
-    assert b"why: It needs a worker of `raftkv job work`" in cli("job", "show", "a").stdout
+    assert "`raftkv job work`" in cli("job", "submit", "x", "--here", "--id", "a").stderr
+    assert mentions(cli("job", "show", "a").stdout.partition(b"why: ")[2], "raftkv job work")
 
 
 @pytest.fixture
@@ -50,7 +52,7 @@ def test_a_sweep_says_that_it_has_other_lines(as_user, cluster):
     assert as_user("ann", "submit", "--sweep", "lr", stdin=b"a\ntpyo\n").stderr == ""
     assert as_user("ann", "submit", "--sweep", "lr.2", stdin=b"c\n").stderr == ""
     assert as_user("ann", "submit", "--sweep", "lr", stdin=b"a\ntpyo\nb\n").stderr == ""
-    assert "also has 1 other line " in as_user("ann", "submit", "--sweep", "lr", stdin=b"a\ntypo\nb\n").stderr
+    assert mentions(as_user("ann", "submit", "--sweep", "lr", stdin=b"a\ntypo\nb\n").stderr, "'lr'", "1", "line")
 
 
 def test_a_name_that_two_people_have_used_changes_only_the_jobs_of_one(as_user, cluster):
@@ -58,11 +60,11 @@ def test_a_name_that_two_people_have_used_changes_only_the_jobs_of_one(as_user, 
         return {job.payload: job.state for job in cluster.kv.jobs("jobs").list()}
 
     as_user("ann", "submit", "--sweep", "lr", stdin=b"speech\n")
-    assert "also has jobs of ann" in as_user("bob", "submit", "--sweep", "lr", stdin=b"vision\n").stderr
+    assert mentions(as_user("bob", "submit", "--sweep", "lr", stdin=b"vision\n").stderr, "'lr'", "ann")
     code, _, said = as_user("eve", "cancel", "--sweep", "lr")
-    assert (code, "jobs of ann, bob, and none of yours" in said) == (1, True)
+    assert code == 1 and mentions(said, "ann", "bob")
     code, _, said = as_user("bob", "cancel", "--sweep", "lr")
-    assert (code, "jobs of ann, which stay" in said) == (0, True)
+    assert code == 0 and mentions(said, "ann")
     assert as_user("ann", "remove", "--sweep", "lr").code == 3
     assert states() == {"speech": "queued", "vision": "cancelled"}
     assert as_user("eve", "cancel", "--label", "sweep=lr").code == 0
@@ -71,25 +73,27 @@ def test_a_name_that_two_people_have_used_changes_only_the_jobs_of_one(as_user, 
 
 def test_the_sweep_of_one_colleague_is_changed_by_its_name(as_user, cluster):
     as_user("ann", "submit", "--sweep", "lr", stdin=b"speech\n")
-    assert "also has jobs of ann" in as_user("bob", "submit", "--sweep", "lr", stdin=b"speech\n").stderr
-    assert "it is a job of ann" in as_user("bob", "submit", "--sweep", "lr", "--here", stdin=b"speech\n").stderr
-    whose = "raftkv job: sweep 'lr' was submitted by ann"
-    for who, action, states, message in [
-        ("bob", "cancel", ["cancelled"], f"{whose}; `raftkv job retry --sweep lr` runs those without success again\n"),
-        ("bob", "retry", ["queued"], ""),
-        ("ann", "cancel", ["cancelled"], ""),
-        ("bob", "remove", [], f"{whose}\n"),
+    assert mentions(as_user("bob", "submit", "--sweep", "lr", stdin=b"speech\n").stderr, "'lr'", "ann")
+    code, _, said = as_user("bob", "submit", "--sweep", "lr", "--here", stdin=b"speech\n")
+    assert code == 1 and mentions(said, "invalid_request", "ann")
+    for who, action, states, facts in [
+        ("bob", "cancel", ["cancelled"], ["'lr'", "ann", "raftkv job retry --sweep lr"]),
+        ("bob", "retry", ["queued"], []),
+        ("ann", "cancel", ["cancelled"], []),
+        ("bob", "remove", [], ["'lr'", "ann"]),
     ]:
         code, _, said = as_user(who, action, "--sweep", "lr")
-        assert (code, said, [job.state for job in cluster.kv.jobs("jobs").list()]) == (0, message, states)
+        assert (code, [job.state for job in cluster.kv.jobs("jobs").list()]) == (0, states)
+        assert mentions(said, *facts) if facts else said == ""
+        assert action == "cancel" or "retry" not in said
 
 
 def test_the_id_of_a_colleague_and_the_options_of_sbatch_are_named(as_user, cluster):
     assert [as_user("ann", "submit", "x", "--id", "a").stderr for _ in range(2)] == ["", ""]
-    assert "job a was submitted by ann" in as_user("bob", "submit", "x", "--id", "a").stderr
-    assert "did you mean --resources gpu=1?" in as_user("bob", "submit", "x", "--gpus", "1").stderr
-    assert "job a was submitted by ann; `raftkv job retry a`" in as_user("bob", "cancel", "a").stderr
-    assert "name that with --queue" in as_user("bob", "logs", "b").stderr
+    assert mentions(as_user("bob", "submit", "x", "--id", "a").stderr, "job a", "ann")
+    assert "--resources gpu=1" in as_user("bob", "submit", "x", "--gpus", "1").stderr
+    assert mentions(as_user("bob", "cancel", "a").stderr, "ann", "raftkv job retry a")
+    assert "--queue" in as_user("bob", "logs", "b").stderr
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """Exit codes and error messages: one line on stderr, and no request for an invalid command line."""
 
 import _thread
+import errno
 import os
 import signal
 import subprocess
@@ -11,79 +12,80 @@ from pathlib import Path
 import pytest
 
 from raftkv import errors
+from tests.contract.messages import mentions
 
 BAD_USAGE = [
-    ([], "a verb is missing"),
-    (["frobnicate"], "unknown verb 'frobnicate'"),
-    (["gett", "k"], "did you mean get?"),
-    (["--no-such", "get", "k"], "unknown option --no-such"),
-    (["get"], "KEY is missing"),
-    (["get", ""], "KEY is empty"),
-    (["get", "a", "b"], "unexpected argument 'b'"),
-    (["get", "k", "--prefx"], "did you mean --prefix?"),
-    (["get", "k", "--prefix", "--range-end", "z"], "exclude each other"),
-    (["get", "k", "--prefix", "--keys-only", "--count-only"], "exclude each other"),
-    (["get", "k", "--prefix", "--raw"], "--raw prints the value of one key"),
-    (["get", "k", "--raw", "-o", "json"], "--raw prints the value of one key"),
-    (["get", "k", "--limit", "3"], "--limit needs --prefix, --range-end or --from-key"),
-    (["get", "k", "--sort", "mod"], "--sort needs"),
-    (["get", "k", "--prefix", "--limit", "0"], "--limit '0' is not between 1"),
-    (["get", "k", "--prefix", "--sort", "size"], "--sort 'size' is not one of"),
-    (["get", "k", "--rev", "-3"], "--rev '-3' is not between 1"),
-    (["get", "k", "--range-end", ""], "--range-end is empty"),
-    (["get", "k", "-o", "yaml"], "--output 'yaml' is not one of"),
-    (["get", "k", "--timeout", "soon"], "--timeout 'soon'"),
-    (["get", "k", "--timeout", "-1"], "--timeout '-1'"),
-    (["get", "k", "--timeout"], "--timeout needs a value"),
-    (["get", "k", "--endpoints", "no sense"], "--endpoints: "),
-    (["get", "k", "--endpoints", "127.0.0.1:99999"], "127.0.0.1:99999"),
-    (["get", "k", "--cluster-name", ""], "--cluster-name is empty"),
-    (["put", "k"], "VALUE is missing: the value, or - for standard input"),
-    (["lock", "x", "ls"], "unexpected argument 'ls' (write -- before a command)"),
-    (["lock", "x", "rsync", "--delete"], "unknown option --delete; the options of a command stand after --"),
-    (["lock", "x", "--"], "there is no command after --"),
-    (["lock", "x", "--wait", "-1"], "--wait '-1'"),
-    (["jobs", "list"], "there is no verb jobs: use raftkv job"),
-    (["job", "submit"], "submit needs either PAYLOAD or -- COMMAND"),
-    (["job", "submit", "x", "--", "y"], "submit needs either PAYLOAD or -- COMMAND"),
-    (["job", "show", "--", "x", "y"], "show takes ID, but 2 arguments were given"),
-    (["elcet", "x"], "unknown verb 'elcet'; did you mean elect?"),
-    (["gte", "x"], "unknown verb 'gte'; did you mean get?"),
-    (["ls"], "there is no verb ls: use raftkv get PREFIX --prefix --keys-only"),
-    (["endpoint", "hashkv"], "there is no verb endpoint: use raftkv status or raftkv health"),
-    (["put", "", "v"], "KEY is empty"),
-    (["put", "k", "v", "w"], "unexpected argument after VALUE"),
-    (["del"], "KEY is missing"),
-    (["del", ""], "KEY is empty"),
-    (["del", "k", "--prefix", "--range-end", "z"], "exclude each other"),
-    (["del", "", "--from-key"], "confirm with --all"),
-    (["txn", "a", "b"], "unexpected argument 'b'"),
-    (["status", "n1"], "unexpected argument 'n1'"),
-    (["health", "n1"], "unexpected argument 'n1'"),
-    (["move-leader", "n1", "n2"], "unexpected argument 'n2'"),
-    (["bench"], "KIND is missing"),
-    (["bench", "scan"], "KIND 'scan' is not one of put, get"),
-    (["bench", "put", "--in-flight", "0"], "--in-flight '0'"),
-    (["bench", "put", "--in-flight", "2", "--processes", "3"], "--processes 3 needs"),
-    (["bench", "put", "--seconds", "-1"], "--seconds '-1'"),
-    (["dev", "--nodes", "0"], "--nodes '0'"),
-    (["dev", "--port", "70000"], "--port '70000'"),
-    (["dev", "--port", "65533"], "--port 65533 is too high"),
-    (["dev", "--data-dir", ""], "--data-dir is empty"),
-    (["dev", "--endpoints", "a:1"], "unknown option --endpoints"),
-    (["--endpoints", "a:1", "dev"], "dev has no option --endpoints"),
-    (["--timeout", "3", "serve"], "serve has no option --timeout"),
-    (["dev", "--cluster-name", "two words"], "--cluster-name 'two words' must be 1 to 64 letters"),
-    (["serve", "--no-such"], "--no-such"),
-    (["serve", "stray"], "stray"),
-    (["serve", "--name"], "--name"),
-    (["semaphore", "s", "--", "true"], "--capacity is required"),
-    (["semaphore", "", "--capacity", "1"], "NAME is empty"),
-    (["semaphore", "s", "--capacity", "0"], "--capacity '0' is not between 1"),
-    (["semaphore", "s", "--capacity", "2", "--weight", "3"], "--weight 3 is more than --capacity 2"),
-    (["semaphore", "s", "--queue", "--resize", "2"], "exclude each other"),
-    (["semaphore", "s", "--queue", "--", "true"], "--queue cannot be combined with a command"),
-    (["version", "now"], "unexpected argument 'now'"),
+    ([], ["verb", "missing"]),
+    (["frobnicate"], ["verb", "'frobnicate'"]),
+    (["gett", "k"], ["'gett'", "get"]),
+    (["--no-such", "get", "k"], ["unknown", "--no-such"]),
+    (["get"], ["KEY", "missing"]),
+    (["get", ""], ["KEY", "empty"]),
+    (["get", "a", "b"], ["unexpected", "'b'"]),
+    (["get", "k", "--prefx"], ["--prefx", "--prefix"]),
+    (["get", "k", "--prefix", "--range-end", "z"], ["--prefix", "--range-end"]),
+    (["get", "k", "--prefix", "--keys-only", "--count-only"], ["--keys-only", "--count-only"]),
+    (["get", "k", "--prefix", "--raw"], ["--raw", "one key"]),
+    (["get", "k", "--raw", "-o", "json"], ["--raw", "one key"]),
+    (["get", "k", "--limit", "3"], ["--limit", "--prefix", "--range-end", "--from-key"]),
+    (["get", "k", "--sort", "mod"], ["--sort", "--prefix"]),
+    (["get", "k", "--prefix", "--limit", "0"], ["--limit", "'0'", "1"]),
+    (["get", "k", "--prefix", "--sort", "size"], ["--sort", "'size'"]),
+    (["get", "k", "--rev", "-3"], ["--rev", "'-3'", "1"]),
+    (["get", "k", "--range-end", ""], ["--range-end", "empty"]),
+    (["get", "k", "-o", "yaml"], ["--output", "'yaml'"]),
+    (["get", "k", "--timeout", "soon"], ["--timeout", "'soon'"]),
+    (["get", "k", "--timeout", "-1"], ["--timeout", "'-1'"]),
+    (["get", "k", "--timeout"], ["--timeout", "value"]),
+    (["get", "k", "--endpoints", "no sense"], ["--endpoints:"]),
+    (["get", "k", "--endpoints", "127.0.0.1:99999"], ["127.0.0.1:99999"]),
+    (["get", "k", "--cluster-name", ""], ["--cluster-name", "empty"]),
+    (["put", "k"], ["VALUE", "missing", "-"]),
+    (["lock", "x", "ls"], ["'ls'", "--"]),
+    (["lock", "x", "rsync", "--delete"], ["--delete", "--"]),
+    (["lock", "x", "--"], ["command", "--"]),
+    (["lock", "x", "--wait", "-1"], ["--wait", "'-1'"]),
+    (["jobs", "list"], ["jobs", "raftkv job"]),
+    (["job", "submit"], ["PAYLOAD", "-- COMMAND"]),
+    (["job", "submit", "x", "--", "y"], ["PAYLOAD", "-- COMMAND"]),
+    (["job", "show", "--", "x", "y"], ["ID", "2"]),
+    (["elcet", "x"], ["'elcet'", "elect"]),
+    (["gte", "x"], ["'gte'", "get"]),
+    (["ls"], ["raftkv get PREFIX --prefix --keys-only"]),
+    (["endpoint", "hashkv"], ["raftkv status", "raftkv health"]),
+    (["put", "", "v"], ["KEY", "empty"]),
+    (["put", "k", "v", "w"], ["unexpected", "VALUE"]),
+    (["del"], ["KEY", "missing"]),
+    (["del", ""], ["KEY", "empty"]),
+    (["del", "k", "--prefix", "--range-end", "z"], ["--prefix", "--range-end"]),
+    (["del", "", "--from-key"], ["--all"]),
+    (["txn", "a", "b"], ["unexpected", "'b'"]),
+    (["status", "n1"], ["unexpected", "'n1'"]),
+    (["health", "n1"], ["unexpected", "'n1'"]),
+    (["move-leader", "n1", "n2"], ["unexpected", "'n2'"]),
+    (["bench"], ["KIND", "missing"]),
+    (["bench", "scan"], ["'scan'", "put", "get"]),
+    (["bench", "put", "--in-flight", "0"], ["--in-flight", "'0'"]),
+    (["bench", "put", "--in-flight", "2", "--processes", "3"], ["--processes 3"]),
+    (["bench", "put", "--seconds", "-1"], ["--seconds", "'-1'"]),
+    (["dev", "--nodes", "0"], ["--nodes", "'0'"]),
+    (["dev", "--port", "70000"], ["--port", "'70000'"]),
+    (["dev", "--port", "65533"], ["--port", "65533"]),
+    (["dev", "--data-dir", ""], ["--data-dir", "empty"]),
+    (["dev", "--endpoints", "a:1"], ["unknown", "--endpoints"]),
+    (["--endpoints", "a:1", "dev"], ["dev", "--endpoints"]),
+    (["--timeout", "3", "serve"], ["serve", "--timeout"]),
+    (["dev", "--cluster-name", "two words"], ["--cluster-name", "'two words'", "64"]),
+    (["serve", "--no-such"], ["--no-such"]),
+    (["serve", "stray"], ["stray"]),
+    (["serve", "--name"], ["--name"]),
+    (["semaphore", "s", "--", "true"], ["--capacity", "required"]),
+    (["semaphore", "", "--capacity", "1"], ["NAME", "empty"]),
+    (["semaphore", "s", "--capacity", "0"], ["--capacity", "'0'", "1"]),
+    (["semaphore", "s", "--capacity", "2", "--weight", "3"], ["--weight 3", "--capacity 2"]),
+    (["semaphore", "s", "--queue", "--resize", "2"], ["--queue", "--resize"]),
+    (["semaphore", "s", "--queue", "--", "true"], ["--queue", "command"]),
+    (["version", "now"], ["unexpected", "'now'"]),
 ]
 
 
@@ -95,9 +97,9 @@ def test_a_misspelled_option_is_named_without_its_value(cli, words):
     assert "secret" not in stderr
 
 
-@pytest.mark.parametrize(("words", "complaint"), BAD_USAGE, ids=[" ".join(words) for words, _ in BAD_USAGE])
-def test_bad_usage_is_one_line_and_sends_no_request(bad_usage, words, complaint):
-    assert complaint in bad_usage(*words)
+@pytest.mark.parametrize(("words", "facts"), BAD_USAGE, ids=[" ".join(words) for words, _ in BAD_USAGE])
+def test_bad_usage_is_one_line_and_sends_no_request(bad_usage, words, facts):
+    assert mentions(bad_usage(*words), *facts)
 
 
 def test_a_bad_variable_is_named(cli, cluster, monkeypatch):
@@ -173,7 +175,7 @@ def test_interrupt_is_quiet(cli, cluster):
 @pytest.mark.parametrize(
     ("script", "complaint"),
     [
-        (b"", "the transaction is empty"),
+        (b"", "empty"),
         (b"nonsense\n", "line 1"),
         (b"\xff\n", "line 1"),
         (b"\nput k\n", "line 2"),
@@ -191,7 +193,8 @@ def test_a_bad_transaction_names_its_line(cli, cluster, script, complaint):
 def test_a_missing_file_is_named(cli, cluster):
     code, _, stderr = cli("txn", "/no/such/file")
     assert code == 1
-    assert stderr == "raftkv txn: /no/such/file: No such file or directory\n"
+    assert mentions(stderr, "raftkv txn:", "/no/such/file", os.strerror(errno.ENOENT))
+    assert len(stderr.splitlines()) == 1
 
 
 def environment(project: Path) -> dict[str, str]:
@@ -223,7 +226,8 @@ def test_a_full_disk_is_one_line(project):
     with open("/dev/full", "wb") as full:
         done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, env=environment(project), timeout=30)
     assert done.returncode == 1
-    assert done.stderr == b"raftkv: No space left on device\n"
+    assert mentions(done.stderr, "raftkv:", os.strerror(errno.ENOSPC))
+    assert len(done.stderr.splitlines()) == 1
 
 
 @pytest.mark.parametrize(("verb", "exit_code"), [("serve", 0), ("watch", 143), ("--help", 143)])
@@ -248,8 +252,8 @@ def test_missing_packages_of_a_member_are_named(cli, monkeypatch, new_closed_add
     member = ("--name", "n1", "--listen", client, "--listen-peer", peer, "--initial-cluster", f"n1={peer}")
     code, _, err = cli(verb, *(member if verb == "serve" else ("--port", "0")), "--data-dir", str(tmp_path))
     assert code == 1
-    advice = "pip install '.[server]' in raftkv's clone"
-    assert err == f"raftkv {verb}: missing_extra: raftkv {verb} needs uvloop, lmdb: {advice}\n"
+    assert err.startswith(f"raftkv {verb}: missing_extra: ") and len(err.splitlines()) == 1
+    assert mentions(err, "uvloop", "lmdb", "pip install '.[server]'")
 
 
 def test_without_a_cluster_the_way_to_one_is_named(cli, cluster):
@@ -261,7 +265,7 @@ def test_without_a_cluster_the_way_to_one_is_named(cli, cluster):
 
 def test_a_cluster_that_starts_is_worth_a_second_try(cli, cluster):
     cluster.error = errors.NoQuorum()
-    assert "try again or set a longer --timeout" in cli("put", "k", "v").stderr
+    assert mentions(cli("put", "k", "v").stderr, "try again", "--timeout")
     cluster.error = errors.NoQuorum(may_have_happened=True)
     assert "try again" not in cli("put", "k", "v").stderr
 

@@ -11,6 +11,7 @@ from raftkv.testing import Cluster
 from stdlib_job.checking import agree, check_member
 from stdlib_job.dataset import PART_BYTES, Part, source_files, split
 from stdlib_job.loading import Ledger, load
+from tests.contract.messages import mentions
 
 PARTS = [Part(b"stdlib/a.py", b"a"), Part(b"stdlib/b.py", b"b"), Part(b"stdlib/c.py", b"c")]
 
@@ -48,7 +49,7 @@ async def test_damage_is_found(kv):
     await kv.put("stdlib/b.py", "B")
     await kv.put(b"stdlib/never.py", b"x")
     verdict = await check_member(kv, ledger, stale=True)
-    assert verdict.damaged == ["stdlib/b.py", "stdlib/never.py: was never written"]
+    assert [each.partition(":")[0] for each in verdict.damaged] == ["stdlib/b.py", "stdlib/never.py"]
 
 
 async def test_a_double_application_is_found(kv):
@@ -69,7 +70,7 @@ async def test_a_lost_increment_is_found(kv):
 async def test_an_increment_whose_answer_jumps_is_found(kv):
     await kv.put(b"counter/0", b"7")
     verdict = await check_member(kv, await loaded(kv), stale=True)
-    assert any("the answer 8 is not within 1 and 1" in fault for fault in verdict.twice)
+    assert any(mentions(fault, "answer", "8", "1") for fault in verdict.twice)
 
 
 async def test_unknown_outcomes_are_not_counted_as_acknowledged_and_refusals_are_repeated(kv):

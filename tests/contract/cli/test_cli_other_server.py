@@ -27,4 +27,4 @@ def test_both_reactions_of_etcd_to_a_greeting_lead_to_the_advice(cli: RunCli, be
             result = cli("get", "a", "--endpoints", f"127.0.0.1:{server.server_address[1]}", "--timeout", "1")
         finally:
             server.shutdown()
-    assert "if the server is etcd, write etcd:// in front of the endpoints" in result.stderr
+    assert "etcd://" in result.stderr

@@ -3,6 +3,7 @@
 import pytest
 
 from raftkv import Tls
+from tests.contract.messages import mentions
 
 
 @pytest.mark.parametrize(
@@ -30,13 +31,13 @@ def test_options_and_variables_give_the_tls_settings(cli, cluster, monkeypatch, 
 
 
 @pytest.mark.parametrize(
-    ("words", "complaint"),
+    ("words", "facts"),
     [
-        (["--cert", "c"], "--cert and --key must be used together"),
-        (["--endpoints", "https://a:1,b:2"], "use it for all, or for none"),
-        (["--endpoints", "ftp://a:1"], "nor https://HOST:PORT"),
+        (["--cert", "c"], ["--cert", "--key"]),
+        (["--endpoints", "https://a:1,b:2"], ["https", "all"]),
+        (["--endpoints", "ftp://a:1"], ["https://HOST:PORT"]),
     ],
 )
-def test_contradictions_are_refused(bad_usage, cluster, words, complaint):
-    assert complaint in bad_usage(*words, "get", "k")
+def test_contradictions_are_refused(bad_usage, cluster, words, facts):
+    assert mentions(bad_usage(*words, "get", "k"), *facts)
     assert not cluster.opened

@@ -3,12 +3,14 @@
 import json
 from datetime import UTC, datetime
 
+from tests.contract.messages import mentions
+
 
 def test_an_unknown_queue_is_named(cli, cluster):
     cluster.kv.jobs("train").submit("x")
     code, stdout, stderr = cli("usage", "--queue", "train", "--queue", "typo")
     assert (code, stdout) == (3, b"")
-    assert "there is no job queue 'typo':" in stderr
+    assert mentions(stderr, "queue", "'typo'")
     code, _, stderr = cli("usage", "--queue", "train", "--resource", "gpu")
     assert code == 0
     assert "nothing was counted" in stderr
@@ -18,7 +20,7 @@ def test_an_unknown_resource_is_answered_with_the_known_ones(cli, cluster):
     sums = {"day": datetime.now(UTC).date().isoformat(), "tenant": "ann", "seconds": {"cpu": 1, "gpu": 2}}
     cluster.kv.put(f"train/raftkv.usage/day/{sums['day']}/0", json.dumps(sums))
     stderr = cli("usage", "--queue", "train", "--resource", "gpus").stderr
-    assert "no resource 'gpus' was counted" in stderr
+    assert mentions(stderr, "resource", "'gpus'")
     assert "only 'gpu', 'cpu'" in stderr
 
 

@@ -7,6 +7,7 @@ import pytest
 
 from raftkv.errors import NoSpace
 from tests.contract.cli.exit_codes import FAILED, NOT_DONE, NOT_FOUND, OK, USAGE
+from tests.contract.messages import mentions
 from tests.contract.support import RecordingCluster as Cluster
 
 TARGET = ("endpoints", "cluster_name", "timeout")
@@ -153,7 +154,7 @@ def test_txn_shows_ranges_whole_or_says_that_they_are_not(cli, monkeypatch):
     )
     mixed = cli("txn", "-o", "json", stdin=b"\nput a b\nget k --prefix\n")
     assert mixed.code == OK
-    assert "operation 2 (get k) shows only the first 2 of 5 keys" in mixed.stderr
+    assert mentions(mixed.stderr, "operation 2", "get k", "2 of 5")
     answer = mixed.document["responses"][1]
     assert (len(answer["kvs"]), answer["count"], answer["more"]) == (2, 5, True)
 

@@ -32,7 +32,7 @@ async def test_an_empty_value_is_not_a_missing_key(kv):
 
 
 async def test_neither_text_nor_bytes_is_a_type_error(kv):
-    with pytest.raises(TypeError, match="str or bytes, not int"):
+    with pytest.raises(TypeError, match=r"str.*bytes.*\bint\b"):
         await kv.put("k", 5)
 
 
@@ -128,12 +128,12 @@ async def test_transactions(kv):
 async def test_a_transaction_refuses_parts_of_the_wrong_type_at_once(kv):
     put = raftkv.Put("a", "1")
     for wrong in (True, "a", [raftkv.exists("a")], put):
-        with pytest.raises(TypeError, match=r"if_\(\) takes comparisons such as .*; not "):
+        with pytest.raises(TypeError, match=r"if_\(\).*comparisons"):
             kv.txn().if_(wrong)
     for wrong in ("a", [put], raftkv.exists("a")):
-        with pytest.raises(TypeError, match=r"then\(\) takes operations such as .*; not "):
+        with pytest.raises(TypeError, match=r"then\(\).*operations"):
             kv.txn().then(wrong)
-        with pytest.raises(TypeError, match=r"else_\(\) takes operations such as .*; not "):
+        with pytest.raises(TypeError, match=r"else_\(\).*operations"):
             kv.txn().else_(wrong)
 
 

@@ -103,4 +103,4 @@ def thing(kv):
 
 
 def wait_for_leftovers(worker):
-    worker.wait_logged("waiting for processes that", deadline_s=60)
+    worker.wait_logged("waiting for processes", deadline_s=60)

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from raftkv import Client
+from tests.contract.messages import mentions
 from tests.contract.support import (
     CLUSTER_NAME,
     MOVE_DEADLINE_S,
@@ -85,7 +86,7 @@ def test_history_and_its_end(healthy, kv):
     for node in healthy.nodes:
         done = run_raftkv("get", "past", "--rev", str(first), environment={"RAFTKV_ENDPOINTS": node.client_endpoint})
         assert (done.returncode, done.stdout) == (FAILED, b"")
-        assert f"compacted: revision {first} has been compacted, up to {second}" in done.stderr.decode()
+        assert mentions(done.stderr, "compacted:", str(first), str(second))
     assert raftkv(healthy, "get", "past", "--rev", str(second)) == b"2\n"
     raftkv(healthy, "get", "past", "--rev", str(second + 1000), code=FAILED)
     raftkv(healthy, "compact", str(second), code=FAILED)

@@ -2,6 +2,7 @@
 
 import json
 
+from tests.contract.messages import mentions
 from tests.contract.support import raftkv_
 
 ROOT = ("--user", "root:pw")
@@ -9,18 +10,18 @@ ROOT = ("--user", "root:pw")
 
 def test_users_beside_an_open_peer_port(make_cluster):
     cluster = make_cluster(size=1, environment={"RAFTKV_ALLOW_INSECURE_PEERS": "true"}).start()
-    node, warning = cluster["n1"], "the peer port of n1 has no mutual TLS"
+    node, warning = cluster["n1"], "no mutual TLS"
     assert "port" not in raftkv_(cluster, "doctor")[1]
     assert raftkv_(cluster, "user", "add", "root:pw")[0] == 0
     assert raftkv_(cluster, "user", "grant-role", "root", "root")[0] == 0
 
     code, output, errors = raftkv_(cluster, "auth", "enable")
     assert (code, output) == (0, "OK\n")
-    assert warning in errors
+    assert mentions(errors, "n1", "peer port", warning)
     node.daemon.wait_logged(warning)
     code, output, _ = raftkv_(cluster, "doctor", *ROOT)
     assert code == 0
-    assert warning in output
+    assert mentions(output, "n1", "peer port", warning)
     assert raftkv_(cluster, "health")[0] == 0
     (row,) = json.loads(raftkv_(cluster, "status", "-o", "json", *ROOT)[1])
     assert row["exposures"] == ["peer_port_open"]

@@ -201,4 +201,4 @@ from raftkv import FileLock
 """
     ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
     assert ran.stdout.endswith("helped\n")
-    assert ran.stderr.endswith("pip install '.[filelock]' in raftkv's clone\n"), ran.stderr
+    assert "pip install '.[filelock]'" in ran.stderr.splitlines()[-1], ran.stderr

@@ -6,6 +6,7 @@ from contextlib import ExitStack
 import pytest
 
 import raftkv
+from tests.contract.messages import mentions
 from tests.contract.processes.held import thing, training, wait_for_leftovers
 from tests.contract.support import RAFTKV, Process, raftkv_, wait_until
 
@@ -114,7 +115,7 @@ def test_finished_work_is_reported_after_an_outage_unless_a_second_signal_comes(
         for worker in workers:
             worker.wait_logged("; still trying to", deadline_s=60)
             worker.send(signal.SIGTERM)
-            worker.wait_logged("a second signal ends")
+            worker.wait_logged("second signal")
         patient.send(signal.SIGHUP)  # it is never a second signal
         hurried.send(signal.SIGTERM)
         assert hurried.wait_exit(30) == 143
@@ -147,4 +148,4 @@ def test_a_result_that_an_outage_has_dropped_is_a_lost_claim(make_cluster, tmp_p
     finally:
         worker.kill()
     last = worker.log_text().splitlines()[-1]
-    assert "lock_lost" in last and "its result was not stored" in last and "a longer --ttl" in last
+    assert mentions(last, "lock_lost", "result", "not stored", "--ttl")

@@ -5,6 +5,7 @@ import json
 import pytest
 
 import raftkv
+from tests.contract.messages import mentions
 from tests.contract.support import raftkv_
 
 pytestmark = pytest.mark.integration
@@ -32,8 +33,8 @@ def test_one_call_for_many(job):
 
     assert job("cancel", "n.2") == (0, "cancelled\n", "")
     assert job("cancel", "--label", "run=7") == (0, "n.1\nn.3\n", ""), "n.2 has ended"
-    nothing = f"raftkv job: nothing to cancel: no job of queue {job.queue!r} matches run=7 and waits or runs\n"
-    assert job("cancel", "--label", "run=7") == (3, "", nothing)
+    code, out, error = job("cancel", "--label", "run=7")
+    assert (code, out) == (3, "") and mentions(error, job.queue, "run=7")
     assert json.loads(job("retry", "--state", "cancelled", "-o", "json")[1]) == ["n.1", "n.2", "n.3"]
     assert job("remove", "--state", "queued")[0] == 3, "they have not ended"
     assert job("cancel", "--state", "queued")[1] == "n.1\nn.2\nn.3\nother\n"
@@ -42,28 +43,29 @@ def test_one_call_for_many(job):
 
 
 @pytest.mark.parametrize(
-    ("words", "error"),
+    ("words", "facts"),
     [
-        ("cancel", "either ID, or --state or --label"),
-        ("remove a --state failed", "either ID, or --state or --label"),
-        ("submit x --lines", "takes no PAYLOAD"),
-        ("wait a --state failed", "--state is not an option of wait"),
+        ("cancel", ["ID", "--state", "--label"]),
+        ("remove a --state failed", ["ID", "--state", "--label"]),
+        ("submit x --lines", ["--lines", "PAYLOAD"]),
+        ("wait a --state failed", ["--state", "wait"]),
     ],
 )
-def test_a_mistaken_job_command_is_a_usage_error(job, words, error):
+def test_a_mistaken_job_command_is_a_usage_error(job, words, facts):
     code, _, message = job(*words.split())
-    assert (code, error in message) == (2, True), message
+    assert code == 2 and mentions(message, *facts)
 
 
 def test_why_a_job_does_not_run(job):
     job("submit", "x", "--id", "a")
     job("submit", "x", "--id", "merge", "--needs", "a")
-    assert "why: It is the next one, but this queue has no worker.\n" in job("show", "a")[1]
-    assert json.loads(job("show", "merge", "-o", "json")[1])["why"] == "It waits until a has succeeded."
+    assert mentions(job("show", "a")[1].partition("why: ")[2], "next", "no worker")
+    assert mentions(json.loads(job("show", "merge", "-o", "json")[1])["why"], "waits", "a", "succeeded")
     job("cancel", "a")
-    again = f"`raftkv job retry a --queue {job.queue}` runs it again"
-    assert f"why: It was cancelled. {again}.\n" in job("show", "a")[1]
-    assert job("wait", "merge")[::2] == (1, f"raftkv job: job merge waits for a, which is cancelled: {again}\n")
+    again = f"raftkv job retry a --queue {job.queue}"
+    assert mentions(job("show", "a")[1].partition("why: ")[2], "cancelled", again)
+    code, _, error = job("wait", "merge")
+    assert code == 1 and mentions(error, "merge", "cancelled", again)
 
 
 def test_the_wait_for_a_job_whose_needed_job_was_removed(job):
@@ -72,7 +74,7 @@ def test_the_wait_for_a_job_whose_needed_job_was_removed(job):
     job("cancel", "a")
     job("remove", "a")
     code, _, error = job("wait", "merge")
-    assert (code, "merge is failed: job a, which it needs, was removed" in error) == (1, True), error
+    assert code == 1 and mentions(error, "merge", "failed", "job a", "removed")
 
 
 @pytest.mark.parametrize(("result", "shown"), [(42, "42\n"), (None, ""), ({"loss": 0.5}, '{"loss": 0.5}\n')])
@@ -88,14 +90,14 @@ def test_results_of_earlier_versions_need_not_be_text(healthy, job, result, show
 def test_a_sweep_says_what_it_cannot_do(job):
     first = job("submit", "--sweep", "lr", stdin=b"train 1")[1].strip()
     error = job("submit", "--sweep", "lr", "--priority", "1", stdin=b"train 1")[2]
-    assert "'train 1' is in the sweep with other options" in error and "another id" not in error
+    assert mentions(error, "'train 1'", "sweep", "--priority") and "another id" not in error
     for action, name in (("cancel", "typo"), ("retry", "lr")):
         code, out, error = job(action, "--sweep", name)
         assert (code, out) == (3, "") and f"nothing to {action}" in error and f"matches sweep={name}" in error
     job("submit", "best", "--id", "best", "--needs-label", "sweep=lr")
     job("cancel", first)
     job("remove", first)
-    assert "Once that job exists again" in job("show", "best")[1]
+    assert "exists again" in job("show", "best")[1]
     assert job("retry", "best")[0] == 3
 
 

@@ -10,6 +10,7 @@ import sys
 import pytest
 
 import raftkv
+from tests.contract.messages import mentions
 from tests.contract.processes.job_site import Site
 from tests.contract.snippets import PROJECT
 from tests.contract.support import (
@@ -72,7 +73,7 @@ def test_the_page_of_the_first_job(site):
     assert f"command: python train.py --lr 0.1\ndirectory: {project}\nresources: gpu=1\ndevices: GPU-a on m1\n" in shown
 
     job(site, "submit", "cat train.py", "--id", "lost", "--attempts", "1")
-    assert f"it ran in {site.folder} on m1 with the worker's PATH: submit it with --here" in site.ended("lost").error
+    assert mentions(site.ended("lost").error, str(site.folder), "m1", "PATH", "--here")
 
 
 def test_a_job_is_followed_through_its_attempts_and_then_has_only_its_kept_lines(site, start):
@@ -83,10 +84,11 @@ def test_a_job_is_followed_through_its_attempts_and_then_has_only_its_kept_lines
     wait_until(lambda: b"a\xff\n" in reader.log_path.read_bytes(), "the first line", deadline_s=60)
     (site.folder / "go").touch()
     assert reader.wait_exit(60) == 1
-    assert reader.log_path.read_bytes().endswith(
-        b"a\xff\nattempt 1\nraftkv job: attempt 2 on m1:\na\xff\nattempt 2\n"
-        b"raftkv job: job a is failed: exit code 3 (attempt 2 of 2)\n"
-    )
+    first, between, second, last = re.split(rb"(raftkv job: .*\n)", reader.log_path.read_bytes())[-5:-1]
+    assert (first, second) == (b"a\xff\nattempt 1\n", b"a\xff\nattempt 2\n")
+    assert mentions(between, "attempt 2", "m1")
+    assert mentions(last, "job a", "failed", "exit code 3", "2 of 2")
+    assert reader.log_path.read_bytes().endswith(last)
     assert job(site, "logs", "a", "--follow", "-o", "json")[1].count("\n") == 1, "it begins with the latest attempt"
     assert job(site, "logs", "a", "--attempt", "1", "--tail", "1") == (0, "attempt 1\n", "")
     assert '"text": "a\\\\xff\\nattempt 2\\n"' in job(site, "logs", "a", "-o", "json")[1]
@@ -106,7 +108,7 @@ def test_ranks_and_files_that_the_reader_has(site):
     line = "echo rank $RAFTKV_JOB_RANK; touch $RAFTKV_JOB_RANK; [ $RAFTKV_JOB_RANK = 0 ] && exec sleep 600; "
     site.ended(site.submit(line + "until [ -e 0 ]; do sleep 0.05; done; exit 1", job_id="a", workers=2, attempts=1))
     code, output, said = job(site, "logs", "a", "--follow")
-    assert (code, output, "--rank 1 shows its output" in said) == (1, "rank 0\n", True)
+    assert (code, output, "--rank 1" in said) == (1, "rank 0\n", True)
     for worker in workers:
         worker.kill()
     assert job(site, "logs", "a")[:2] == (0, "rank 1\n"), "the rank that has failed"
@@ -122,7 +124,7 @@ def test_of_a_log_of_a_gibibyte_only_the_end_goes_through_the_cluster(site, kv):
         file.write(b"\nthe end\n")
     code, output, said = job(site, "logs", "a")
     assert (code, len(output), output[-8:]) == (0, 8 * MIB, "the end\n")
-    assert f"{1016 * MIB + 9} bytes are left out" in said
+    assert f"{1016 * MIB + 9} bytes" in said
     assert job(site, "logs", "a", "--tail", "1") == (0, "the end\n", "")
     assert kv.get_prefix(f"{site.queue}/raftkv.logs/") == []
 

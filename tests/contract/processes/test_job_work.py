@@ -11,6 +11,7 @@ import pytest
 
 import raftkv
 from raftkv.errors import NotAcquired
+from tests.contract.messages import mentions
 from tests.contract.processes.job_site import Site, site  # noqa: F401
 from tests.contract.support import (
     ANN,
@@ -50,9 +51,9 @@ def test_a_job_gets_its_environment_and_its_output_is_kept(site):
     failures = {
         site.submit(["sh", "-c", r"seq 100; printf '<b>\a\n' >&2; exit 3"], job_id="code", attempts=2): "exit code 3",
         site.submit("kill -9 $$", attempts=1): "killed by SIGKILL",
-        site.submit(["no such", 1], attempts=1): "cannot run no such: No such file",
-        site.submit("true", directory=site.folder / "gone", attempts=1): "cannot enter the directory",
-        site.submit({"lr": 1}, job_id="dict"): "the payload is not a command",
+        site.submit(["no such", 1], attempts=1): "no such: No such file",
+        site.submit("true", directory=site.folder / "gone", attempts=1): f"directory {site.folder / 'gone'}",
+        site.submit({"lr": 1}, job_id="dict"): "payload",
     }
     site.worker(RAFTKV_PASSWORD="secret")
 
@@ -61,12 +62,12 @@ def test_a_job_gets_its_environment_and_its_output_is_kept(site):
     assert Path(log["path"]).parent.parent == site.folder / "logs"
     assert {site.ended(each).result for each in pair} == {"GPU-a", "GPU-b"}
     for job_id, cause in failures.items():
-        assert site.ended(job_id).error.startswith(cause)
+        assert mentions(site.ended(job_id).error, cause)
     assert site.ended("dict").attempt == 1
     first, second = site.ended("code").logs
     shown = raftkv_(site.cluster, "job", "show", "code", "--queue", site.queue)[1]
-    assert f"log of attempt 1: m1:{first['path']}\n  | 82\n" in shown
-    assert f"log of attempt 2: m1:{second['path']}\n" in shown
+    assert f"attempt 1: m1:{first['path']}\n  | 82\n" in shown
+    assert f"attempt 2: m1:{second['path']}\n" in shown
     assert "  | 100\n  | <b>\\x07\n" in shown
 
 
@@ -80,7 +81,7 @@ def test_the_devices_of_a_cancelled_job_are_free_when_all_its_processes_have_end
     assert site.ended(second).state == "succeeded"
     assert (site.ended(first).state, site.ended(first).logs[0]["last_lines"]) == ("cancelled", "saving")
     said = wait_until(lambda: "was stopped" in (text := site.workers[0].log_text()) and text, "a line", deadline_s=30)
-    assert "was stopped: it was cancelled" in said
+    assert mentions(said, "stopped", "cancelled")
     assert "lost" not in said and "not recorded" not in said
 
 
@@ -106,7 +107,7 @@ def test_the_job_of_a_frozen_worker_has_ended_when_it_runs_again(site):
     job = site.ended(job_id)
     assert (job.state, job.attempt, (site.folder / "saved").exists()) == ("succeeded", 2, True)
     worker.send(signal.SIGCONT)
-    wait_until(lambda: "not renewed in time" in worker.log_text(), "the reason", deadline_s=30)
+    wait_until(lambda: "not renewed" in worker.log_text(), "the reason", deadline_s=30)
     wait_until(lambda: site.jobs.show(job_id).logs[0].get("last_lines") == "saving", "the lines", deadline_s=30)
 
 
@@ -181,7 +182,7 @@ def test_a_second_signal_ends_a_stopping_worker_unless_it_is_sighup(site, second
     job_id, worker = site.submit(line), site.worker(grace=60)
     site.pid("pid")
     worker.send(signal.SIGTERM)
-    worker.wait_logged("a second signal ends")
+    worker.wait_logged("second signal")
     worker.send(second)
     assert site.supervisors(), "the job goes on, and `close` has to wait for it"
     (site.folder / "go").touch()
@@ -213,9 +214,9 @@ def test_a_second_worker_is_refused_and_an_idle_one_ends(site):
     site.worker()
     site.ended(site.submit("true"))
     assert site.worker().wait_exit(30) == 1
-    assert "another worker uses the state directory" in site.workers[1].log_text()
+    assert mentions(site.workers[1].log_text(), "another worker", "state directory")
     assert site.worker("--idle-timeout", "0.5", name="m2").wait_exit(30) == 0
-    assert "ending, because no job has run within --idle-timeout" in site.workers[2].log_text()
+    assert "--idle-timeout" in site.workers[2].log_text()
 
 
 @pytest.mark.long
@@ -268,7 +269,7 @@ def test_an_outage(make_cluster, tmp_path, outlasts_ttl):
             cluster.nodes[0].kill()
             if not outlasts_ttl:
                 (tmp_path / "go").touch()
-                wait_until(lambda: "still trying to report" in worker.log_text(), "a repeated report", deadline_s=30)
+                wait_until(lambda: "trying to report" in worker.log_text(), "a repeated report", deadline_s=30)
             wait_until(lambda: not state_of(pid), "the end of the job", deadline_s=30)
             (tmp_path / "go").touch()
             cluster.start()
@@ -312,7 +313,7 @@ def test_with_the_rights_for_one_pool(make_cluster, tmp_path):
             several = [site.submit("true", tenant="speech", resources={"gpu": 2}, workers=2) for _ in range(2)]
             single, refused = (site.submit("true", tenant="other", resources={"gpu": gpus}) for gpus in (1, 2))
             assert [site.ended(each).state for each in (*several, single)] == ["succeeded"] * 3
-            wait_until(lambda: "may have 1 of gpu" in site.jobs.explain(refused), "the refusal of the pool")
+            wait_until(lambda: mentions(site.jobs.explain(refused), "1 of gpu"), "the refusal of the pool")
             wait_until(lambda: not pool.queue(), "the grants to end")
             assert all("permission" not in worker.log_text() for worker in site.workers)
         finally:

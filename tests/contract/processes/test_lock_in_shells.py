@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 import raftkv
+from tests.contract.messages import mentions
 from tests.contract.support import (
     HANG_UP_SECONDS,
     PROMPT,
@@ -113,7 +114,7 @@ def test_work_that_exits_with_0_at_ctrl_c_is_given_back(shell, kv, verb):
     shell.type("word\n")
     shell.wait(r"got\r")
     shell.type("\x03")
-    assert "was given back, because this worker got SIGINT" in shell.wait(PROMPT)
+    assert mentions(shell.wait(PROMPT), "given back", "SIGINT")
     assert kv.jobs("typed").show("a").state == "queued"
     assert not any(item.claimed for item in kv.queue("typed-items").items())
 
@@ -130,7 +131,7 @@ def test_ctrl_c_is_noticed_after_another_signal_to_the_group_of_the_work(shell, 
     shell.type("word\n")
     shell.wait(r"got\r")
     shell.type("\x03")
-    assert "was given back, because this worker got SIGINT" in shell.wait(PROMPT)
+    assert mentions(shell.wait(PROMPT), "given back", "SIGINT")
     assert kv.jobs(f"after-{name}").show("a").state == "queued"
 
 

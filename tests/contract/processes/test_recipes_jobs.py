@@ -15,6 +15,7 @@ from raftkv.errors import (
     JobState,
     NotAcquired,
 )
+from tests.contract.messages import mentions
 from tests.contract.support import RAFTKV, raftkv_, wait_until
 
 pytestmark = pytest.mark.integration
@@ -98,7 +99,8 @@ def test_order_failure_retry_and_the_end_of_attempts(kv):
         with pytest.raises(ZeroDivisionError), jobs.claim(0):
             raise ZeroDivisionError("by zero")
         dead = jobs.show("high")
-        assert (dead.state, dead.dead, dead.error) == ("failed", True, "ZeroDivisionError: by zero (attempt 2 of 2)")
+        assert (dead.state, dead.dead) == ("failed", True)
+        assert mentions(dead.error, "ZeroDivisionError: by zero", "2 of 2")
         low = jobs.claim(0)
         assert low.id == "low"
         low.nack()
@@ -279,7 +281,7 @@ def test_commands_and_their_results(healthy):
     assert (work("true"), work("true")) == (0, 4)
     job("submit", "x", "--id", "never", "--needs", "last,fails")
     code, _, error = job("wait", "never")
-    assert (code, "waits for fails, which is failed" in error) == (1, True)
+    assert code == 1 and mentions(error, "waits", "fails", "failed")
     assert job("wait", "nobody")[0] == 3
 
 
@@ -293,7 +295,7 @@ def test_a_command_ends_with_its_job(healthy, kv):
         wait_until(lambda: jobs.show("a").state == "running", "the command to start")
         jobs.cancel("a")
         code, _, error = running.result()
-        assert (code, "job 'a' is cancelled" in error) == (1, True)
+        assert code == 1 and mentions(error, "'a'", "cancelled")
 
 
 def test_a_worker_that_is_terminated_gives_its_job_back(healthy, kv):

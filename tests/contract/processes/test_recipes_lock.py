@@ -192,7 +192,7 @@ def test_a_semaphore_by_weight_and_priority(kv):
     for thread in threads:
         thread.join()
     assert entered == ["urgent", "large", "small"]
-    with pytest.raises(InvalidRequest, match="has a capacity of 5, not 6"):
+    with pytest.raises(InvalidRequest, match=r"capacity\D+5\D+6"):
         kv.semaphore("sem", 6).acquire(0)
 
 

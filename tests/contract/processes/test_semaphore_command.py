@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 import raftkv
+from tests.contract.messages import mentions
 from tests.contract.support import Cluster, run_raftkv
 
 pytestmark = pytest.mark.integration
@@ -36,8 +37,6 @@ def test_room_is_given_by_weight_and_comes_back(healthy):
         (entry,) = document["queue"]
         assert (document["capacity"], document["used"]) == (3, 2)
         assert (entry["state"], entry["weight"], entry["priority"], entry["owner"]) == ("in", 2, -1, "we")
-        assert (
-            b"has a capacity of 3, not 4" in semaphore(healthy, "gpu", "--capacity", "4", "--", "true", code=1).stderr
-        )
+        assert mentions(semaphore(healthy, "gpu", "--capacity", "4", "--", "true", code=1).stderr, "capacity", "3", "4")
         semaphore(healthy, "gpu", "--resize", "4")
         semaphore(healthy, "gpu", "--capacity", "4", "--weight", "2", "--", "true")

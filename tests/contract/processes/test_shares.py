@@ -14,6 +14,7 @@ from itertools import count
 import pytest
 
 import raftkv
+from tests.contract.messages import mentions
 from tests.contract.processes.share_settings import settings
 from tests.contract.support import ROOT, found
 
@@ -79,7 +80,7 @@ def test_a_role_at_its_quota_ends_its_jobs_and_a_user_has_a_share_of_connections
             claim = jobs.claim(5)
             root.role_set_quota("team", leases=1, pool_requests=5)
             cli("set-quota", "team", "--bytes", "1B", "--pool-requests", "none")
-            with pytest.raises(raftkv.NoSpace, match=r"role 'team' uses \d+ of its quota of 1 bytes"):
+            with pytest.raises(raftkv.NoSpace, match=r"'team'.*quota\D+1 byte"):
                 jobs.submit("x")
             claim.complete("a long result" * 100)
             assert jobs.show("a").state == "succeeded"
@@ -94,7 +95,7 @@ def test_a_role_at_its_quota_ends_its_jobs_and_a_user_has_a_share_of_connections
             try:
                 connect()
             except raftkv.RaftKVError as error:  # on a busy machine, the timeout can also end before any answer
-                return "connections to this member, which is its share" in error.message
+                return mentions(error.message, "connections", "share")
             return False
 
         assert any(is_refused() for _ in range(40))

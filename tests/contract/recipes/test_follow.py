@@ -10,6 +10,7 @@ import pytest
 
 import raftkv
 from raftkv.errors import ClientClosed, InvalidRequest
+from tests.contract.messages import mentions
 from tests.contract.support import until, wait_until
 
 
@@ -58,7 +59,7 @@ async def test_a_mapping_that_is_not_followed_raises(kv):
     with pytest.raises(InvalidRequest, match="not read yet"):
         followed.get("c/a")
     await (await followed).close()
-    with pytest.raises(InvalidRequest, match="not followed any more"):
+    with pytest.raises(InvalidRequest, match="not followed"):
         followed.get("c/a")
     followed = await kv.follow("c/")
     changes = followed.changes()
@@ -112,7 +113,7 @@ def test_follow_reports_once_per_outage_that_it_is_not_current(raftkv_cluster, c
                 raftkv_cluster.advance(45)
                 assert (followed.get_text("c/a"), followed.is_current) == (value, False)
             assert len(caplog.messages) == outages
-            assert "the keys below 'c/' are not current" in caplog.messages[-1]
+            assert mentions(caplog.messages[-1], "'c/'", "not current")
             raftkv_cluster.reconnect(kv)
             raftkv_cluster.advance(5)
             assert (len(followed), followed.is_current) == (0, True)

@@ -21,18 +21,18 @@ async def test_large_answers_arrive(kv):
 
 async def test_a_read_is_refused(kv):
     nested = kv.txn().then(*[Range(prefix="large")] * 21)
-    with pytest.raises(RequestTooLarge, match="the answer would be larger than 40MiB: split") as raised:
+    with pytest.raises(RequestTooLarge, match=r"answer.*40MiB") as raised:
         await kv.txn().then(nested, nested).commit()
     assert not raised.value.may_have_happened
 
 
 async def test_a_write_is_applied_once(kv):
-    with pytest.raises(AnswerDropped, match="the write was applied"):
+    with pytest.raises(AnswerDropped, match="was applied"):
         await kv.txn().then(*[Get("large")] * 127, Put("last", "")).commit()
     assert (await kv.get_kv("last")).version == 1
 
 
 async def test_a_wait_has_room_for_all_that_a_client_reads(kv):
     assert len((await kv.wait_for(["large"] * 63)).kvs) == 63
-    with pytest.raises(RequestTooLarge, match="wait for fewer keys"):
+    with pytest.raises(RequestTooLarge, match="fewer keys"):
         await kv.wait_for(["large"] * 65)

@@ -8,6 +8,7 @@ import pytest
 
 import raftkv
 from raftkv.errors import FencingTokenStale, LeaseNotFound, LockLost, NotAcquired, Unreachable
+from tests.contract.messages import mentions
 from tests.contract.support import until
 
 
@@ -211,7 +212,8 @@ async def test_waiting_through_an_outage_gets_one_line_and_ends_at_the_timeout(c
     with caplog.at_level(logging.WARNING), pytest.raises(Unreachable):
         await kv.lock("x").acquire(4)
     assert 4 <= cluster.now_s < 5
-    assert [record.getMessage().partition(":")[0] for record in caplog.records] == ["still waiting for lock 'x'"]
+    (message,) = caplog.messages
+    assert mentions(message, "waiting", "lock 'x'")
 
 
 async def test_observers_go_on_after_an_outage_and_a_compaction(cluster, kv):

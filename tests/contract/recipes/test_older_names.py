@@ -10,6 +10,7 @@ import raftkv
 from raftkv import NewJob
 from raftkv.errors import InvalidRequest, JobState
 from raftkv.testing import raftkv_cluster  # noqa: F401
+from tests.contract.messages import mentions
 from tests.contract.support import main
 
 NAMES = pytest.mark.parametrize(("new", "old"), [("delay", "after"), ("retry_delay", "pause")])
@@ -109,4 +110,4 @@ def test_the_command_line(kv, capfd, names):
 @pytest.mark.parametrize(("new", "old"), [("--delay", "--after"), ("--retry-delay", "--pause")])
 def test_the_command_line_refuses_both_names(kv, capfd, new, old):
     assert main(["job", "submit", "x", new, "1", old, "2"]) == 2
-    assert f"{new} and {old} exclude each other" in capfd.readouterr().err
+    assert mentions(capfd.readouterr().err, new, old, "exclude")

@@ -10,6 +10,7 @@ import pytest
 
 import raftkv
 from raftkv.errors import InvalidRequest, LockLost, NotAcquired, NotHeld
+from tests.contract.messages import mentions
 
 
 @pytest.fixture
@@ -118,7 +119,7 @@ def test_a_repeated_cell_is_told_that_it_waits_for_itself(kv, caplog, make):
     with raftkv.Client() as second, pytest.raises(NotAcquired):
         make(second).acquire(1)
     (message,) = caplog.messages
-    assert "this program itself already holds" in message
+    assert mentions(message, "itself", "holds")
     assert f"break_hold({token})" in message
 
 

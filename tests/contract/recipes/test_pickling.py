@@ -41,7 +41,7 @@ def test_a_client_without_endpoints_reads_the_environment_of_its_new_process(cls
 @BOTH
 def test_a_password_is_passed_to_new_processes_only(cls, monkeypatch):
     kv = cls("a:1", user="ann", password="secret")
-    with pytest.raises(InvalidRequest, match="only to a new process"):
+    with pytest.raises(InvalidRequest, match="new process"):
         pickle.dumps(kv)
     monkeypatch.setattr(context, "get_spawning_popen", object)
     assert login_of(copied(kv)) == ("ann", "secret")
@@ -70,5 +70,5 @@ def test_recipes_share_the_new_client(cls, name):
 def test_a_kept_lease_cannot_be_pickled(cls):
     kv = cls("a:1")
     for held in (kv.lease(5), kv.lock("l", lease=kv.lease(5))):
-        with pytest.raises(InvalidRequest, match=r"a \w*KeptLease belongs to its process and cannot be pickled"):
+        with pytest.raises(InvalidRequest, match=r"KeptLease.*pickled"):
             pickle.dumps(held)

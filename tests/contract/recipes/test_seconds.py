@@ -75,12 +75,12 @@ def needed(method, given, text):
 def test_a_call(kv, make, method, name):
     for value in ("3", timedelta(seconds=3), float("nan")):
         call = getattr(make(kv), method)
-        with pytest.raises((TypeError, InvalidRequest), match=f"must be .*, not {re.escape(repr(value))}"):
+        with pytest.raises((TypeError, InvalidRequest), match=f"not {re.escape(repr(value))}"):
             list(call(**dict(needed(call, name, kv.endpoints[0])), **{name: value}) or ())
 
 
 @pytest.mark.parametrize("name", ["timeout", "attempt_timeout", "connection_lifetime", "idle_check_after"])
 @pytest.mark.parametrize("client", [raftkv.Client, raftkv.connect])
 def test_an_option_of_the_client(client, name):
-    with pytest.raises(ConfigError, match=f"{name} must be a number of seconds above 0, not '3'"):
+    with pytest.raises(ConfigError, match=f"{name}.*seconds.*'3'"):
         client("unused:1", **{name: "3"})

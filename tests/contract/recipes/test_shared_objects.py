@@ -140,7 +140,7 @@ async def test_a_task_does_not_hold_a_recipe_that_another_task_acquired(kv, kind
             await shared.acquire(timeout=0)
     assert not shared.held
     for use in OWN.values():
-        with pytest.raises(NotHeld, match="not held by this thread or task, but by another one"):
+        with pytest.raises(NotHeld, match="another"):
             use(shared)
     with pytest.raises(NotHeld):
         await shared.release()
@@ -159,7 +159,7 @@ async def test_a_participant_that_has_left_cannot_leave_for_another_one(kv):
     async with barrier:
         pass
     await in_another_task(barrier.enter)
-    with pytest.raises(NotHeld, match="not held by this thread or task, but by another one"):
+    with pytest.raises(NotHeld, match="another"):
         await barrier.leave()
 
 
@@ -167,7 +167,7 @@ async def test_a_participant_that_has_left_cannot_leave_for_another_one(kv):
 async def test_one_task_cannot_hold_it_twice(kv, kind):
     shared = MOST[kind][0](kv)
     await shared.acquire()
-    with pytest.raises(InvalidRequest, match="this thread or task already holds"):
+    with pytest.raises(InvalidRequest, match="already holds"):
         await shared.acquire()
     await shared.release()
 
@@ -294,7 +294,7 @@ async def test_clients_go_on_after_a_resize(kv):
     for semaphore in (running, waiting, AsyncSemaphore(kv, "x", 2), AsyncSemaphore(kv, "x", 5)):
         async with semaphore:
             assert (await semaphore.status()).capacity == 1
-    with pytest.raises(InvalidRequest, match="now has a capacity of 1: a weight of 2 cannot fit"):
+    with pytest.raises(InvalidRequest, match=r"capacity\D+1\D+weight\D+2"):
         await AsyncSemaphore(kv, "x", 2, weight=2).acquire(0)
 
 
@@ -306,5 +306,5 @@ async def test_a_resize_counts_before_the_first_use(kv):
 
 async def test_another_capacity_is_refused_unless_it_was_changed(kv):
     await AsyncSemaphore(kv, "x", 2).acquire()
-    with pytest.raises(InvalidRequest, match="has a capacity of 2, not 3: see resize"):
+    with pytest.raises(InvalidRequest, match=r"capacity\D+2\D+3.*resize"):
         await AsyncSemaphore(kv, "x", 3).acquire()

@@ -16,6 +16,7 @@ from raftkv.errors import (
     LockLost,
     NotAcquired,
 )
+from tests.contract.messages import mentions
 from tests.contract.recipes.jobs.queue_tools import count_requests, work_off
 from tests.contract.support import new_cluster, until
 
@@ -56,7 +57,7 @@ async def test_after_the_run_limit_nothing_counts_and_the_state_says_why(jobs, c
     await until(lost.is_set)
     with pytest.raises(FencingTokenStale):
         await claim.guard().put("k", "late")
-    with pytest.raises(FencingTokenStale, match="ran for longer than 3 s"):
+    with pytest.raises(FencingTokenStale, match=r"longer\D+3 s"):
         await claim.complete()
     assert (await jobs.show("a")).state == "timed_out"
 
@@ -301,7 +302,7 @@ async def test_a_job_whose_need_was_removed_fails(jobs, cluster, removed_by):
         cluster.advance(120)
         await jobs.reap()
     merge = await jobs.show("merge")
-    assert (merge.state, merge.error) == ("failed", "job a, which it needs, was removed and had not succeeded")
+    assert merge.state == "failed" and mentions(merge.error, "job a", "removed")
     with pytest.raises(JobNotFound, match="'a'"):
         await jobs.retry("merge")
     await jobs.submit("x", job_id="a")

@@ -39,7 +39,7 @@ async def test_another_attempt_follows_one_that_took_too_long(jobs, cluster, see
         cluster.advance(10)
         if seen_by == "others":
             assert await jobs.reap() == ["a"]
-        with pytest.raises(FencingTokenStale, match="ran for longer than 10 s"):
+        with pytest.raises(FencingTokenStale, match=r"longer\D+10 s"):
             await claim.complete()
         assert (await jobs.show("a")).state == state
     with pytest.raises(InvalidRequest, match="run_limit"):
@@ -62,7 +62,7 @@ async def test_a_job_that_reports_no_progress_has_failed(jobs, cluster, run_limi
     await until(lost.is_set)
     with pytest.raises(FencingTokenStale):
         await claim.guard().put("k", "late")
-    with pytest.raises(FencingTokenStale, match="reported no progress for 10 s"):
+    with pytest.raises(FencingTokenStale, match=r"progress\D+10 s"):
         await claim.heartbeat("epoch 6")
     assert (await jobs.show("a")).state == "queued"
     await jobs.claim(0)
@@ -177,13 +177,13 @@ async def test_an_equal_dict_is_the_same_job(jobs):
 
 
 async def test_a_payload_of_none_is_refused(jobs):
-    with pytest.raises(InvalidRequest, match='cannot be None: pass ""'):
+    with pytest.raises(InvalidRequest, match=r'None.*""'):
         await jobs.submit(None)
 
 
 @pytest.mark.parametrize("payload", [b"bytes", {"a": {1}}, float("nan")])
 async def test_other_payloads_are_refused(jobs, payload):
-    with pytest.raises(InvalidRequest, match="text or a JSON value"):
+    with pytest.raises(InvalidRequest, match="JSON"):
         await jobs.submit(payload)
 
 

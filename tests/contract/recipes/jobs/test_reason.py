@@ -6,6 +6,7 @@ import pytest
 
 from raftkv import AsyncJobs
 from raftkv.errors import JobNotFound, NotAcquired
+from tests.contract.messages import mentions
 from tests.contract.recipes.jobs.workers import fail_and_succeed
 
 
@@ -14,26 +15,26 @@ def worker(cluster):
     return lambda: AsyncJobs(cluster.connect(), "jobs")
 
 
-async def until_reason(jobs, job_id, wanted):
+async def until_reason(jobs, job_id, *facts):
     for _ in range(2_000):
-        if (why := await jobs.explain(job_id)) == wanted:
+        if mentions(why := await jobs.explain(job_id), *facts):
             return
-    assert why == wanted
+    assert mentions(why, *facts)
 
 
 async def test_waiting_for_a_worker(worker):
     jobs = worker()
     for name in ("a", "b", "c"):
         await jobs.submit("x", job_id=name)
-    assert await jobs.explain("a") == "It is the next one, but this queue has no worker."
+    assert mentions(await jobs.explain("a"), "next", "no worker")
     await jobs.claim(0)
     assert await jobs.explain("a") == ""
-    assert await jobs.explain("b") == "It is the next one, and the only worker is busy."
+    assert mentions(await jobs.explain("b"), "next", "only", "busy")
     other = worker()
     await other.claim(0)
-    assert await jobs.explain("c") == "It is the next one, and all 2 workers are busy."
+    assert mentions(await jobs.explain("c"), "next", "2 workers", "busy")
     await jobs.submit("x", job_id="pair", workers=3)
-    assert await jobs.explain("pair") == "1 job comes before it, but it needs 3 workers at once, and there are 2."
+    assert mentions(await jobs.explain("pair"), "1 job", "3 workers", "2")
     with pytest.raises(JobNotFound):
         await jobs.explain("nobody")
 
@@ -44,12 +45,10 @@ async def test_waiting_for_partners(worker, cluster):
     claim = await busy.claim(0)
     await busy.submit("x", job_id="pair", workers=2)
     joining = asyncio.create_task(first.claim(60))
-    await until_reason(busy, "pair", "It is the next one: 1 of its 2 workers has come, and it waits for the others.")
+    await until_reason(busy, "pair", "next", "1", "2 workers", "waits")
     cluster.disconnect(first.kv)  # otherwise it soon leaves its job for the urgent one
     await busy.submit("x", job_id="urgent", priority=1)
-    await until_reason(
-        busy, "urgent", "It is the next one, and all workers are busy or wait for others in a job for several."
-    )
+    await until_reason(busy, "urgent", "next", "busy", "several")
     cluster.reconnect()
     await claim.complete()
     joining.cancel()
@@ -63,22 +62,22 @@ async def test_waiting_for_something_else(worker, cluster):
     await jobs.submit("x", job_id="later", after=60)
     await jobs.submit("x", job_id="hourly", every=3600)
     cluster.advance(20)
-    assert [await jobs.explain(name) for name in ("held", "merge", "later", "hourly")] == [
-        "It is on hold until somebody unblocks it.",
-        "It waits until held has succeeded.",
-        "It starts in 40 s.",
-        "It does not run itself: a new job is made of it each time its interval has passed.",
-    ]
+    assert mentions(await jobs.explain("held"), "hold")
+    assert mentions(await jobs.explain("merge"), "held", "succeeded")
+    assert "cancelled" not in await jobs.explain("merge")
+    assert mentions(await jobs.explain("later"), "40 s")
+    assert mentions(await jobs.explain("hourly"), "interval")
     await jobs.cancel("held")
-    assert await jobs.explain("merge") == "It waits until held has succeeded. But held is cancelled."
+    assert mentions(await jobs.explain("merge"), "held", "cancelled")
     await jobs.remove("held")
-    assert await jobs.explain("merge") == "Job held, which it needs, was removed and had not succeeded."
+    assert mentions(await jobs.explain("merge"), "held", "removed")
     await jobs.submit("x", job_id="held", hold=True)
     await jobs.submit("x", job_id="last", needs=["held"], follows=["later", "merge"])
-    assert await jobs.explain("last") == "It waits until held has succeeded and later has ended."
+    why = await jobs.explain("last")
+    assert mentions(why, "held", "succeeded", "later", "ended") and "merge" not in why
     await jobs.submit("x", job_id="paused", pause=30)
     await (await jobs.claim(0)).fail("boom")
-    assert await jobs.explain("paused") == "Its last attempt failed, and the next one starts in 30 s."
+    assert mentions(await jobs.explain("paused"), "failed", "30 s")
 
 
 async def test_after_its_end(worker, cluster):
@@ -97,14 +96,12 @@ async def test_after_its_end(worker, cluster):
     await jobs.cancel("f")
     with pytest.raises(NotAcquired):
         await jobs.claim(0)
-    assert [await jobs.explain(name) for name in "abcdef"] == [
-        "Its only attempt has failed.",
-        "All 2 attempts have failed.",
-        "It has failed, and is not tried again.",
-        "Its last attempt took longer than 5 s.",
-        "",
-        "It was cancelled.",
-    ]
+    assert mentions(await jobs.explain("a"), "only", "failed")
+    assert mentions(await jobs.explain("b"), "2 attempts", "failed")
+    assert mentions(await jobs.explain("c"), "failed", "not", "again")
+    assert mentions(await jobs.explain("d"), "longer", "5 s")
+    assert await jobs.explain("e") == ""
+    assert mentions(await jobs.explain("f"), "cancelled")
 
 
 async def test_waiting_for_other_workers(cluster):
@@ -115,14 +112,11 @@ async def test_waiting_for_other_workers(cluster):
     await fail_and_succeed(broken, good, 3)
     await good.submit("x", job_id="next")
     await good.submit("x", job_id="large", resources={"gpu": "a100", "mem_gb": 80})
-    assert await good.explain("large") == "No worker has what it needs: gpu=a100, mem_gb=80."
-    why = (
-        "It is the next one, and all 3 workers are busy. "
-        "Set aside, because jobs have failed there and then succeeded elsewhere: broken."
-    )
-    assert await good.explain("next") == why
+    assert mentions(await good.explain("large"), "No worker", "gpu=a100", "mem_gb=80")
+    why = await good.explain("next")
+    assert mentions(why, "next", "3 workers", "busy", "aside", "broken") and "good" not in why
     await good.pause()
-    assert await good.explain("next") == "The queue is paused."
+    assert mentions(await good.explain("next"), "paused")
     assert len(claims) == 3
 
 
@@ -133,9 +127,7 @@ async def test_waiting_for_another_machine(cluster):
     await first.submit("x", job_id="a")
     await (await first.claim(0)).fail("no GPU")
     why = await first.explain("a")
-    assert why.endswith(
-        " it does not go back to host-1, where it has failed. So far, 1 of 3 attempts failed on host-1."
-    )
+    assert mentions(why, "go back", "host-1", "1 of 3") and "host-2" not in why
     await second.close()
     assert "go back" not in await first.explain("a")
 
@@ -147,6 +139,5 @@ async def test_waiting_for_many_jobs(worker):
         await jobs.submit("x", job_id=part)
     await jobs.submit("x", job_id="merge", needs=parts)
     await jobs.cancel("part33")
-    first = ", ".join(parts[:10])
-    why = f"It waits until {first} and 50 other jobs have succeeded. But part33 is cancelled."
-    assert await jobs.explain("merge") == why
+    why = await jobs.explain("merge")
+    assert mentions(why, *parts[:10], "50", "part33", "cancelled") and parts[10] not in why

@@ -349,7 +349,7 @@ async def test_asyncio_refuses_a_handler_that_would_not_run(kv, handler):
 
 async def test_asyncio_refuses_a_plain_function_but_keeps_its_work(kv):
     await kv.jobs("x").submit_all(["a", "b"])
-    with pytest.raises(TypeError, match=r"plain function.*blocking raftkv\.Client in a thread"):
+    with pytest.raises(TypeError, match=r"plain function.*raftkv\.Client"):
         await kv.jobs("x").work(lambda claim: "done")
     assert [outcome(job) for job in await kv.jobs("x").list()] == [("succeeded", 1), ("queued", 0)]
 

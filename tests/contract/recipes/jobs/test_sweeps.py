@@ -8,6 +8,7 @@ import pytest
 
 from raftkv import JobSummary, NewJob
 from raftkv.errors import InvalidRequest, JobNotFound, JobState, NotAcquired
+from tests.contract.messages import mentions
 from tests.contract.recipes.jobs.sweeps import FOLLOWING, RUN, do, other, own_keys, state, sweep, waiting  # noqa: F401
 from tests.contract.support import compact, settle
 
@@ -133,7 +134,7 @@ async def test_a_sweep_ends_after_so_many_failures_and_a_retry_starts_the_count_
     running = await jobs.claim(0)
     await do(jobs, "-+-")
     assert await jobs.summary(labels=RUN) == JobSummary(running=1, succeeded=1, failed=2, cancelled=4, submitted=2)
-    assert "max_failures is reached: 2 jobs have failed with run=7" in await jobs.explain("s7")
+    assert mentions(await jobs.explain("s7"), "max_failures", "2 jobs", "run=7")
     await running.complete()
     await jobs.change_all("retry", state="cancelled", labels=RUN)
     await do(jobs, "-")

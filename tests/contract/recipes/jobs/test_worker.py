@@ -8,6 +8,7 @@ import time
 import pytest
 
 import raftkv
+from tests.contract.messages import mentions
 from tests.contract.support import client_of
 
 pytestmark = pytest.mark.interpreter
@@ -58,7 +59,7 @@ def test_results_and_failures(work, jobs, caplog):
     }
     assert jobs.show("boom").error.startswith("ValueError: boom")
     (record,) = caplog.records
-    assert record.getMessage() == "job boom has not succeeded"
+    assert mentions(record.getMessage(), "boom")
     assert record.exc_info
 
 

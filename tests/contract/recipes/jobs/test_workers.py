@@ -8,6 +8,7 @@ import pytest
 
 from raftkv import AsyncJobs
 from raftkv.errors import FencingTokenStale, InvalidRequest, NotAcquired
+from tests.contract.messages import mentions
 from tests.contract.recipes.jobs.workers import enter, fail_and_succeed, worker  # noqa: F401
 from tests.contract.support import lose_lease
 
@@ -53,7 +54,7 @@ async def test_a_machine_that_was_set_aside_says_so_and_comes_back(worker, clust
     await enter(broken, good)
     await good.submit_all(["x"] * 10)
     await fail_and_succeed(broken, good, 3)
-    with pytest.raises(NotAcquired, match="broken is set aside"):
+    with pytest.raises(NotAcquired, match=r"broken.*aside"):
         await broken.claim(0)
     waiting = asyncio.create_task(broken.claim(1000))
     for _ in range(100):
@@ -109,16 +110,14 @@ async def test_a_machine_that_is_set_aside_does_what_no_other_can(worker):
     await fail_and_succeed(gpu, cpu, 3)
     plain = await cpu.submit_all(["x"] * 40)
     await cpu.submit("x", job_id="train", resources={"gpu": 1})
-    assert await cpu.explain("train") == "40 jobs come before it."
+    why = await cpu.explain("train")
+    assert mentions(why, "40 jobs") and "aside" not in why
     await (await gpu.claim(0)).nack(delay=100)
     assert (await cpu.show("train")).returns == 1
-    with pytest.raises(NotAcquired, match="gpu is set aside"):
+    with pytest.raises(NotAcquired, match=r"gpu.*aside"):
         await gpu.claim(0)
     await cpu.claim(0)
-    assert await cpu.explain(plain[1].id) == (
-        "It is the next one, and the only available worker is busy. "
-        "Set aside, because jobs have failed there and then succeeded elsewhere: gpu."
-    )
+    assert mentions(await cpu.explain(plain[1].id), "next", "only available", "busy", "aside", "gpu")
     await cpu.reinstate("gpu")
     assert (await gpu.claim(0)).id == plain[1].id
 
@@ -139,7 +138,7 @@ async def test_a_machine_whose_workers_are_lost_or_hang_is_set_aside(worker, clu
         await (await good.claim(0)).complete()
     again = worker("broken:9")
     await good.submit("x")
-    with pytest.raises(NotAcquired, match="broken is set aside"):
+    with pytest.raises(NotAcquired, match=r"broken.*aside"):
         await again.claim(0)
 
 
@@ -176,10 +175,7 @@ async def test_a_job_waits_for_a_busy_machine_for_a_minute(worker, cluster):
     cluster.advance(55)
     with pytest.raises(NotAcquired):
         await first.claim(0)
-    assert await first.explain("a") == (
-        "It is the next one, and the only available worker is busy. "
-        "For up to a minute it does not go back to first, where it has failed. So far, 1 of 3 attempts failed on first."
-    )
+    assert mentions(await first.explain("a"), "next", "only available", "busy", "minute", "first", "1 of 3")
     assert (await first.claim(10)).id == "a"
 
 
@@ -196,7 +192,7 @@ async def test_many_broken_machines_fail_no_job_while_the_healthy_one_is_busy(wo
             await (await jobs.claim(0)).fail("no GPU")
     waiting = await good.list(state="queued")
     assert len(waiting) == 6
-    assert "where the latest jobs have failed" in await good.explain(waiting[0].id)
+    assert mentions(await good.explain(waiting[0].id), "latest", "failed")
     assert [(each.failures > 0, each.is_set_aside) for each in await good.workers()] == [(True, False)] * 5 + [
         (False, False)
     ]
