@@ -63,5 +63,7 @@ def test_each_of_several_getters_gets_an_item():
 def test_no_simple_queue_of_the_product_is_read_with_a_timeout(project):
     for path in (path for folder in ("raftkv", "cli") for path in (project / folder).rglob("*.py")):
         text = path.read_text()
+        if "SimpleQueue(" not in text:
+            continue  # the pattern below takes seconds for all files
         for name in re.findall(r"(\w+)(?:: [^=\n]+)? = (?:queue\.)?SimpleQueue\(", text):
             assert not re.search(rf"\b{name}\.get\([^)]", text), f"{path}: {name}"
