@@ -76,6 +76,7 @@ def test_without_any_spread_nobody_is_ever_elected() -> None:
     assert ticks_to_a_leader(after_a_crash(0, spread=0)) is None
 
 
+@pytest.mark.slow
 def test_elections_with_split_votes_end_soon() -> None:
     """9.3: each further term is another draw, so long series are unlikely."""
     terms: list[int] = []

@@ -105,6 +105,7 @@ def test_quorums_of_neighbouring_configurations_overlap(
             assert one & other
 
 
+@pytest.mark.slow
 @given(VOTERS.filter(bool), ACKED, MEMBERS, st.integers(0, 12))
 def test_learners_never_count(voters: frozenset[int], acked: dict[int, int], learner: int, value: int) -> None:
     """4.2.1."""
@@ -147,6 +148,7 @@ def test_more_acknowledgements_never_take_agreement_back(
     assert joint_value(configuration, grown) >= joint_value(configuration, acked)
 
 
+@pytest.mark.slow
 @given(VOTERS.filter(bool), VOTERS, VOTES, MEMBERS, st.booleans())
 def test_a_decided_vote_stays_decided(
     voters: frozenset[int], outgoing: frozenset[int], votes: dict[int, bool], member: int, ballot: bool

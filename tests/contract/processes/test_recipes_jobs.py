@@ -41,7 +41,6 @@ def test_lists_of_a_queue_that_an_older_client_has_written(kv):
         assert [job.order for job in jobs.list(state="failed")] == expected
 
 
-@pytest.mark.quick
 def test_a_job_from_submit_to_success(kv):
     heard: list[tuple[str, str]] = []
     with kv.jobs("way", worker="w1") as jobs:
@@ -124,7 +123,6 @@ def test_a_cancelled_job_is_in_nobodys_hands(kv):
             jobs.claim(0)
 
 
-@pytest.mark.quick
 def test_a_lost_workers_job_runs_elsewhere_and_its_late_report_is_refused(healthy, kv):
     with kv.jobs("dead", worker="first") as jobs, kv.jobs("dead", worker="second") as others:
         jobs.submit("x", job_id="a", attempts=2)

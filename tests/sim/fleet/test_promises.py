@@ -26,7 +26,7 @@ from tests.sim.fleet.world import PEOPLE, Host, Spec
 
 @pytest.mark.quick
 def test_two_hours_keep_the_promises():
-    assert simulate(Week(3, days=2 / 24), 3).seen["jobs succeeded"] >= 5
+    assert simulate(Week(0, days=2 / 24), 0).seen["jobs succeeded"] >= 5
 
 
 @pytest.mark.parametrize("seed", [0, 1, 2])

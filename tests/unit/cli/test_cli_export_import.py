@@ -89,6 +89,7 @@ def test_pages_continue_after_the_longest_key(cli, cluster):
     assert len(cli("export").stdout.splitlines()) == 20
 
 
+@pytest.mark.slow
 def test_values_that_exceed_one_answer(cli, cluster):
     large = lines(6, "x" * MIB)
     assert cli("import", stdin=large).code == 0

@@ -103,7 +103,7 @@ FIRST_USES = {
 }
 
 
-@pytest.mark.parametrize("use", FIRST_USES.values(), ids=FIRST_USES)
+@pytest.mark.parametrize("use", first_quick(FIRST_USES.values(), 2), ids=FIRST_USES)
 def test_whatever_a_child_uses_first_it_takes_nothing_from_its_parent(cluster, use):
     with raftkv.Client(cluster.endpoints, timeout=20.0) as kv, kv.lock("x", ttl=60) as lock, kv.watch("k") as watch:
         connections = {connection for member in cluster.members for connection in member.connections}

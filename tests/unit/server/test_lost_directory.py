@@ -65,11 +65,14 @@ async def test_the_next_write_is_not_acknowledged(server, member, pattern, slip)
 
 @pytest.mark.parametrize(
     ("pattern", "slip"),
-    [
-        *((pattern, delete) for pattern in ("", "wal/*.wal", "store", "store/store.lmdb", "member.json")),
-        ("store/store.lmdb", exchange_for_copy),
-        ("member.json", lambda path: path.write_text("{}")),
-    ],
+    first_quick(
+        [
+            *((pattern, delete) for pattern in ("", "wal/*.wal", "store", "store/store.lmdb", "member.json")),
+            ("store/store.lmdb", exchange_for_copy),
+            ("member.json", lambda path: path.write_text("{}")),
+        ],
+        2,
+    ),
 )
 async def test_an_idle_member_notices_it_and_saves_all_that_it_has_answered(server, member, pattern, slip, caplog):
     revision = server.view.revision

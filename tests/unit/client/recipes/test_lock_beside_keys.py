@@ -8,6 +8,7 @@ from raftkv.testing import Cluster
 from raftkv.wire import builders
 from raftkv.wire.commands import ENTRIES_ONLY, FAILED, READ_TXN, TXN, failure
 from raftkv.wire.validate import validate
+from tests.support.cases import first_quick
 
 
 async def add_other_keys(kv, first, lease=0):
@@ -51,7 +52,7 @@ async def test_the_other_keys_are_not_read(kv, keys_read):
 
 
 @pytest.mark.parametrize("name", ["{:x}", "{:x}-0a1b2c3d", "{:x}-0a1b2c3d-w"], ids=["etcd", "0.1", "0.3"])
-@pytest.mark.parametrize("lease", [0xFEDC, -0xFEDC])
+@pytest.mark.parametrize("lease", first_quick([0xFEDC, -0xFEDC]))
 async def test_a_holder_among_other_keys_excludes(kv, keys_read, name, lease):
     await kv.lease_grant(600, lease_id=lease)
     key, lock = "model/" + name.format(lease), kv.lock("model")

@@ -43,6 +43,7 @@ from raftkv.wire.users import (
     USER_DELETE,
     USER_GRANT_ROLE,
 )
+from tests.support.cases import first_quick
 from tests.unit.hashes import HASH
 from tests.unit.server.store.stores import Driver
 
@@ -123,16 +124,19 @@ async def test_a_login(server: Logins) -> None:
 
 @pytest.mark.parametrize(
     ("name", "password", "error"),
-    [
-        ("ann", "wrong", AuthFailed),
-        ("ann", "", AuthFailed),
-        ("bob", "secret", AuthFailed),
-        ("", "", AuthFailed),
-        ("cert", "", AuthFailed),
-        ("cert", "secret", AuthFailed),
-        ("ann", "x" * 5000, AuthFailed),
-        ("\ud800", "\ud800", AuthFailed),
-    ],
+    first_quick(
+        [
+            ("ann", "wrong", AuthFailed),
+            ("ann", "", AuthFailed),
+            ("bob", "secret", AuthFailed),
+            ("", "", AuthFailed),
+            ("cert", "", AuthFailed),
+            ("cert", "secret", AuthFailed),
+            ("ann", "x" * 5000, AuthFailed),
+            ("\ud800", "\ud800", AuthFailed),
+        ],
+        2,
+    ),
 )
 async def test_refused_logins_are_counted(server: Logins, name: str, password: str, error: type[RaftKVError]) -> None:
     with pytest.raises(error):

@@ -81,14 +81,17 @@ def test_a_ca_is_shared_if_both_ports_accept_its_certificates(tmp_path, clients,
 
 @pytest.mark.parametrize(
     ("left_out", "more", "codes"),
-    [
-        ((), {"peer_cert_allowed_cn": "n1", "peer_client_cert_auth": "true"}, []),
-        (("trusted_ca_file",), {}, []),
-        (("cert_file", "key_file", "trusted_ca_file"), {}, []),
-        (("peer_trusted_ca_file",), {}, ["peer_port_open"]),
-        (("peer_cert_file", "peer_key_file", "peer_trusted_ca_file"), {}, ["peer_port_open"]),
-        (("peer_trusted_ca_file",), {"allow_insecure_peers": "true"}, ["peer_port_open"]),
-    ],
+    first_quick(
+        [
+            ((), {"peer_cert_allowed_cn": "n1", "peer_client_cert_auth": "true"}, []),
+            (("trusted_ca_file",), {}, []),
+            (("cert_file", "key_file", "trusted_ca_file"), {}, []),
+            (("peer_trusted_ca_file",), {}, ["peer_port_open"]),
+            (("peer_cert_file", "peer_key_file", "peer_trusted_ca_file"), {}, ["peer_port_open"]),
+            (("peer_trusted_ca_file",), {"allow_insecure_peers": "true"}, ["peer_port_open"]),
+        ],
+        2,
+    ),
 )
 def test_settings_with_one_ca(tmp_path, left_out, more, codes):
     files = port_files(tmp_path, "", [ROOT]) | port_files(tmp_path, "peer_", [ROOT])

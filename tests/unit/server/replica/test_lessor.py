@@ -200,6 +200,7 @@ def test_a_leader_without_a_majority_renews_and_ends_no_lease(cluster: MiniClust
     assert not entries_of(leader, EXPIRE_LEASES), "not even proposed"
 
 
+@pytest.mark.slow
 def test_no_lease_ends_without_a_leader(cluster: MiniCluster, leader: Member):
     grant(cluster, leader, ttl_ms=2000)
     cluster.pass_time(500)

@@ -20,6 +20,7 @@ from raftkv.wire.commands import (
 )
 from raftkv.wire.identity import ANONYMOUS
 from raftkv.wire.versions import SINCE
+from tests.support.cases import first_quick
 from tests.unit.server.replica.teams import Teams
 
 KEYS = 200
@@ -86,7 +87,7 @@ ALLOWED = {
 }
 
 
-@pytest.mark.parametrize("name", TOO_MANY)
+@pytest.mark.parametrize("name", first_quick(TOO_MANY, 3))
 def test_repeated_scans_are_refused_through_every_member_and_not_logged(members, name):
     index = members.store.applied_index
     for member in (members.leader, *members.cluster.followers()):
@@ -94,7 +95,7 @@ def test_repeated_scans_are_refused_through_every_member_and_not_logged(members,
     assert members.store.applied_index == index
 
 
-@pytest.mark.parametrize("name", ALLOWED)
+@pytest.mark.parametrize("name", first_quick(ALLOWED, 3))
 def test_other_transactions_are_applied(members, name):
     revision = members.store.revision
     assert members.write(ANONYMOUS, ALLOWED[name]).codes == ["ok"]

@@ -1,5 +1,7 @@
 """Watches on a cluster: on every member, behind a barrier, and sent away by a member that is cut off."""
 
+import pytest
+
 from raftkv.common.limits import Limits
 from raftkv.errors import RaftKVError
 from raftkv.server.replica.watch_service import Waiter
@@ -83,6 +85,7 @@ def test_after_a_snapshot_a_watch_continues_from_history():
     assert sink.keys(1) == [b"k0", b"k1", b"k2", b"k3", b"k4", b"k5"]
 
 
+@pytest.mark.slow
 def test_a_member_that_applies_nothing_ends_its_watches_and_waits():
     """Its store takes no more, for a full disk perhaps: it hears the leader, and would keep its watches waiting for
     ever.

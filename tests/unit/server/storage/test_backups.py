@@ -130,7 +130,7 @@ async def test_a_stale_backup_does_not_count_for_the_alert(started, stale):
 
 @pytest.mark.parametrize(
     ("stale", "saved", "counts"),
-    [(False, [True], True), (False, [False], False), (False, [], False), (True, [True], False)],
+    first_quick([(False, [True], True), (False, [False], False), (False, [], False), (True, [True], False)], 2),
 )
 async def test_a_backup_counts_when_its_client_has_saved_it(started, stale, saved, counts):
     async with started() as member:

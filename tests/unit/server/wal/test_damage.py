@@ -295,6 +295,7 @@ def test_the_mark_of_the_last_release_is_moved_or_cleared(lacks_before, is_marke
     assert vote.read(disk, DIRECTORY).lacks_before == 0
 
 
+@pytest.mark.slow
 def test_a_log_that_is_damaged_all_over_is_given_up_quickly():
     wal, disk = create(limits=replace(LIMITS, wal_segment_bytes=1 << 20))
     for index in range(1, 2000):

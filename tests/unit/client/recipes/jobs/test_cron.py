@@ -198,6 +198,7 @@ async def test_runs_do_not_overlap(cluster, recurrence, how):
     assert not await jobs.kv.get_prefix("jobs/raftkv.retried/")
 
 
+@pytest.mark.slow
 async def test_a_run_is_retried_only_while_no_other_one_is_under_way(jobs, cluster):
     await jobs.submit("x", job_id="a", cron=HOURLY)
     for run in ("a.1", "a.2"):
@@ -349,6 +350,7 @@ async def test_a_check_can_be_interrupted_at_each_request(monkeypatch, is_applie
     assert 20 < allowed < 199
 
 
+@pytest.mark.slow
 async def test_a_chain_after_a_failure(jobs, cluster):
     await submit_chain(jobs)
     cluster.advance(HOUR)
@@ -372,6 +374,7 @@ async def test_a_chain_whose_run_is_late(jobs, cluster):
     assert await run_hours(jobs) == [1, 1, 1, 3, 3, 3]
 
 
+@pytest.mark.slow
 async def test_a_later_job_of_a_chain_never_uses_an_outdated_run(jobs, cluster):
     await jobs.submit("x", job_id="a", cron=HOURLY)
     await jobs.submit("x", job_id="b", cron="45 * * * *", needs=["a"])

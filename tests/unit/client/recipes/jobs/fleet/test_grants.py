@@ -57,6 +57,7 @@ async def test_a_job_is_said_to_wait_only_behind_an_earlier_request_of_its_class
     assert await site.jobs.explain("v1") == "It waits for cpu=8, gpu=1 on a, behind the jobs that come before it."
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_tenant_that_holds_nothing_is_next_although_the_other_one_then_holds_nothing_too(site):
     await pool_of(site, {"gpu": 8}, share=True)
@@ -79,6 +80,7 @@ async def test_two_tenants_that_take_turns_do_not_keep_out_a_third(site):
     assert [run.id for run in site.runs] == ["ann0", "bob0", "eve"]
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_jobs_and_other_requests_share_a_pool(site):
     pool = await pool_of(site, {"gpu": 8}, classes={"urgent": 100})
@@ -130,6 +132,7 @@ async def test_a_job_that_no_machine_can_do_takes_no_grant(site):
     assert await site.jobs.explain("several") == "It needs 2 machines at once, and only 1 can do it."
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_refused_job_says_why_and_starts_when_the_pool_is_changed(site):
     pool = await pool_of(site, {"gpu": 8}, quotas={"speech": {"gpu": 2}})
@@ -160,6 +163,7 @@ async def test_the_next_placer_takes_over_the_requests(site):
     await site.until(lambda: site.places() == {"0": "b", "1": "b"}, 3)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_the_grant_of_a_job_for_several_machines_lasts_until_the_last_one_has_ended(site):
     pool = await pool_of(site, {"gpu": 16})
@@ -175,6 +179,7 @@ async def test_the_grant_of_a_job_for_several_machines_lasts_until_the_last_one_
     assert await pool.queue() == []
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_job_is_told_of_the_pools_run_limit(site):
     await pool_of(site, {"gpu": 8}, max_run=10, grace=5)
@@ -198,6 +203,7 @@ async def test_a_job_without_room_holds_no_grant_and_its_run_limit_counts_from_i
     assert (await site.jobs.wait("x")).state == "succeeded"
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_pool_with_machines_chooses_among_those_that_are_present(site):
     await pool_of(site, machines={"absent": {"gpu": 2}, "a": {"gpu": 8}, "b": {"gpu": 4}})
@@ -256,6 +262,7 @@ def test_jobs_that_wait_for_one_model_leave_the_pool_to_jobs_for_another(monkeyp
     live(monkeypatch, scenario)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_an_urgent_job_is_next_although_a_machine_of_the_pool_is_down(site):
     await pool_of(site, {"gpu": 16}, share=True, classes={"urgent": 100})
@@ -412,6 +419,7 @@ def test_a_job_that_the_pool_would_not_grant_keeps_no_room(monkeypatch, capacity
     live(monkeypatch, scenario)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_job_whose_quota_becomes_free_does_not_take_the_room_of_an_urgent_one(site):
     await pool_of(site, {"gpu": 8}, quotas={"team": {"gpu": 4}}, classes={"urgent": 100})
@@ -423,6 +431,7 @@ async def test_a_job_whose_quota_becomes_free_does_not_take_the_room_of_an_urgen
     assert site.runs[1].id == "urgent"
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_lists_name_the_job_of_a_request_and_say_in_short_why_jobs_wait(site):
     pool = await pool_of(site, {"gpu": 4}, quotas={"eve": {"gpu": 1}})

@@ -96,6 +96,7 @@ def test_a_large_job_does_not_starve(monkeypatch, queue):
     scenario(monkeypatch)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_priorities_hold_across_the_queues_of_a_machine(site):
     await with_machines(site, "a", queues=["q", "other"], resources={"gpu": 1})
@@ -106,6 +107,7 @@ async def test_priorities_hold_across_the_queues_of_a_machine(site):
     assert [run.id for run in site.runs] == ["first", "high-0", "high-1", "high-2", "low"]
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_room_is_kept_for_a_moment_after_an_offer_has_left(site):
     await with_machines(site, "a", "b")
@@ -194,6 +196,7 @@ def test_a_sweep_of_long_jobs_avoids_a_broken_machine_until_it_is_repaired(monke
     scenario(monkeypatch)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_job_for_several_machines_avoids_the_broken_one(site):
     site.broken = {"a"}
@@ -216,6 +219,7 @@ async def test_a_sweep_that_fails_everywhere_ends_and_holds_up_no_new_job(site):
     assert [(each.failures, each.is_set_aside) for each in await site.jobs.workers()] == [(0, False)] * 4
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_paused_queue_and_a_drained_machine_start_nothing(site):
     await with_machines(site, "a", "b")

@@ -33,6 +33,7 @@ async def test_a_run_that_succeeds_leaves_only_the_number_of_its_round(world):
     assert await job.left_behind() == ([b"rdzv/job.nodes/round"], [])
 
 
+@pytest.mark.slow
 @scenario
 async def test_an_idle_run_writes_nothing_and_outlives_the_time_for_which_it_is_kept(world):
     job, a, b = await running(world, (2, 3), "ab", keep_s=60)
@@ -43,6 +44,7 @@ async def test_an_idle_run_writes_nothing_and_outlives_the_time_for_which_it_is_
     assert await job.group_of(a, b, seconds=0) == 1
 
 
+@pytest.mark.slow
 @scenario
 async def test_idle_agents_have_no_request_that_waits(world):
     """A client pings the member of such a request four times a second."""
@@ -260,6 +262,7 @@ async def test_a_node_that_waits_says_for_whom_and_so_does_its_timeout(world):
     assert a.lines[1:] == [f"run 'job' waits for round 2: {state}"] * 2
 
 
+@pytest.mark.slow
 @scenario
 async def test_spares_and_second_jobs(world):
     job, a = await running(world, (1, 1), "a", join_s=20)
