@@ -113,7 +113,6 @@ def test_import_says_how_to_convert_an_export_of_consul(cli, cluster, text):
         ("kv get -detailed k", "-o json"),
         ("kv get -http-addr=a:1 k", "--endpoints"),
         ("kv put -cas -modify-index=4 k v", "put KEY VALUE --if-revision"),
-        ("kv put k @missing.yaml", "put KEY - < FILE"),
         ("kv delete -modify-index=4 -cas k", "del KEY --if-revision"),
         ("del a --recurse", "del PREFIX --prefix"),
         ("watch k -- make", "| while read"),

@@ -1,96 +1,66 @@
-"""Parsing the command line: every accepted spelling, and errors that name the wrong word."""
+"""Options, arguments and endpoints: every accepted spelling, and errors that name the wrong word."""
 
 import pytest
 
-from raftkv_cli.connection.settings import checked_endpoints, resolve_settings
-from raftkv_cli.main import main
-from raftkv_cli.parsing.parse import GLOBAL_OPTIONS, bind_arguments, parse_args, verb_options
-from raftkv_cli.spec import Argument, Option, UsageError, Verb, integer_at_least
-from raftkv_cli.verbs import VERBS, load_verb
-
-OPTIONS = (
-    *GLOBAL_OPTIONS,
-    Option("--prefix", "a flag"),
-    Option("--limit", "a number", "N", convert=integer_at_least(0)),
-)
+from tests.contract.messages import mentions
 
 
 @pytest.mark.parametrize(
-    ("words", "values", "arguments"),
+    ("line", "count"),
     [
-        (["a", "b"], {}, ["a", "b"]),
-        (["--prefix", "a"], {"--prefix": True}, ["a"]),
-        (["a", "--limit", "3"], {"--limit": 3}, ["a"]),
-        (["a", "--limit=3"], {"--limit": 3}, ["a"]),
-        (["--limit=3", "--limit=4"], {"--limit": 4}, []),
-        (["-o", "json", "a"], {"--output": "json"}, ["a"]),
-        (["-ojson"], {"--output": "json"}, []),
-        (["-o=json"], {"--output": "json"}, []),
-        (["--output=table"], {"--output": "table"}, []),
-        (["--", "--prefix", "-o"], {}, ["--prefix", "-o"]),
-        (["k", "-"], {}, ["k", "-"]),
-        (["k", "-5"], {}, ["k", "-5"]),
-        (["k", ""], {}, ["k", ""]),
-        (["--timeout", "0.5"], {"--timeout": 0.5}, []),
-        (["--timeout", "5s"], {"--timeout": 5.0}, []),
-        (["--timeout=1.5m"], {"--timeout": 90.0}, []),
-        (["--cluster-name="], {"--cluster-name": ""}, []),
-        (["--cluster-name", "--prefix"], {"--cluster-name": "--prefix"}, []),
+        ("get --prefix a -o json", 4),
+        ("-o json get --prefix a", 4),
+        ("get a --prefix --limit 3 -ojson", 3),
+        ("get a --prefix --limit=3 -o=json", 3),
+        ("get --limit=2 --limit=3 --output=json --prefix a", 3),
     ],
 )
-def test_accepted_spellings(words, values, arguments):
-    parsed = parse_args(words, OPTIONS)
-    assert parsed.options == values
-    assert parsed.arguments == arguments
+def test_spellings_of_options(cli, cluster, line, count):
+    for key in ("a1", "a2", "a3", "a4", "b"):
+        cluster.kv.put(key, "v")
+    assert len(cli(*line.split()).document) == count
 
 
 @pytest.mark.parametrize(
-    ("words", "complaint"),
+    ("words", "key", "value"),
     [
-        (["--prefx"], "unknown option --prefx; did you mean --prefix?"),
-        (["-x"], "unknown option -x"),
-        (["-prefx"], "unknown option -prefx; did you mean --prefix?"),
-        (["-xSECRET"], "unknown option -x"),
-        (["--limit"], "--limit needs a value (N)"),
-        (["--limit", "many"], "--limit 'many' is not a whole number"),
-        (["--limit", "-1"], "--limit '-1' is not between 0"),
-        (["--prefix=yes"], "--prefix takes no value, but got 'yes'"),
-        (["-o", "xml"], "--output 'xml' is not one of value, table, json"),
-        (["--timeout", "soon"], "--timeout 'soon' is not a number of seconds"),
-        (["--timeout", "0"], "is not a number of seconds above 0 and up to 86400"),
-        (["--timeout", "nan"], "is not a number of seconds above 0"),
-        (["--timeout", "inf"], "is not a number of seconds above 0"),
+        (["a", "b"], "a", b"b"),
+        (["a", "--output=table", "b"], "a", b"b"),
+        (["--", "--prefix", "-o"], "--prefix", b"-o"),
+        (["k", "-"], "k", b"input"),
+        (["k", "-5"], "k", b"-5"),
+        (["k", ""], "k", b""),
     ],
 )
-def test_mistakes_name_the_word(words, complaint):
-    with pytest.raises(UsageError) as raised:
-        parse_args(words, OPTIONS)
-    assert complaint in str(raised.value)
+def test_spellings_of_arguments(cli, cluster, words, key, value):
+    assert cli("put", *words, stdin=b"input").code == 0
+    assert cluster.kv.get(key) == value
 
 
-def test_words_after_the_verb_are_not_parsed():
-    parsed = parse_args(["-o", "json", "get", "--prefix", "k"], GLOBAL_OPTIONS, stop_at_argument=True)
-    assert parsed.arguments == ["get"]
-    assert parsed.rest == ["--prefix", "k"]
+def test_the_value_of_an_option_can_look_like_an_option(cli, cluster):
+    cli("get", "k", "--cluster-name", "--prefix")
+    assert cluster.options("cluster_name") == [("--prefix",)]
 
 
-def test_arguments_are_bound_by_name():
-    arguments = (Argument("KEY", ""), Argument("VALUE", "", required=False))
-    assert bind_arguments(["k", "v"], arguments) == {"KEY": "k", "VALUE": "v"}
-    assert bind_arguments(["k"], arguments) == {"KEY": "k"}
-    with pytest.raises(UsageError, match="KEY is missing"):
-        bind_arguments([], arguments)
-    with pytest.raises(UsageError, match="unexpected argument after VALUE"):
-        bind_arguments(["k", "v", "w"], arguments)
-
-
-@pytest.mark.parametrize("name", VERBS)
-def test_every_verb_of_the_table_loads_and_has_unique_options(name):
-    verb = load_verb(name)
-    names = [option.name for option in verb_options(verb)]
-    assert isinstance(verb, Verb)
-    assert len(names) == len(set(names))
-    assert all(name.startswith("--") for name in names)
+@pytest.mark.parametrize(
+    ("words", "facts"),
+    [
+        ("--prefx", ["--prefx", "--prefix"]),
+        ("-x", ["unknown", "-x"]),
+        ("-prefx", ["-prefx", "--prefix"]),
+        ("-xSECRET", ["unknown", "-x"]),
+        ("--limit", ["--limit", "N"]),
+        ("--limit many", ["--limit", "'many'", "number"]),
+        ("--limit -1", ["--limit", "'-1'", "1"]),
+        ("--prefix=yes", ["--prefix", "'yes'"]),
+        ("-o xml", ["--output", "'xml'", "value", "table", "json"]),
+        ("--cluster-name=", ["--cluster-name", "empty"]),
+        ("--timeout soon", ["--timeout", "'soon'", "seconds"]),
+        *((f"--timeout {text}", ["--timeout", repr(text), "86400"]) for text in ("0", "nan", "inf")),
+    ],
+)
+def test_mistakes_name_the_word(bad_usage, words, facts):
+    assert mentions(bad_usage("get", "k", *words.split()), *facts)
 
 
 @pytest.mark.parametrize(
@@ -101,10 +71,13 @@ def test_every_verb_of_the_table_loads_and_has_unique_options(name):
         (" a:1 , b:2 ", ("a:1", "b:2")),
         ("[::1]:2379", ("[::1]:2379",)),
         ("localhost,b:1,[::1]", ("localhost:2379", "b:1", "[::1]:2379")),
+        ("etcds://a:1,b", ("etcds://a:1", "etcds://b:2379")),
     ],
 )
-def test_endpoints(text, endpoints):
-    assert checked_endpoints(text, "--endpoints") == endpoints
+def test_endpoints(cli, cluster, monkeypatch, text, endpoints):
+    monkeypatch.setenv("GRPC_ENABLE_FORK_SUPPORT", "0")  # Otherwise the verb sets it for all later tests.
+    cli("get", "k", "--endpoints", text)
+    assert cluster.options("endpoints") == [(",".join(endpoints),)]
 
 
 @pytest.mark.parametrize(
@@ -124,26 +97,29 @@ def test_endpoints(text, endpoints):
         "u@a:1",
         "a:-1",
         "a:²",
+        *("etcd://", "etcd://a:x", "etcd://a/b"),
+        *("etcd://a:1,etcds://b:1", "etcd://a:1,https://b:1", "etcd://a:1,b:0"),
         ",".join(f"a:{n}" for n in range(1, 70)),
     ],
 )
-def test_bad_endpoints_are_named(text):
-    with pytest.raises(ValueError, match="RAFTKV_ENDPOINTS"):
-        checked_endpoints(text, "RAFTKV_ENDPOINTS")
+def test_bad_endpoints_are_named(bad_usage, monkeypatch, text):
+    assert mentions(bad_usage("get", "k", "--endpoints", text), "--endpoints")
+    if text:  # An empty variable is unset.
+        monkeypatch.setenv("RAFTKV_ENDPOINTS", text)
+        assert mentions(bad_usage("get", "k"), "RAFTKV_ENDPOINTS")
 
 
-def test_options_win_over_the_environment_and_empty_variables_are_unset():
-    environment = {"RAFTKV_ENDPOINTS": "e:1", "RAFTKV_CLUSTER_NAME": "prod"}
-    settings = resolve_settings({}, environment)
-    assert (settings.endpoints, settings.cluster_name, settings.timeout_seconds) == (("e:1",), "prod", 5.0)
-    settings = resolve_settings({"--endpoints": "o:1", "--cluster-name": "x", "--timeout": 1.5}, environment)
-    assert (settings.endpoints, settings.cluster_name, settings.timeout_seconds) == (("o:1",), "x", 1.5)
-    settings = resolve_settings({}, {"RAFTKV_ENDPOINTS": "", "RAFTKV_CLUSTER_NAME": ""})
-    assert (settings.endpoints, settings.cluster_name) == (("127.0.0.1:2379",), None)
-    with pytest.raises(ValueError, match="--cluster-name is empty"):
-        resolve_settings({"--cluster-name": ""}, {})
+def test_options_win_over_the_environment_and_empty_variables_are_unset(cli, cluster, monkeypatch):
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", "e:1")
+    monkeypatch.setenv("RAFTKV_CLUSTER_NAME", "prod")
+    cli("get", "k")
+    cli("get", "k", "--endpoints", "o:1", "--cluster-name", "x", "--timeout", "1.5")
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", "")
+    monkeypatch.setenv("RAFTKV_CLUSTER_NAME", "")
+    cli("get", "k")
+    expected = [("e:1", "prod", 5), ("o:1", "x", 1.5), ("127.0.0.1:2379", None, 5)]
+    assert cluster.options("endpoints", "cluster_name", "timeout") == expected
 
 
-def test_the_option_of_flock_for_waiting_gets_advice(capfd):
-    assert main(["lock", "x", "-w", "5", "--", "true"]) == 2
-    assert "did you mean --wait 5?" in capfd.readouterr().err
+def test_the_option_of_flock_for_waiting_gets_advice(bad_usage):
+    assert mentions(bad_usage("lock", "x", "-w", "5", "--", "true"), "--wait 5")

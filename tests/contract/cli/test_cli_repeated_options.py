@@ -2,54 +2,28 @@
 
 import pytest
 
-from raftkv_cli.parsing.parse import parse_args, verb_options
-from raftkv_cli.verbs import VERBS, load_verb
-
-LISTS = [
-    (command, option)
-    for verb in map(load_verb, VERBS)
-    for command in (verb, *verb.actions.values())
-    for option in command.options
-    if "," in option.metavar or ";" in option.metavar
-]
+from tests.contract.messages import mentions
 
 
-def value(command, name, *texts):
-    words = [word for text in texts for word in (name, text)]
-    return parse_args(words, verb_options(command)).options[name]
-
-
-def test_every_list_and_map_of_every_verb_is_merged():
-    assert len(LISTS) > 15
-    for verb, option in LISTS:
-        form, separator = ("{}:x=1", ";") if ";" in option.metavar else ("{}=1" if "=" in option.metavar else "{}", ",")
-        first, second = form.format("a"), form.format("b")
-        assert value(verb, option.name, first, second, first) == first + separator + second
+def test_of_a_single_value_and_of_the_endpoints_the_last_one_counts(cli, cluster):
+    options = [f"{name}={value}" for value in "ab" for name in ("--queue", "--id", "--class", "--endpoints")]
+    assert cli("job", "submit", "x", *options).code == 0
+    assert cluster.kv.jobs("b").show("b").priority_class == "b"
+    assert cluster.options("endpoints") == [("b:2379",)]
 
 
 @pytest.mark.parametrize(
-    ("action", "name", "expected"),
+    ("line", "facts"),
     [
-        *((action, "--queue", "a,b") for action in ("work", "drain", "reinstate")),
-        *(("submit", name, "b") for name in ("--queue", "--id", "--class", "--endpoints")),
+        ("job cancel --label team=ann,run=7 --label team=bob", ["--label", "'team'"]),
+        ("job submit x --resources gpu=1 --resources gpu=2", ["--resources", "'gpu'"]),
+        ("job submit x --env A=1 --env A=2", ["--env", "'A'"]),
+        ("job cancel --sweep a --sweep b", ["--sweep", "'a'", "'b'"]),
+        ("pool set p --quota ann:cpu=1,gpu=1 --quota bob:gpu=2;ann:gpu=2", ["--quota", "'ann:gpu'"]),
     ],
 )
-def test_of_a_single_value_and_of_the_endpoints_the_last_one_counts(action, name, expected):
-    assert value(load_verb("job").action(action), name, "a", "b") == expected
-
-
-@pytest.mark.parametrize(
-    ("line", "complaint"),
-    [
-        ("job cancel --label team=ann,run=7 --label team=bob", "--label gives 'team' two different values"),
-        ("job submit x --resources gpu=1 --resources gpu=2", "--resources gives 'gpu' two"),
-        ("job submit x --env A=1 --env A=2", "--env gives 'A' two"),
-        ("job cancel --sweep a --sweep b", "--sweep is given as 'a' and as 'b'"),
-        ("pool set p --quota ann:cpu=1,gpu=1 --quota bob:gpu=2;ann:gpu=2", "--quota gives 'ann:gpu' two"),
-    ],
-)
-def test_two_values_for_one_name_are_refused(bad_usage, line, complaint):
-    assert complaint in bad_usage(*line.split())
+def test_two_values_for_one_name_are_refused(bad_usage, line, facts):
+    assert mentions(bad_usage(*line.split()), *facts)
 
 
 def test_jobs_are_chosen_by_all_labels_and_need_all_that_was_named(cli, cluster):

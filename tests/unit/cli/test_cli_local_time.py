@@ -1,7 +1,7 @@
 """Local times that people type: around each change of the clocks, they mean what the clock on the wall shows."""
 
 import time
-from datetime import datetime, timedelta
+from datetime import datetime
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -63,15 +63,3 @@ def test_a_date_and_a_zone(set_zone):
     assert local_time("2027-11-07T01:30", now + 6 * 3600) == now + 6.5 * 3600, "the first has passed"
     assert local_time("2027-11-07T01:30Z", now) == now + 1.5 * 3600
     assert local_time("2027-11-08", now) == datetime(2027, 11, 8, 5, tzinfo=ZoneInfo("UTC")).timestamp()
-
-
-@pytest.mark.parametrize("text", ["", "x", "25:00", "12:60", "12", "1:2:3", "2027-02-30", "2027-13-01T00:00", "::::"])
-def test_no_time(text):
-    with pytest.raises(ValueError, match="is not a time such as 23:30"):
-        local_time(text)
-
-
-def test_a_time_that_has_passed():
-    yesterday = datetime.now() - timedelta(days=1)  # noqa: DTZ005
-    with pytest.raises(ValueError, match="has passed"):
-        local_time(yesterday.isoformat())

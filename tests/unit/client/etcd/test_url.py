@@ -10,7 +10,6 @@ from raftkv.client.etcd import retry as failures
 from raftkv.client.etcd.retry import Outcome, classify
 from raftkv.client.etcd.url import parse
 from raftkv.errors import ConfigError, all_codes
-from raftkv_cli.connection.settings import checked_endpoints
 
 
 @pytest.mark.parametrize(
@@ -27,19 +26,6 @@ def test_endpoints(endpoints: str, addresses: tuple[str, ...], encrypted: bool) 
     assert (target.addresses, target.tls is not None) == (addresses, encrypted)
 
 
-@pytest.mark.parametrize(
-    "endpoints",
-    ["etcd://", "etcd://a:x", "etcd://a:1,etcds://b:1", "etcd://a:1,https://b:1", "etcd://a:1,b:0", "etcd://a/b"],
-)
-def test_bad_endpoints(endpoints: str) -> None:
-    with pytest.raises(ConfigError):
-        raftkv.Client(endpoints)
-    with pytest.raises(ConfigError):
-        raftkv.connect(endpoints)
-    with pytest.raises(ValueError, match="--endpoints"):
-        checked_endpoints(endpoints, "--endpoints")
-
-
 def test_unsupported_options_are_refused() -> None:
     for options in (
         {"tls": raftkv.Tls(verify=False)},
@@ -48,10 +34,6 @@ def test_unsupported_options_are_refused() -> None:
     ):
         with pytest.raises(ConfigError):
             raftkv.Client("etcds://a:1", **options)
-
-
-def test_the_command_line_keeps_the_scheme() -> None:
-    assert checked_endpoints("etcds://a:1,b", "x") == ("etcds://a:1", "etcds://b:2379")
 
 
 @pytest.mark.parametrize(

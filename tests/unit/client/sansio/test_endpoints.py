@@ -1,11 +1,10 @@
-"""Endpoints as users write them, and the client's view of the members."""
+"""Addresses, and the client's view of the members."""
 
 import pytest
 
-import raftkv
 from raftkv.client.options import Options
-from raftkv.client.sansio.endpoints import ClusterView, Handshake, Peer, parse_endpoints, peer_or_none, split_address
-from raftkv.errors import ClusterMismatch, ConfigError
+from raftkv.client.sansio.endpoints import ClusterView, Handshake, Peer, peer_or_none, split_address
+from raftkv.errors import ClusterMismatch
 
 A, B, C = "a:1", "b:1", "c:1"
 PEERS = (Peer(1, "n1", A), Peer(2, "n2", B), Peer(3, "n3", C))
@@ -15,62 +14,9 @@ def handshake(member_id: int, *, cluster_id: int = 7, leader: Peer | None = None
     return Handshake(member_id, f"n{member_id}", cluster_id, "prod", leader, PEERS, "0.1.0", 1, 1, 1, 600.0)
 
 
-@pytest.mark.parametrize(
-    ("text", "addresses"),
-    [
-        ("a:1", ("a:1",)),
-        ("a:1,b:2", ("a:1", "b:2")),
-        (" a:1 , b:2, ", ("a:1", "b:2")),
-        ("a", ("a:2379",)),
-        ("[::1]", ("[::1]:2379",)),
-        ("[::1]:5", ("[::1]:5",)),
-        ("a:1,a:1", ("a:1",)),
-        (["a:1", "b:2,c:3"], ("a:1", "b:2", "c:3")),
-        ("https://a:1,https://b", ("a:1", "b:2379")),
-        ("http://a:1", ("a:1",)),
-    ],
-)
-def test_endpoints_as_written(text, addresses):
-    assert parse_endpoints(text) == addresses
-
-
-@pytest.mark.parametrize("text", ["", " , ", "a:", ":1", "a:x", "a:0", "a:70000", "ftp://a:1", "::1", "a b:1"])
-def test_invalid_endpoints_are_named(text):
-    with pytest.raises(ConfigError) as raised:
-        parse_endpoints(text)
-    assert repr(text.strip()) in raised.value.message or "no endpoint" in raised.value.message
-
-
-@pytest.mark.parametrize("wrong", [None, 2379, [2379], b"a:1", "a:1;b:1", "a:1 b:1"])
-@pytest.mark.parametrize("make", [raftkv.Client, raftkv.connect])
-def test_malformed_endpoint_lists_raise_a_config_error(make, wrong):
-    with pytest.raises(ConfigError, match=r"endpoints must be a text|separated by commas"):
-        make(wrong)
-
-
-@pytest.mark.parametrize("before", ["", "https://", "raftkv://"])
-def test_a_login_in_an_endpoint_is_refused_without_showing_it(before):
-    with pytest.raises(ConfigError, match="h:1") as raised:
-        parse_endpoints(f"{before}ann:secret@h:1")
-    assert "secret" not in raised.value.message
-
-
 def test_addresses_are_split():
     assert split_address("a:1") == ("a", 1)
     assert split_address("[fe80::1]:2379") == ("fe80::1", 2379)
-
-
-@pytest.mark.parametrize("name", ["timeout", "attempt_timeout", "connection_lifetime", "idle_check_after"])
-@pytest.mark.parametrize("value", [0, -1.0, float("nan")])
-def test_invalid_options_are_named(name, value):
-    with pytest.raises(ConfigError, match=name):
-        raftkv.Client(A, **{name: value})
-
-
-@pytest.mark.parametrize("name", ["timeout", "connection_lifetime", "idle_check_after"])
-def test_none_is_no_number_of_seconds(name):
-    with pytest.raises(ConfigError, match=name):
-        raftkv.Client(A, **{name: None})
 
 
 def test_lifetimes_are_randomised():

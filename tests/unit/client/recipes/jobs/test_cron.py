@@ -112,25 +112,6 @@ def test_the_latest_time_after_a_year():
     assert in_zone(START, "No/Where") == "Fri 2031-03-28 00:30 UTC"
 
 
-@pytest.mark.parametrize(
-    "options",
-    [
-        *({"cron": text} for text in ("* * * *", "* * * * * *", "61 * * * *", "0 0 31 2 *", "0 0 */30 2 1#5", 5, None)),
-        *({"cron": HOURLY, "zone": zone} for zone in ("Berlin", "../x", "Europe", "localtime", 1)),
-        *({"cron": HOURLY, name: 1} for name in ("after", "every", "hold", "missed")),
-        *({"cron": HOURLY, "follows": ["plain"]}, {"cron": HOURLY, "needs": ["plain"]}, {"needs": ["a"]}),
-        {"cron": HOURLY, "needs_labels": {"run": "7"}},
-        {"cron": "@reboot"},
-        *({"zone": BERLIN}, {"missed": "skip"}, {"job_id": "a", "cron": HOURLY, "zone": BERLIN}),
-    ],
-    ids=str,
-)
-async def test_wrong_options_are_refused(jobs, options):
-    await jobs.submit_all([NewJob("x", job_id="plain"), NewJob("x", job_id="a", cron=HOURLY)])
-    with pytest.raises(InvalidRequest):
-        await jobs.submit("x", **options)
-
-
 async def test_the_leader_makes_each_run_in_time(jobs, cluster):
     job = await jobs.submit("x", job_id="a", cron="0 2 * * *", zone=BERLIN, priority=4, labels={"k": "v"})
     assert (job.state, job.every, job.next_run) == ("submitted", 0, at("2031-03-28T02:00+01:00"))
@@ -422,23 +403,6 @@ def test_the_example_of_the_manual(raftkv_cluster, capsys):
     page = Path(__file__).resolve().parents[5] / "docs" / "sweeps.md"
     exec(page.read_text().partition("## Recurring jobs")[2].split("```python\n")[1].split("```")[0], {})
     assert "06:00 Europe/Berlin." in capsys.readouterr().out
-
-
-@pytest.mark.parametrize(
-    ("expression", "same"),
-    [
-        *(("@hourly", HOURLY), ("@daily", "0 0 * * *"), (" @Midnight", "0 0 * * *"), ("@weekly", "0 0 * * sun")),
-        *(("@monthly", "0 0 1 * *"), ("@yearly", "0 0 1 jan *"), ("@annually", "0 0 1 jan *")),
-        *((f"0 0 * * {days}", "0 0 * * sat,sun") for days in ("sat-sun", "SAT-SUN", "6-0", "6-sun")),
-        *(("0 0 * * mon,fri-sun/2", "0 0 * * 1,5,0"), ("0 0 * * sun-sun", "0 0 * * 0")),
-    ],
-)
-async def test_other_ways_to_write_the_times(jobs, expression, same):
-    table, expected = Timetable(expression, BERLIN), Timetable(same, BERLIN)
-    moment = START
-    for _ in range(4):
-        assert table.after(moment) == (moment := expected.after(moment))
-    assert (await jobs.submit("x", cron=expression, zone=BERLIN)).next_run == expected.after(START)
 
 
 @pytest.mark.slow

@@ -1,0 +1,62 @@
+"""Files and variables as editors and shells leave them are read as the clean text, or refused with the cause."""
+
+import pytest
+
+from tests.contract.messages import mentions
+
+CLEAN = "größe = 1\nname = 'a'\n"
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        CLEAN.encode(),
+        b"\xef\xbb\xbf" + CLEAN.encode(),
+        CLEAN.replace("\n", "\r\n").encode("utf-8-sig"),
+        CLEAN.replace("\n", "\r").encode(),
+        b"\xff\xfe" + CLEAN.encode("utf-16-le"),
+        b"\xfe\xff" + CLEAN.replace("\n", "\r\n").encode("utf-16-be"),
+    ],
+)
+def test_the_same_text(cli, cluster, data):
+    assert cli("job", "submit", "--id", "a", "-", stdin=data).code == 0
+    assert cluster.kv.jobs("jobs").show("a").payload == CLEAN.rstrip()
+    assert cli("put", "k", "-", stdin=data).code == 0
+    assert cluster.kv.get("k") == data, "a value is not text"
+
+
+@pytest.mark.parametrize(
+    ("data", "facts"),
+    [
+        (b"a = 1\nb = 'gr\xf6\xdfe'\n", ["line 2", "0xf6"]),
+        (CLEAN.encode("utf-16-le"), ["line 1", "UTF-16", "byte-order mark"]),
+        (b"\xff\xfea", ["UTF-16"]),
+        (b"a\n\0", ["line 2", "NUL"]),
+    ],
+)
+def test_other_encodings_are_named(cli, cluster, data, facts):
+    code, _, stderr = cli("txn", stdin=data)
+    assert code == 1 and mentions(stderr, "UTF-8", *facts)
+    assert "b = " not in stderr
+
+
+@pytest.mark.parametrize(("text", "name"), [(" prod \r\n", "prod"), ("\ufeffprod", "prod"), ('"', '"')])
+def test_a_variable_loses_what_surrounds_it_but_a_password_keeps_its_blanks(cli, cluster, monkeypatch, text, name):
+    monkeypatch.setenv("RAFTKV_CLUSTER_NAME", text)
+    monkeypatch.setenv("RAFTKV_PASSWORD", " pass word \r\n")
+    cli("get", "k", "--user", "ann")
+    assert cluster.options("cluster_name", "password") == [(name, " pass word ")]
+
+
+@pytest.mark.parametrize("text", ['"SECRET"', "'SECRET' ", "“SECRET”"])
+def test_a_variable_in_quotes_is_refused_without_its_value(bad_usage, monkeypatch, text):
+    monkeypatch.setenv("RAFTKV_CLUSTER_NAME", text)
+    error = bad_usage("get", "k")
+    assert mentions(error, "RAFTKV_CLUSTER_NAME", "quotes") and "SECRET" not in error
+
+
+@pytest.mark.parametrize("value", ["@", "@org/team", "@missing.yaml", "ann@example.org"])
+def test_put_stores_a_value_with_an_at_sign(cli, cluster, tmp_path, monkeypatch, value):
+    monkeypatch.chdir(tmp_path)
+    assert cli("put", "k", value) == (0, b"OK\n", "")
+    assert cluster.kv.get("k") == value.encode()
