@@ -4,8 +4,7 @@ import asyncio
 import errno
 import os
 import threading
-from collections.abc import Callable
-from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -14,6 +13,7 @@ from raftkv.errors import DiskFailure
 from raftkv.server.raft.messages import Configuration, SnapshotMeta
 from raftkv.server.storage.snapshots import IncomingSnapshot, ThreadedReader
 from raftkv.server.store.snapshot import SnapshotFileReader
+from tests.support.inline_executor import InlineExecutor
 
 DATA = bytes(range(200))
 
@@ -93,25 +93,11 @@ async def test_a_disk_that_cannot_read_is_reported(tmp_path: Path) -> None:
     reading.thread.shutdown()
 
 
-class AtOnce(Executor):
-    """Runs tasks immediately, or keeps them for later."""
-
-    def __init__(self) -> None:
-        self.later: list[Callable[[], object]] | None = None
-
-    def submit(self, work, /, *arguments, **settings):
-        if self.later is None:
-            work(*arguments, **settings)
-        else:
-            self.later.append(lambda: work(*arguments, **settings))
-        return Future()
-
-
 def test_a_partial_snapshot_is_resumed_after_a_restart(tmp_path: Path) -> None:
-    first = IncomingSnapshot(tmp_path, 3, thread=AtOnce())
+    first = IncomingSnapshot(tmp_path, 3, thread=InlineExecutor())
     assert first.receive(meta_at(9), 0, DATA[:50]) == 50
     first.close()
-    second = IncomingSnapshot(tmp_path, 3, thread=AtOnce())
+    second = IncomingSnapshot(tmp_path, 3, thread=InlineExecutor())
     assert second.receive(meta_at(9), 150, DATA[150:]) == 50
     assert second.receive(meta_at(9), 50, DATA[50:]) == len(DATA)
     assert Path(second.take(meta_at(9)).path).read_bytes() == DATA
@@ -119,15 +105,15 @@ def test_a_partial_snapshot_is_resumed_after_a_restart(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("applied_index", [8, 9])
 def test_an_outdated_partial_snapshot_is_deleted_at_the_start(tmp_path: Path, applied_index: int) -> None:
-    first = IncomingSnapshot(tmp_path, 3, thread=AtOnce())
+    first = IncomingSnapshot(tmp_path, 3, thread=InlineExecutor())
     first.receive(meta_at(9), 0, DATA[:50])
     first.close()
-    IncomingSnapshot(tmp_path, applied_index, thread=AtOnce())
+    IncomingSnapshot(tmp_path, applied_index, thread=InlineExecutor())
     assert len(list(tmp_path.iterdir())) == (1 if applied_index == 8 else 0)
 
 
 def test_there_is_only_one_partial_snapshot(tmp_path: Path) -> None:
-    incoming = IncomingSnapshot(tmp_path, 3, thread=AtOnce())
+    incoming = IncomingSnapshot(tmp_path, 3, thread=InlineExecutor())
     incoming.receive(meta_at(9), 0, DATA[:50])
     assert incoming.receive(meta_at(12, snapshot_id=6), 0, DATA[:70]) == 70
     (part,) = tmp_path.iterdir()
@@ -143,7 +129,7 @@ def test_room_is_lacking_until_the_refused_chunk_is_stored(tmp_path: Path, monke
     def refuse(*_: object) -> int:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    incoming = IncomingSnapshot(tmp_path, 3, thread=AtOnce())
+    incoming = IncomingSnapshot(tmp_path, 3, thread=InlineExecutor())
     incoming.receive(meta_at(9), 0, DATA[:50])
     with monkeypatch.context() as full:
         full.setattr(os, "pwrite", refuse)
@@ -156,7 +142,7 @@ def test_room_is_lacking_until_the_refused_chunk_is_stored(tmp_path: Path, monke
 
 
 def test_files_are_deleted_in_the_thread_and_not_resumed_meanwhile(tmp_path: Path) -> None:
-    thread = AtOnce()
+    thread = InlineExecutor()
     thread.later = []
     incoming = IncomingSnapshot(tmp_path, 3, thread=thread)
     incoming.receive(meta_at(9), 0, DATA[:50])
