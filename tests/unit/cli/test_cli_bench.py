@@ -5,6 +5,7 @@ cluster.
 import json
 import math
 import random
+import shutil
 from collections import Counter
 from typing import Any
 
@@ -78,7 +79,7 @@ def test_processes_are_added_up():
 
 def test_a_worker_that_ends_without_output_is_reported(monkeypatch):
     (plan,) = make_plans(call("put", in_flight=1))
-    monkeypatch.setattr("raftkv_cli.commands.bench.sys.executable", "/bin/false")
+    monkeypatch.setattr("raftkv_cli.commands.bench.sys.executable", shutil.which("false"))
     worker = Worker(plan)
     try:
         with pytest.raises(Failed, match="ended with exit code 1: it printed no error"):

@@ -73,7 +73,7 @@ def test_the_password_in_the_file_of_systemd_is_not_for_all_to_read() -> None:
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd is not installed")
 @pytest.mark.parametrize("name", ["raftkv.service", "raftkv-worker.service"])
 def test_systemd_knows_all_settings_of_the_unit(tmp_path: Path, name: str) -> None:
-    unit = (PROJECT / "deploy" / name).read_text().replace("/opt/raftkv/bin/raftkv", "/bin/true")
+    unit = (PROJECT / "deploy" / name).read_text().replace("/opt/raftkv/bin/raftkv", shutil.which("true"))
     (tmp_path / name).write_text(unit)
     command = ["systemd-analyze", "verify", str(tmp_path / name)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
