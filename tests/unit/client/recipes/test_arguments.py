@@ -19,11 +19,17 @@ def public(cls):
     return {name: member for base in bases for name, member in vars(base).items() if not name.startswith("_")}
 
 
+def takes_any_keyword(method):
+    """Whether the method or its decorator has `**`. For all others, Python itself refuses an unknown keyword."""
+    parameters = inspect.signature(method, follow_wrapped=False).parameters.values()
+    return any(each.kind is each.VAR_KEYWORD for each in parameters)
+
+
 CALLS = [
     pytest.param(cls, name, id=f"{cls.__name__}.{name}")
     for cls in (raftkv.Txn, *sorted(RECIPES, key=str))
     for name, member in public(cls).items()
-    if callable(member) and (name, cls.__name__.removeprefix("Async")) != ("set", "Pool")
+    if callable(member) and takes_any_keyword(member) and (name, cls.__name__.removeprefix("Async")) != ("set", "Pool")
 ]
 """The cluster checks the settings of a pool."""
 
@@ -33,6 +39,7 @@ def test_all_recipes_are_tested():
     made = {"semaphore": (1,), "double_barrier": (1,), "rendezvous": (1,)}
     recipes = [name for name in vars(Recipes) if not name.startswith("_")]
     assert {type(getattr(kv, name)("x", *made.get(name, ()))) for name in recipes} <= {*RECIPES}
+    assert CALLS
 
 
 @pytest.mark.parametrize(("cls", "name"), CALLS)
