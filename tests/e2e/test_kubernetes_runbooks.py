@@ -15,7 +15,7 @@ import pytest
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.kubernetes.control_plane import ControlPlane, install
-from tests.runbook import block, row, section
+from tests.support.runbook_commands import KubernetesRunbook
 
 from .harness.compose import ComposeCluster
 from .harness.kubelet import SHELL, Kubelet
@@ -89,9 +89,8 @@ def terminal(built: ComposeCluster, project: Path, tmp_path_factory: pytest.Temp
             kubernetes.start()
             kubernetes.start_controllers(*CONTROLLERS)
             kubernetes.kubectl("create", "namespace", NAMESPACE)
-            (choose,) = re.findall(r"`(kubectl config [^`]*)`", section("Restore a backup"))
-            terminal.type(choose)
-            (start,) = re.findall(r"`(kubectl apply -k [^`]*)`", section("Kustomize"))
+            terminal.type(KubernetesRunbook().choose_namespace)
+            start = KubernetesRunbook().start
             terminal.type(start)
             kubelet.start()
             terminal.wait_ready(*MEMBERS)
@@ -103,15 +102,14 @@ def terminal(built: ComposeCluster, project: Path, tmp_path_factory: pytest.Temp
 
 def in_pod(command: str) -> str:
     """`raftkv ...` in a pod, as the page says."""
-    assert "`kubectl exec raftkv-0 -- raftkv ...`" in section("Changing the members")
-    return f"kubectl exec raftkv-0 -- {command}"
+    return f"{KubernetesRunbook().in_member} {command}"
 
 
 def test_back_up_and_restore(terminal: Terminal) -> None:
     terminal.type(in_pod("raftkv put saved 1"))
     terminal.type(in_pod("raftkv snapshot save - >backup.rkv"))
     terminal.type(in_pod("raftkv put saved wrong"))
-    restore(terminal, block("Restore a backup", after="Kubernetes, in a pod").splitlines())
+    restore(terminal, KubernetesRunbook().restore)
     for name in MEMBERS:
         assert terminal.type(in_pod(f"raftkv get saved --endpoints {name}.raftkv-peers.{NAMESPACE}.svc:2379")) == "1\n"
 
@@ -126,7 +124,7 @@ def restore(terminal: Terminal, lines: list[str]) -> None:
 
 
 def test_replace_a_member(terminal: Terminal) -> None:
-    *delete, let_in = row("Replace a member", "Kubernetes")
+    *delete, let_in = KubernetesRunbook().replace
     for line in delete:
         terminal.type(line)
     terminal.type(in_pod(let_in))
@@ -137,15 +135,15 @@ def test_replace_a_member(terminal: Terminal) -> None:
 def test_recover_a_lost_quorum(terminal: Terminal) -> None:
     """As for a backup, with another command in the second step."""
     terminal.type(in_pod("raftkv put last 1"))
-    (recover,) = re.findall(r"`(raftkv\s+recover [^`]*)`", section("A majority is lost for good"))
-    stop, repair, _, command, *others = block("Restore a backup", after="Kubernetes, in a pod").splitlines()
-    recover = re.sub("(?<= -- ).*", recover.replace("\n", " "), command)
+    recover = KubernetesRunbook().recover
+    stop, repair, _, command, *others = KubernetesRunbook().restore
+    recover = re.sub("(?<= -- ).*", recover, command)
     restore(terminal, [stop, repair, f"echo raftkv-0 | {recover}", *others])
     assert terminal.type(in_pod("raftkv get last")) == "1\n"
 
 
 def test_grow_and_shrink(terminal: Terminal) -> None:
-    (grow,) = row("Add and remove members", "Kubernetes")
+    grow = KubernetesRunbook().grow
     terminal.type(grow)
     terminal.wait_ready(*MEMBERS, "raftkv-3", "raftkv-4")
     terminal.wait_voters(*MEMBERS, "raftkv-3", "raftkv-4")

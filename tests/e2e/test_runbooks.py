@@ -7,7 +7,7 @@ from typing import Iterator
 import pytest
 
 from raftkv_jepsen.machines.waiting import wait_until
-from tests.runbook import block, certificates, row, section
+from tests.support.runbook_commands import ComposeRunbook
 
 from .harness.compose import MEMBERS, ComposeCluster
 
@@ -19,7 +19,7 @@ WAIT_SECONDS = 60.0
 @pytest.fixture(scope="module")
 def cluster(built: ComposeCluster) -> Iterator[ComposeCluster]:
     """The page's first commands."""
-    start, put, get = block("Docker compose").splitlines()
+    start, put, get = ComposeRunbook().first_steps
     built.type(start)
     built.wait_healthy()
     built.type(put)
@@ -54,16 +54,15 @@ def wait_done(cluster: ComposeCluster, command: str) -> None:
 
 def in_container(command: str) -> str:
     """`raftkv ...` in the member's container, as the page says."""
-    assert "`docker compose exec n1 raftkv ...`" in section("Changing the members")
-    return f"docker compose exec n1 {command}"
+    return f"{ComposeRunbook().in_member} {command}"
 
 
 def test_back_up_and_restore(cluster: ComposeCluster) -> None:
     cluster.type(in_container("raftkv put saved 1"))
-    (save,) = re.findall(r"`(docker compose exec [^`]*snapshot save[^`]*)`", section("Back up"))
+    save = ComposeRunbook().save
     cluster.type(save)
     cluster.type(in_container("raftkv put saved wrong"))
-    follow(cluster, block("Restore a backup", after="Compose:").splitlines())
+    follow(cluster, ComposeRunbook().restore)
     wait_all_have(cluster, "saved")
 
 
@@ -75,7 +74,7 @@ def wait_all_have(cluster: ComposeCluster, key: str) -> None:
 
 
 def test_replace_a_member(cluster: ComposeCluster) -> None:
-    *delete, let_in = row("Replace a member", "compose")
+    *delete, let_in = ComposeRunbook().replace
     follow(cluster, delete)
     wait_until(
         lambda: "raftkv member remove n2" in cluster.compose("logs", "--no-color", "n2"),
@@ -90,8 +89,8 @@ def test_recover_a_lost_quorum(cluster: ComposeCluster) -> None:
     """As for a backup, with another command in the second step."""
     cluster.cli("put", "last", "1")
     cluster.wait_caught_up("n1")
-    (recover,) = re.findall(r"`raftkv\s+(recover [^`]*)`", section("A majority is lost for good"))
-    stop, _, restore, *others = block("Restore a backup", after="Compose:").splitlines()
+    recover = ComposeRunbook().recover.removeprefix("raftkv ")
+    stop, _, restore, *others = ComposeRunbook().restore
     follow(cluster, [stop])
     cluster.type(re.sub(r"(?<= n1 )snapshot.*", recover, restore), given="n1\n")
     follow(cluster, others)
@@ -99,7 +98,7 @@ def test_recover_a_lost_quorum(cluster: ComposeCluster) -> None:
 
 
 def test_grow_and_shrink(cluster: ComposeCluster) -> None:
-    (start, _) = row("Add and remove members", "compose")[-2:]
+    start = ComposeRunbook().grow
     file = cluster.context / "docker-compose.yml"
     before = file.read_text()
     (service,) = re.findall(r"^  n3:\n(?:    .*\n)+", before, re.MULTILINE)
@@ -109,7 +108,7 @@ def test_grow_and_shrink(cluster: ComposeCluster) -> None:
     cluster.wait_healthy("n4")
     wait_until(lambda: voters(cluster) == {*MEMBERS, "n4"}, "n4 to vote", deadline_s=WAIT_SECONDS)
     cluster.type(in_container("raftkv member remove n4"))
-    (remove,) = re.findall(r"`(docker compose rm [^`]*)`", section("Add and remove members"))
+    remove = ComposeRunbook().remove
     cluster.type(remove.replace("n5", "n4"))
     file.write_text(before)
     assert voters(cluster) == set(MEMBERS)
@@ -121,7 +120,7 @@ def voters(cluster: ComposeCluster) -> set[str]:
 
 def test_upgrade(cluster: ComposeCluster) -> None:
     """The image gets another version, as after `git pull`."""
-    build, replace = row("Upgrading", "compose")
+    build, replace = ComposeRunbook().upgrade
     before = cluster.engine.docker("images", "-q", cluster.image)
     (cluster.context / "README.md").write_text("Another version\n")
     cluster.type(build)
@@ -135,14 +134,14 @@ def test_upgrade(cluster: ComposeCluster) -> None:
 
 def test_tls(cluster: ComposeCluster) -> None:
     """The page's settings, and certificates that the containers' user can read."""
-    issue = "".join(certificates(names=""))
+    issue = "".join(ComposeRunbook().certificates)
     cluster.type(issue)
     cluster.type(f"mkdir peers && cd peers\n{issue}")
     others = "".join(
         f"""  {name}:\n    volumes: ["./tls/{name}:/etc/raftkv/tls:ro"]\n    environment: *tls\n"""
         for name in MEMBERS[1:]
     )
-    (cluster.context / "docker-compose.override.yml").write_text(block("TLS") + others)
+    (cluster.context / "docker-compose.override.yml").write_text(ComposeRunbook().tls_settings + others)
     for name in MEMBERS:
         for source, target in ((".", f"tls/{name}/"), ("peers", f"tls/{name}/peer-")):
             cluster.type(f"install -D -m 0644 {source}/ca.pem {target}ca.pem")

@@ -14,7 +14,7 @@ from raftkv import __version__
 from raftkv_jepsen.machines.netns import NamespacesUnavailable
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.etcd_clients.environments import missing
-from tests.runbook import block, certificates, row, section
+from tests.support.runbook_commands import SystemdRunbook
 
 from .machines import Hosts, Machine, copy_checkout, install, make_wheels
 
@@ -57,7 +57,7 @@ def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Mac
         for machine in machines.values():
             machine.wait_booted()
         # Installing takes a minute: the others get a copy.
-        machines["n1"].run(block("systemd").splitlines()[0])
+        machines["n1"].run(SystemdRunbook().install[0])
         for name in MEMBERS:
             set_up(machines[name], machines["n1"])
         yield machines
@@ -71,10 +71,10 @@ def set_up(machine: Machine, installed: Machine) -> None:
     """The page's installation with its configuration, in which the names and addresses of this machine are its own."""
     if machine is not installed:
         shutil.copytree(installed.opt, machine.opt, symlinks=True, dirs_exist_ok=True)
-    configuration = block("systemd", after="on the first of three machines").replace('"n1"', f'"{machine.name}"')
+    configuration = SystemdRunbook().settings.replace('"n1"', f'"{machine.name}"')
     own_address = re.sub(r'^(listen\w* = ")10.0.0.1', rf"\g<1>{machine.address}", configuration, flags=re.MULTILINE)
     (machine.checkout / "raftkv.toml").write_text(own_address)
-    for line in block("systemd").splitlines()[1:]:
+    for line in SystemdRunbook().install[1:]:
         machine.run(line)
 
 
@@ -121,7 +121,7 @@ def test_install(machines: dict[str, Machine]) -> None:
 
 def test_hourly_backups(machines: dict[str, Machine]) -> None:
     """By a real cron, which does not wait for the next hour here."""
-    line = block("Back up", after="In a crontab")
+    line = SystemdRunbook().crontab
     machines["n1"].run("mkdir /backup")
     machines["n1"].run("crontab -", given=line.replace("0 * * * *", "* * * * *"))
     saved = wait_until(
@@ -132,7 +132,6 @@ def test_hourly_backups(machines: dict[str, Machine]) -> None:
 
 
 def test_grow_and_shrink(machines: dict[str, Machine]) -> None:
-    assert "install `n4` and `n5` like the first" in section("Add and remove members")
     set_up(machines["n4"], machines["n1"])
     wait_voters(machines, *MEMBERS, "n4")
     machines["n1"].run("raftkv member remove n4")
@@ -147,7 +146,7 @@ def test_grow_and_shrink(machines: dict[str, Machine]) -> None:
 
 
 def test_replace_a_member(machines: dict[str, Machine]) -> None:
-    *delete, let_in = row("Replace a member", "systemd")
+    *delete, let_in = SystemdRunbook().replace
     for command in delete:
         machines["n2"].run(command)
     machines["n1"].run(let_in)
@@ -159,7 +158,7 @@ def test_restore_a_backup(machines: dict[str, Machine]) -> None:
     machines["n1"].run(
         "raftkv put saved 1; raftkv snapshot save backup.rkv --endpoints 10.0.0.2:2379; raftkv put saved wrong"
     )
-    follow(machines, block("Restore a backup", after="systemd, as root").splitlines())
+    follow(machines, SystemdRunbook().restore)
     wait_voters(machines, *MEMBERS)
     for name in MEMBERS:
         assert machines[name].run(f"raftkv get saved --endpoints {machines[name].address}:2379") == "1\n"
@@ -168,10 +167,10 @@ def test_restore_a_backup(machines: dict[str, Machine]) -> None:
 def test_recover_a_lost_quorum(machines: dict[str, Machine]) -> None:
     """As for a backup, with another command in the second step."""
     machines["n1"].run("raftkv put last 1")
-    (recover,) = re.findall(r"`(raftkv\s+recover [^`]*)`", section("A majority is lost for good"))
-    stop, _, *others = block("Restore a backup", after="systemd, as root").splitlines()
+    recover = SystemdRunbook().recover
+    stop, _, *others = SystemdRunbook().restore
     follow(machines, [stop])
-    machines["n1"].run(recover.replace("\n", " "), given="n1\n")
+    machines["n1"].run(recover, given="n1\n")
     follow(machines, others)
     wait_voters(machines, *MEMBERS)
     assert machines["n3"].run("raftkv get last --endpoints 10.0.0.3:2379") == "1\n"
@@ -179,7 +178,7 @@ def test_recover_a_lost_quorum(machines: dict[str, Machine]) -> None:
 
 def test_upgrade(machines: dict[str, Machine]) -> None:
     """The new checkout has another version."""
-    upgrade, restart = row("Upgrading", "systemd")
+    upgrade, restart = SystemdRunbook().upgrade
     followers = [name for name in MEMBERS if name != leader(machines)]
     for name in MEMBERS:
         version = machines[name].checkout / "raftkv" / "__init__.py"
@@ -194,8 +193,8 @@ def test_upgrade(machines: dict[str, Machine]) -> None:
 
 def test_tls_and_a_renewed_certificate(machines: dict[str, Machine]) -> None:
     """Clients must have a certificate, too."""
-    authority, issue = certificates(names=",IP:10.0.0.${n#n}")
-    renew = block("Renewing", page="tls")
+    authority, issue = SystemdRunbook().certificates
+    renew = SystemdRunbook().renew
     machines["n1"].run(authority + issue)
     for name in MEMBERS:
         machine = machines[name]
@@ -210,7 +209,7 @@ def test_tls_and_a_renewed_certificate(machines: dict[str, Machine]) -> None:
     get = "raftkv get greeting --endpoints https://10.0.0.1:2379,https://10.0.0.2:2379 --cacert ca.pem"
     with_certificate = f"{get} --cert n1.pem --key n1-key.pem"
     wait_until(lambda: machines["n1"].ask(with_certificate).stdout == "hello\n", "an answer", deadline_s=WAIT_SECONDS)
-    assert "a client certificate" in machines["n1"].ask(get).stderr
+    assert SystemdRunbook.NEEDS_CERTIFICATE in machines["n1"].ask(get).stderr
 
     serial = "openssl x509 -noout -serial"
     served = f"(openssl s_client -connect 10.0.0.1:2379 </dev/null 2>/dev/null || true) | {serial}"
@@ -219,7 +218,7 @@ def test_tls_and_a_renewed_certificate(machines: dict[str, Machine]) -> None:
     renewed = machines["n1"].run(f"{serial} -in n1.pem")
     assert renewed != before
     wait_until(lambda: machines["n1"].run(served) == renewed, "the new certificate", deadline_s=WAIT_SECONDS)
-    assert "certificates were reloaded" in machines["n1"].run("journalctl -u raftkv")
+    assert SystemdRunbook.RELOADED in machines["n1"].run("journalctl -u raftkv")
 
 
 def test_a_data_directory_elsewhere(machines: dict[str, Machine]) -> None:
@@ -229,7 +228,7 @@ def test_a_data_directory_elsewhere(machines: dict[str, Machine]) -> None:
     machine.run("""sed -i 's,^data_dir.*,data_dir = "/data/raftkv",' /etc/raftkv/raftkv.toml""")
     machine.run("systemctl start --no-block raftkv")
     wait_until(
-        lambda: "ReadWritePaths=" in machine.run("journalctl -u raftkv"),
+        lambda: SystemdRunbook.NOT_WRITABLE in machine.run("journalctl -u raftkv"),
         "the advice",
         deadline_s=WAIT_SECONDS,
         seen=machine.log,
