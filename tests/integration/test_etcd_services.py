@@ -3,7 +3,6 @@
 import contextlib
 import json
 import queue
-import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -19,7 +18,7 @@ from raftkv.wire.etcd import reflection_pb2 as reflection
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.node import Node
-from raftkv_jepsen.machines.process import RAFTKV, raftkv_environment
+from raftkv_jepsen.machines.process import run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.differential.real import binary
 from tests.etcd_clients.etcdctl import Etcdctl
@@ -157,11 +156,9 @@ def test_a_snapshot_saved_by_etcdctl_becomes_a_new_cluster(cluster, tmp_path):
 
 
 def raftkv(*words: str) -> str:
-    done = subprocess.run(
-        [*RAFTKV, *words], env=raftkv_environment({}), capture_output=True, text=True, timeout=60, check=False
-    )
+    done = run_raftkv(*words)
     assert done.returncode == 0, done.stderr
-    return done.stdout
+    return done.stdout.decode()
 
 
 def test_hashes_agree_and_leadership_moves(healthy):

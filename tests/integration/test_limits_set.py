@@ -14,14 +14,14 @@ import raftkv
 from raftkv.common.limits import MIB
 from raftkv.errors import KeyTooLarge, PermissionDenied, RequestTooLarge, TooManyOperations, ValueTooLarge
 from raftkv.wire.etcd import rpc_pb2 as rpc
-from raftkv_jepsen.machines.process import RAFTKV, raftkv_environment
+from raftkv_jepsen.machines.process import run_raftkv
 
 pytestmark = pytest.mark.integration
 
 
 def run(cluster, *words):
-    command = [*RAFTKV, "--endpoints", cluster.endpoints, *words]
-    return subprocess.run(command, env=raftkv_environment({}), capture_output=True, text=True, check=False, timeout=60)
+    done = run_raftkv("--endpoints", cluster.endpoints, *words)
+    return subprocess.CompletedProcess(done.args, done.returncode, done.stdout.decode(), done.stderr.decode())
 
 
 def test_limits_change_for_a_connected_client(make_cluster):

@@ -9,7 +9,7 @@ from typing import Any
 import trustme
 
 from raftkv_jepsen.machines.ports import PortReservations
-from raftkv_jepsen.machines.process import PROGRAM, Process, raftkv_environment
+from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment
 
 LOGIN = {"user": "root", "password": "with:colon $(RAFTKV_NAME)"}
 
@@ -64,7 +64,7 @@ class LocalPods:
 
     def start(self, container: dict[str, Any], pod: str) -> Process:
         environment = raftkv_environment(self.environment(container, pod))
-        self._processes.append(Process([*PROGRAM, "serve"], self._folder / f"{pod}.log", environment=environment))
+        self._processes.append(Process([*RAFTKV, "serve"], self._folder / f"{pod}.log", environment=environment))
         return self._processes[-1]
 
     def passes(self, container: dict[str, Any], pod: str, probe: str) -> bool:

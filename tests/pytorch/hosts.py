@@ -63,7 +63,9 @@ class Site:
             self.struck = self.cluster.leader()
         if fault == "killed":
             self.struck.kill()
-            self.struck.start()  # this takes longer than an election
+            # Behind `env` it is a new interpreter, whose start takes longer than an election.
+            self.struck.launcher = ("env", *self.network.inside(self.struck.name))
+            self.struck.start()
         if fault == "cut off":
             self.network.isolate(self.struck.name, {CLIENTS, *MEMBERS, *HOSTS} - {self.struck.name})
 

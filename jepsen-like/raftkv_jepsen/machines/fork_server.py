@@ -1,14 +1,15 @@
-"""Starts servers by forking a process that has already imported them: imports take three quarters of a start.
+"""Starts members and commands by forking a process that has already imported them: imports take most of a start.
 
-The child is a process of its own that runs the entry point of the command line, with the caller's environment and
-files. Settings that Python reads only at its start (PYTHONHASHSEED, LD_PRELOAD, ...) are those of the fork server;
-`can_start` checks whether that matters.
+The child runs `python -m MODULE` with the caller's environment, files and network namespace, and exits as any
+interpreter does. Variables that are read only at the start (PYTHONHASHSEED, LD_PRELOAD, ...) are those of the fork
+server; `can_start` checks whether that matters. So are the child's `cmdline` and `environ` in /proc.
 """
 
 import atexit
 import ctypes
 import gc
 import importlib
+import io
 import json
 import os
 import runpy
@@ -17,27 +18,20 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
-import traceback
-from typing import Mapping, NoReturn, Sequence
+from typing import Any, Mapping, Sequence
 
-from raftkv.common.queued_output import drain_output
-
-PROGRAM = (sys.executable, "-m", "raftkv_cli")
 REQUEST_BYTES_MAX = 1 << 20
 PR_SET_PDEATHSIG = 1
 SYS_PIDFD_OPEN = 434
-IMPORTED_BY_DAEMONS = (
-    "raftkv.server.main",
-    "raftkv_cli.commands.serve",
-    # A member imports these only while it starts, because they need optional packages.
-    "lmdb",
-    "raftkv.server.protocols.etcd.gateway.gateway",
-    "raftkv.server.protocols.etcd.grpc.server",
-    "raftkv.server.protocols.etcd.server",
-    "raftkv.server.protocols.etcd.services",
+CLONE_NEWNET = 0x40000000
+OWN_NAMESPACE = "/proc/thread-self/ns/net"
+READ_AT_START = (
+    *("LD_", "PYTHON", "MALLOC_", "FAKETIME", "LANG", "LC_", "TZ"),
+    # The client reads these when it is imported.
+    *("RAFTKV_LOCK_KEY", "RAFTKV_SEMAPHORE_KEY", "RAFTKV_ELECTION_KEY"),
 )
-READ_AT_START = ("LD_", "PYTHON", "MALLOC_", "FAKETIME")
 
 
 def _open_pidfd(pid: int) -> int:
@@ -87,14 +81,15 @@ class ForkedProcess:
 
 
 class ForkServer:
-    """The caller's side. One request at a time."""
+    """The caller's side of a server that has imported `modules`. It is killed when the calling thread exits."""
 
-    def __init__(self, environment: Mapping[str, str]) -> None:
+    def __init__(self, modules: Sequence[str], environment: Mapping[str, str]) -> None:
         self._start_environment = _read_at_start(environment)
+        self._lock = threading.Lock()
         self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
             self._process = subprocess.Popen(
-                [sys.executable, "-P", "-m", "raftkv_jepsen.machines.fork_server", str(theirs.fileno())],
+                [sys.executable, "-P", "-m", __name__, str(theirs.fileno()), *modules],
                 env={**environment, "PYTHONPATH": os.pathsep.join(path for path in sys.path if path)},
                 pass_fds=[theirs.fileno()],
                 stdin=subprocess.DEVNULL,
@@ -102,31 +97,40 @@ class ForkServer:
             )
         atexit.register(self.close)
 
-    def can_start(self, arguments: Sequence[str], environment: Mapping[str, str]) -> bool:
+    def can_start(self, environment: Mapping[str, str]) -> bool:
         """Whether a fork does the same as a new interpreter."""
-        is_daemon = tuple(arguments[:4]) == (*PROGRAM, "serve")
-        return is_daemon and _read_at_start(environment) == self._start_environment
+        return _read_at_start(environment) == self._start_environment
 
     def start(
-        self, arguments: Sequence[str], environment: Mapping[str, str], directory: str, stdout: int, stderr: int
+        self,
+        arguments: Sequence[str],
+        environment: Mapping[str, str],
+        directory: str,
+        streams: Sequence[int],
+        namespace_path: str = OWN_NAMESPACE,
     ) -> ForkedProcess:
-        """The arguments are those of a Popen: PROGRAM and its words."""
-        request = {"words": arguments[len(PROGRAM) :], "environment": dict(environment), "directory": directory}
-        socket.send_fds(self._socket, [json.dumps(request).encode()], [stdout, stderr])
-        return ForkedProcess(self, self._answer())
+        """`arguments` begin with `python -m MODULE`. `streams` are the descriptors of stdin, stdout and stderr."""
+        request = {
+            "arguments": [os.fsdecode(word) for word in arguments],
+            "environment": {name: os.fsdecode(value) for name, value in environment.items()},
+            "directory": directory,
+        }
+        with open(namespace_path, "rb", buffering=0) as namespace:
+            return ForkedProcess(self, self._ask(request, [*streams, namespace.fileno()]))
 
     def reap(self, pid: int) -> int:
         """The exit code of a child that has exited, as Popen gives it."""
-        self._socket.send(json.dumps({"reap": pid}).encode())
-        return self._answer()
+        return self._ask({"reap": pid})
 
     def close(self) -> None:
         """Stops the server; children that still run are killed with it."""
         self._socket.close()
         self._process.wait()
 
-    def _answer(self) -> int:
-        data = self._socket.recv(REQUEST_BYTES_MAX)
+    def _ask(self, request: Mapping[str, object], descriptors: Sequence[int] = ()) -> int:
+        with self._lock:
+            socket.send_fds(self._socket, [json.dumps(request).encode()], descriptors)
+            data = self._socket.recv(REQUEST_BYTES_MAX)
         assert data, "the fork server has ended"
         return int(data)
 
@@ -140,58 +144,66 @@ def die_with_parent() -> None:
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
 
 
-def serve(connection: socket.socket) -> None:
-    """The server's side, until the caller closes the connection."""
+def set_namespace(descriptor: int) -> None:
+    """Moves the calling thread into a network namespace. Raises OSError."""
+    if ctypes.CDLL(None, use_errno=True).setns(descriptor, CLONE_NEWNET) != 0:
+        raise OSError(ctypes.get_errno(), "setns failed")
+
+
+def _serve(connection: socket.socket) -> list[str]:
+    """Forks on request, and exits when the caller closes the connection. Only a child returns, with its arguments."""
     while True:
-        data, descriptors, _, _ = socket.recv_fds(connection, REQUEST_BYTES_MAX, 2)
+        data, descriptors, _, _ = socket.recv_fds(connection, REQUEST_BYTES_MAX, 4)
         if not data:
-            return
+            sys.exit()
         request = json.loads(data)
         if "reap" in request:
-            answer = os.waitstatus_to_exitcode(os.waitpid(request["reap"], 0)[1])
-        else:
-            answer = os.fork()
-            if answer == 0:
-                connection.close()
-                _become_daemon(request, *descriptors)
-            for descriptor in descriptors:
-                os.close(descriptor)
-        connection.send(str(answer).encode())
+            connection.send(b"%d" % os.waitstatus_to_exitcode(os.waitpid(request["reap"], 0)[1]))
+        elif os.fork() == 0:
+            try:
+                _prepare_child(request, descriptors)
+            finally:
+                # The child answers, so that its process group exists before the caller can signal it.
+                connection.send(b"%d" % os.getpid())
+            return list(request["arguments"])
+        for descriptor in descriptors:
+            os.close(descriptor)
 
 
-def _become_daemon(request: dict[str, object], stdout: int, stderr: int) -> NoReturn:
-    """In the child: everything between the fork and the command line's entry point."""
+def _prepare_child(request: Mapping[str, Any], descriptors: Sequence[int]) -> None:
+    *streams, namespace = descriptors
     die_with_parent()
     os.setsid()
-    os.chdir(str(request["directory"]))
-    os.dup2(stdout, 1)
-    os.dup2(stderr, 2)
-    os.closerange(3, max(stdout, stderr) + 1)
+    for number, name in enumerate(("stdin", "stdout", "stderr")):
+        os.dup2(streams[number], number)
+        # Python's old object remembers whether the server's file was seekable.
+        old = getattr(sys, name)
+        file = io.FileIO(number, "w" if number else "r", closefd=False)
+        buffer: Any = file if number else io.BufferedReader(file)
+        new = io.TextIOWrapper(buffer, old.encoding, old.errors, newline="\n", write_through=True)
+        setattr(sys, name, new)
+        setattr(sys, f"__{name}__", new)
+    if not os.path.samestat(os.fstat(namespace), os.stat(OWN_NAMESPACE)):  # only root may call setns
+        set_namespace(namespace)
+    for descriptor in descriptors:
+        os.close(descriptor)
+    os.chdir(request["directory"])
     os.environ.clear()
-    os.environ.update(request["environment"])  # type: ignore[call-overload]
-    sys.argv = ["raftkv", *request["words"]]  # type: ignore[misc]
-    code = 1
-    try:
-        runpy.run_module(PROGRAM[-1], run_name="__main__")
-    except SystemExit as end:
-        code = end.code if isinstance(end.code, int) else int(end.code is not None)
-    except BaseException:
-        traceback.print_exc()
-    finally:
-        sys.stdout.flush()
-        sys.stderr.flush()
-        drain_output()
-        os._exit(code)
+    os.environ.update(request["environment"])
 
 
 def main() -> None:
-    """Imports what a daemon imports, then forks on request."""
-    for name in IMPORTED_BY_DAEMONS:
-        importlib.import_module(name)
+    """The arguments are the descriptor of the connection, and the modules to import."""
     die_with_parent()
+    for name in sys.argv[2:]:
+        importlib.import_module(name)
     gc.collect()
     gc.freeze()  # so that a child's first collection does not copy every page
-    serve(socket.socket(fileno=int(sys.argv[1])))
+    with socket.socket(fileno=int(sys.argv[1])) as connection:
+        sys.orig_argv = _serve(connection)
+    _, _, module, *words = sys.orig_argv
+    sys.argv = [module, *words]
+    runpy.run_module(module, run_name="__main__", alter_sys=True)
 
 
 if __name__ == "__main__":

@@ -5,7 +5,6 @@ removes everything. The calling thread enters the clients' namespace; threads an
 are in it too.
 """
 
-import ctypes
 import os
 import subprocess
 import uuid
@@ -14,10 +13,10 @@ from pathlib import Path
 from typing import Iterator
 
 from raftkv_jepsen.machines.cluster import Place
+from raftkv_jepsen.machines.fork_server import OWN_NAMESPACE, set_namespace
 from raftkv_jepsen.machines.network_links import CLIENTS, NamespacesUnavailable, NetworkLinks, missing_tool, run_tool
 
 NAMESPACE_PREFIX = "raftkv-test-"
-CLONE_NEWNET = 0x40000000
 SUBNET = "10.77.0"
 CLIENTS_HOST_NUMBER = 254
 CLIENT_PORT = 2379
@@ -92,12 +91,12 @@ class Network(NetworkLinks):
     @contextmanager
     def entered(self) -> Iterator[None]:
         """Moves the calling thread into the clients' namespace and back."""
-        home = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
+        home = os.open(OWN_NAMESPACE, os.O_RDONLY)
         try:
             enter_namespace(self.namespace_path(CLIENTS))
             yield
         finally:
-            _set_namespace(home)
+            set_namespace(home)
             os.close(home)
 
     def close(self) -> None:
@@ -119,12 +118,6 @@ def enter_namespace(path: Path) -> None:
     """Moves the calling thread into a network namespace. Threads and processes that it starts are in it too."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
-        _set_namespace(descriptor)
+        set_namespace(descriptor)
     finally:
         os.close(descriptor)
-
-
-def _set_namespace(descriptor: int) -> None:
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.setns(descriptor, CLONE_NEWNET) != 0:
-        raise OSError(ctypes.get_errno(), "setns failed")

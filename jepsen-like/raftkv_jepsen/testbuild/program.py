@@ -1,9 +1,8 @@
 """The command and environment of a node that runs the test build."""
 
-import sys
 from typing import Final
 
-from raftkv_jepsen.machines.process import HARNESS_PATH, REPOSITORY
+from raftkv_jepsen.machines.process import HARNESS_PATH, REPOSITORY, TEST_BUILD
 
-PROGRAM: Final = (sys.executable, "-m", "raftkv_jepsen.testbuild")
+PROGRAM: Final = TEST_BUILD
 ENVIRONMENT: Final = {"PYTHONPATH": f"{REPOSITORY}:{REPOSITORY / 'cli'}:{HARNESS_PATH}"}

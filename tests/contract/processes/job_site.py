@@ -18,7 +18,7 @@ class Site:
         self.jobs = kv.jobs(self.queue)
         self.workers = []
 
-    def worker(self, *more, name="m1", launcher=(), gpus=2, grace=0.3, **variables):
+    def worker(self, *more, name="m1", launcher=(), gpus=2, grace=0.3, is_forked=True, **variables):
         words = ["job", "work", "--queue", self.queue, "--logs", "logs", "--name", name, "--address", "127.0.0.1"]
         words += ["--resources", f"cpu=8,gpu={gpus}", "--grace", str(grace), *more]
         variables |= {"RAFTKV_ENDPOINTS": self.cluster.endpoints, "XDG_STATE_HOME": str(self.folder)}
@@ -30,7 +30,7 @@ class Site:
             variables["PATH"] = f"{hiding}:{os.environ['PATH']}"
         environment = raftkv_environment({"CUDA_VISIBLE_DEVICES": "GPU-a,GPU-b", **variables})
         log = self.folder / f"worker{len(self.workers)}"
-        self.workers.append(Process([*launcher, *RAFTKV, *words], log, environment=environment))
+        self.workers.append(Process([*launcher, *RAFTKV, *words], log, environment=environment, is_forked=is_forked))
         return self.workers[-1]
 
     def pretend_gpus(self):

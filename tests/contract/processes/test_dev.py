@@ -75,7 +75,7 @@ def test_one_member(start_dev):
 def test_taken_port_is_named(start_dev, first_port, tmp_path):
     """One line, exit code 1, no directory of members."""
     with socket.create_server(("127.0.0.1", first_port + 2)):
-        done = run_raftkv("dev", "--port", str(first_port), "--data-dir", str(tmp_path / "data"))
+        done = run_raftkv("dev", "--port", str(first_port), "--data-dir", str(tmp_path / "data"), is_forked=False)
     assert done.returncode == 1
     assert str(first_port + 2).encode() in done.stderr
     assert len(done.stderr.splitlines()) == 1, done.stderr.decode()

@@ -77,7 +77,7 @@ def test_the_page_of_the_first_job(site):
 
 
 def test_a_job_is_followed_through_its_attempts_and_then_has_only_its_kept_lines(site, start):
-    worker = site.worker(*ELSEWHERE)
+    worker = site.worker(*ELSEWHERE, is_forked=False)
     line = r"printf 'a\377\n'; until [ -e go ]; do sleep 0.05; done; echo attempt $RAFTKV_JOB_ATTEMPT; exit 3"
     site.submit(line, job_id="a", attempts=2)
     reader = start(*RAFTKV, "job", "logs", "a", "--follow", "--queue", site.queue)

@@ -166,7 +166,7 @@ def test_a_killed_worker_leaves_no_process_and_its_successor_frees_the_job(site)
 
 
 def test_a_stopped_worker_gives_back_a_job_that_exits_with_0(site):
-    job_id, worker = site.submit(WITH_DAEMON), site.worker()
+    job_id, worker = site.submit(WITH_DAEMON), site.worker(is_forked=False)
     daemon, _ = site.pid("daemon"), site.pid("supervisor")
     worker.send(signal.SIGTERM)
     assert worker.wait_exit(30) == 0
@@ -179,7 +179,7 @@ def test_a_stopped_worker_gives_back_a_job_that_exits_with_0(site):
 @pytest.mark.parametrize(("second", "code"), [(signal.SIGHUP, 0), (signal.SIGINT, 130)])
 def test_a_second_signal_ends_a_stopping_worker_unless_it_is_sighup(site, second, code):
     line = "trap 'until [ -e go ]; do sleep 0.02; done; exit 0' TERM; echo $$ > pid; sleep 600 & wait"
-    job_id, worker = site.submit(line), site.worker(grace=60)
+    job_id, worker = site.submit(line), site.worker(grace=60, is_forked=False)
     site.pid("pid")
     worker.send(signal.SIGTERM)
     worker.wait_logged("second signal")
@@ -287,10 +287,10 @@ def test_with_the_rights_of_one_prefix(make_cluster, tmp_path):
     with raftkv.Client(cluster.endpoints, user=ANN[0], password=ANN[1]) as kv:
         site = Site(cluster, kv, tmp_path, prefix="a")
         try:
-            job_id, worker = site.submit(f"env; cat /proc/$PPID/environ\n{ONCE}"), site.worker(**login)
+            job_id, worker = site.submit(f"env; cat /proc/$PPID/environ\n{ONCE}"), site.worker(**login, is_forked=False)
             site.pid("daemon")
             worker.kill()
-            site.worker(**login)
+            site.worker(**login, is_forked=False)
             job = site.ended(job_id)
         finally:
             site.close()
