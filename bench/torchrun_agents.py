@@ -138,7 +138,7 @@ def main() -> None:
     options = parser.parse_args()
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
-    with Cluster(ClusterOptions(size=options.members)) as cluster:
+    with Cluster(ClusterOptions(size=options.members, has_short_segments=False)) as cluster:
         cluster.start()
         measure(cluster, options.nodes, options.idle, options.share_clients)
 

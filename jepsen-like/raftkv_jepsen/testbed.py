@@ -83,6 +83,7 @@ class Testbed:
                 environment=self._settings(),
                 places=self.network.places(),
                 node_class=self._node_class(),
+                has_short_segments=False,
             )
         )
         self._stack.callback(self.cluster.close)
@@ -113,7 +114,9 @@ class Testbed:
         self._stack.callback(network.close)
         node_class = partial(containers.ComposeNode, project=project, network=network)
         self.cluster = Cluster(
-            ClusterOptions(cluster_name=CLUSTER_NAME, places=network.places(), node_class=node_class)
+            ClusterOptions(
+                cluster_name=CLUSTER_NAME, places=network.places(), node_class=node_class, has_short_segments=False
+            )
         )
         self._stack.callback(self.cluster.close)
         for node in self.cluster.nodes:

@@ -21,8 +21,6 @@ ELECTION_TIMEOUT_S = 1.0
 
 clusters_key = pytest.StashKey[list[Cluster]]()
 StartCluster = Callable[..., Cluster]
-# A member reads its segment of 64 MiB at every start, which takes a third of that time. Long tests keep that size.
-SHORT_SEGMENTS = {"RAFTKV_LIMITS_WAL_SEGMENT_BYTES": str(8 * 1024 * 1024)}
 
 
 @pytest.fixture(
@@ -42,10 +40,10 @@ def make_cluster(request: pytest.FixtureRequest) -> Iterator[StartCluster]:
     """Makes a cluster that is not started; all made end with the test."""
     made: list[Cluster] = []
     request.node.stash[clusters_key] = made
-    defaults = {} if request.node.get_closest_marker("long") else SHORT_SEGMENTS
+    is_long = request.node.get_closest_marker("long") is not None
 
     def make(environment: dict[str, str] | None = None, **options: object) -> Cluster:
-        cluster = Cluster(ClusterOptions(environment={**defaults, **(environment or {})}, **options))
+        cluster = Cluster(ClusterOptions(environment=environment or {}, has_short_segments=not is_long, **options))
         made.append(cluster)
         return cluster
 
@@ -85,7 +83,7 @@ def separated(network: Network, make_cluster: StartCluster) -> Iterator[Cluster]
 @pytest.fixture(scope="module")
 def shared_cluster() -> Iterator[Cluster]:
     """Three members for all tests of a file; what one test does to them must not be seen by the next."""
-    with Cluster(ClusterOptions(environment=SHORT_SEGMENTS)) as cluster:
+    with Cluster() as cluster:
         cluster.start()
         yield cluster
 
@@ -105,7 +103,7 @@ def healthy(shared_cluster: Cluster, request: pytest.FixtureRequest) -> Cluster:
 
 @pytest.fixture(scope="module")
 def shared_stable_cluster(is_timed: bool) -> Iterator[Cluster]:
-    environment = {**SHORT_SEGMENTS, **({} if is_timed else LONG_ELECTION_TIMEOUT)}
+    environment = {} if is_timed else LONG_ELECTION_TIMEOUT
     with Cluster(ClusterOptions(environment=environment)) as cluster:
         yield cluster
 

@@ -7,10 +7,9 @@ from contextlib import ExitStack
 import pytest
 
 import raftkv
-from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
+from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import SHORT_SEGMENTS
 from .harness.balancer import Balancer
 
 ROUND_TRIP_S = 0.6
@@ -21,7 +20,7 @@ BYTES_PER_S = 125_000
 def hidden():
     """Three members whose advertised addresses accept connections, and never answer."""
     with ExitStack() as stack:
-        cluster = stack.enter_context(Cluster(ClusterOptions(environment=SHORT_SEGMENTS)))
+        cluster = stack.enter_context(Cluster())
         for node in cluster.nodes:
             silent = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
             node.flags["advertise"] = f"127.0.0.1:{silent.getsockname()[1]}"

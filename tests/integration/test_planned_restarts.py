@@ -18,7 +18,7 @@ from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import SHORT_SEGMENTS, clusters_key
+from .conftest import clusters_key
 from .harness.machine_waits import MachineWaits
 from .harness.steady_clients import SteadyClients
 from .harness.terms import LONG_ELECTION_TIMEOUT, leading_term, one_transfer
@@ -34,8 +34,8 @@ SUCCESSES = 8  # of each activity, before a member stops, after it has stopped, 
 @pytest.fixture(scope="module")
 def five(is_timed):
     """Two of five members may be down at once."""
-    environment = {} if is_timed else {**SHORT_SEGMENTS, **LONG_ELECTION_TIMEOUT}
-    with Cluster(ClusterOptions(size=5, environment=environment)) as cluster:
+    environment = {} if is_timed else LONG_ELECTION_TIMEOUT
+    with Cluster(ClusterOptions(size=5, environment=environment, has_short_segments=not is_timed)) as cluster:
         yield cluster.start()
 
 

@@ -141,7 +141,12 @@ def with_work(cluster: Cluster) -> Iterator[None]:
 
 def cluster_with(**environment: str) -> Cluster:
     """Three members; the names of limits are without their prefix."""
-    return Cluster(ClusterOptions(environment={f"RAFTKV_LIMITS_{name}": value for name, value in environment.items()}))
+    return Cluster(
+        ClusterOptions(
+            environment={f"RAFTKV_LIMITS_{name}": value for name, value in environment.items()},
+            has_short_segments=False,
+        )
+    )
 
 
 def rolling_restart(trouble: str) -> None:
@@ -209,7 +214,7 @@ def member_cut_off(trouble: str) -> None:
     try:
         with (
             network.entered(),
-            recorded(trouble, Cluster(ClusterOptions(places=network.places()))) as recorder,
+            recorded(trouble, Cluster(ClusterOptions(places=network.places(), has_short_segments=False))) as recorder,
         ):
             follower = recorder.cluster.followers()[0]
             network.isolate(follower.name, [node.name for node in recorder.cluster.others(follower)])

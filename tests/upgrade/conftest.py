@@ -47,7 +47,7 @@ def make_cluster(request):
     made = request.node.stash[clusters_key] = []
 
     def make(**options):
-        made.append(Cluster(ClusterOptions(**options)))
+        made.append(Cluster(ClusterOptions(has_short_segments=False, **options)))
         return made[-1]
 
     yield make

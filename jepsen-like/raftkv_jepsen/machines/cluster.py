@@ -18,6 +18,9 @@ from raftkv_jepsen.machines.waiting import wait_until
 
 CLUSTER_NAME = "test"
 
+# A member reads its whole segment at every start. With the product's 64 MiB, that is half of a forked start.
+SHORT_SEGMENTS = {"RAFTKV_LIMITS_WAL_SEGMENT_BYTES": str(8 * 1024 * 1024)}
+
 # Small enough that a test fills a segment or reaches compaction within a second, large enough for every request.
 SMALL_LOG = {
     "RAFTKV_LIMITS_LOG_RETAINED_ENTRIES_MAX": "50",
@@ -50,6 +53,8 @@ class ClusterOptions:
     environment: dict[str, str] = field(default_factory=dict)
     places: Sequence[Place] | None = None  # loopback unless given
     node_class: Callable[..., Node] = Node
+    has_short_segments: bool = True
+    """False keeps the product's size of log segments, for long tests, fault runs and benchmarks."""
 
 
 class Cluster:
@@ -59,6 +64,7 @@ class Cluster:
         options = options or ClusterOptions()
         self.directory = Path(tempfile.mkdtemp(prefix="raftkv-test-"))
         self.cluster_name = options.cluster_name
+        self._defaults = SHORT_SEGMENTS if options.has_short_segments else {}
         self._environment = dict(options.environment)
         self._ports = PortReservations()
         self._at_close: list[Callable[[], None]] = []
@@ -74,7 +80,7 @@ class Cluster:
                 log_path=self.directory / f"{name}.log",
                 cluster_name=options.cluster_name,
                 initial_cluster=initial_cluster,
-                environment=dict(options.environment),
+                environment=self._defaults | options.environment,
                 launcher=place.launcher,
                 flags=_behind_proxies(place),
             )
@@ -92,7 +98,7 @@ class Cluster:
             log_path=self.directory / f"{name}.log",
             cluster_name=self.cluster_name,
             initial_cluster="",
-            environment=dict(self._environment if environment is None else environment),
+            environment=self._defaults | (self._environment if environment is None else environment),
             flags={"join": join},
         )
         self.nodes.append(node)
