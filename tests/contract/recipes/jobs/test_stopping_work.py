@@ -65,7 +65,7 @@ async def test_close_waits_for_the_handlers_of_asyncio(kv):
 
 @pytest.mark.parametrize("told_by", ["stopping", "lost", "heartbeat"])
 def test_a_job_goes_back_only_when_its_handler_has_ended(jobs, told_by):
-    stop, seen = threading.Event(), []
+    stop, seen, told = threading.Event(), [], []
     jobs.submit("x", job_id="a", attempts=1)
 
     def handler(claim):
@@ -73,13 +73,14 @@ def test_a_job_goes_back_only_when_its_handler_has_ended(jobs, told_by):
         try:
             while told_by == "heartbeat":
                 claim.heartbeat()
-            assert getattr(claim, told_by).wait(DEADLINE_S)
+            told.append(getattr(claim, told_by).wait(DEADLINE_S))
         finally:
             claim.guard().put("checkpoint", "saved")
             seen.append(jobs.show("a").state)
 
     jobs.work(handler, stop=stop, grace=DEADLINE_S if told_by == "stopping" else 0)
     assert seen == ["running"]
+    assert told == ([] if told_by == "heartbeat" else [True])
     assert outcome(jobs.show("a")) == ("queued", 0)
 
 
