@@ -9,8 +9,8 @@ import raftkv
 from raftkv.errors import MemberNotFound, TransferRefused
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.relay import Relay
 
-from .harness.balancer import Balancer
 from .in_process import run_in_process
 
 pytestmark = pytest.mark.integration
@@ -27,12 +27,12 @@ def hidden():
 
 @pytest.fixture
 def balancer(hidden):
-    with Balancer(hidden.endpoints.split(",")) as balancer:
+    with Relay(*hidden.endpoints.split(",")) as balancer:
         yield balancer
 
 
 def tunnel_to(node, **link):
-    return Balancer([node.client_endpoint], **link)
+    return Relay(node.client_endpoint, **link)
 
 
 def run(way, *words):

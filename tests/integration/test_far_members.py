@@ -5,7 +5,7 @@ import statistics
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 
@@ -13,9 +13,10 @@ import raftkv
 from raftkv.common.limits import MIB
 from raftkv.wire.commands import GET, PUT
 from raftkv.wire.protocol import FORWARD
+from raftkv_jepsen.machines.cluster import Place
+from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.waiting import wait_until
-
-from .harness.far_links import FarLinks
+from tests.support.relay import Relay
 
 pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.timed]
 
@@ -27,8 +28,17 @@ TRAFFIC_FACTOR_MAX = 1.3  # A member that is sent more than this times the data 
 
 @pytest.fixture
 def links():
-    with FarLinks(round_trip_s=0.08, bits_per_second=20e6).running() as links:
-        yield links
+    """The places of three members, each with the relay in front of its peer port. Clients connect directly.
+
+    A member sends to another one through a single connection, so each pair has 20 Mbit/s in each direction.
+    """
+    with closing(PortReservations()) as ports, ExitStack() as stack:
+        relays = {}
+        for _ in range(3):
+            client, peer = (f"127.0.0.1:{ports.take()}" for _ in range(2))
+            relay = stack.enter_context(Relay(peer, round_trip_s=0.08, bytes_per_s=20e6 / 8, queue_s=0.05))
+            relays[Place(client, relay.address, listen=client, listen_peer=peer)] = relay
+        yield relays
 
 
 @contextmanager
@@ -36,7 +46,8 @@ def undisturbed(cluster, links, receiver, size_bytes):
     """Holds a lock, and writes and reads small values. Then checks for elections, and what `receiver` was sent."""
     leader, done = cluster.leader(), threading.Event()
     logged = {node.name: len(node.log_path.read_text()) for node in cluster.nodes}
-    bytes_before, began = links.bytes_to[receiver.peer_endpoint], time.monotonic()
+    (link,) = (relay for relay in links.values() if relay.address == receiver.peer_endpoint)
+    bytes_before, began = link.sent_bytes + link.received_bytes, time.monotonic()
 
     def repeat(call):
         seconds = []
@@ -64,7 +75,7 @@ def undisturbed(cluster, links, receiver, size_bytes):
             yield
         finally:
             done.set()
-            sent_bytes = links.bytes_to[receiver.peer_endpoint] - bytes_before
+            sent_bytes = link.sent_bytes + link.received_bytes - bytes_before
             print(f"\n{sent_bytes / MIB:.1f} MiB sent for {size_bytes // MIB} in {time.monotonic() - began:.1f} s")
         print(f"small puts: {puts.result()}; gets: {gets.result()}; from a follower: {follower_gets.result()}")
         assert not lock.lost.is_set()
@@ -92,7 +103,7 @@ def write_large(nodes, count):
 
 @pytest.mark.parametrize("through", ["leader", "followers"])
 def test_bursts_of_large_values_cause_no_election(links, make_cluster, through):
-    cluster = make_cluster(places=links.places).start()
+    cluster = make_cluster(places=list(links)).start()
     followers = cluster.followers()
     with undisturbed(cluster, links, followers[0], 24 * MIB):
         write_large([cluster.leader()] if through == "leader" else followers, 24)
@@ -103,7 +114,7 @@ def test_bursts_of_large_values_cause_no_election(links, make_cluster, through):
 def test_a_member_catches_up_while_writes_go_on(links, make_cluster, source, size_mib):
     # With the default, it would take more than 64 MiB of writes until the member needs a snapshot.
     short_log = {"RAFTKV_LIMITS_LOG_RETAINED_BYTES_MAX": str(4 * MIB)}
-    cluster = make_cluster(short_log if source == "snapshot" else {}, places=links.places).start()
+    cluster = make_cluster(short_log if source == "snapshot" else {}, places=list(links)).start()
     leader, behind = cluster.leader(), cluster.followers()[0]
     behind.kill()
     write_large([leader], 20)

@@ -4,9 +4,8 @@ import time
 
 import pytest
 
-from raftkv_jepsen.machines.ports import PortReservations
-from raftkv_jepsen.machines.proxy import LossyProxy
 from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.relay import Relay
 
 from .harness.ledger import ACKNOWLEDGED, REFUSED, UNKNOWN, check_everywhere
 from .harness.terms import LONG_ELECTION_TIMEOUT
@@ -95,17 +94,16 @@ def test_followers_killed_in_turn_disturb_nobody(stable, is_timed):
 def test_lost_replies_are_retried_and_applied_once(make_cluster):
     """Requests arrive, answers do not, the connection dies: the retry must get the first answer."""
     cluster = make_cluster()
-    ports = PortReservations()
-    proxies = [LossyProxy(node.client_endpoint, ports.take()) for node in cluster.nodes]
+    proxies = [Relay(node.client_endpoint) for node in cluster.nodes]
     for node, proxy in zip(cluster.nodes, proxies, strict=True):
-        node.flags["advertise"] = proxy.endpoint  # or the clients would be redirected past the proxies
+        node.flags["advertise"] = proxy.address  # or the clients would be redirected past the proxies
 
     def replies_lost() -> int:
         return sum(proxy.replies_lost_count for proxy in proxies)
 
     try:
         cluster.start()
-        with LibraryWorkload(",".join(proxy.endpoint for proxy in proxies)) as workload:
+        with LibraryWorkload(",".join(proxy.address for proxy in proxies)) as workload:
             for _ in range(10):
                 workload.wait_acknowledged(30)
                 lost_before = replies_lost()
@@ -123,7 +121,6 @@ def test_lost_replies_are_retried_and_applied_once(make_cluster):
     finally:
         for proxy in proxies:
             proxy.close()
-        ports.close()
     assert ledger.count(UNKNOWN) == 0, ledger.errors
     check_everywhere(cluster, ledger)
 

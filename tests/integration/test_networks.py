@@ -9,8 +9,7 @@ import pytest
 import raftkv
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.waiting import wait_until
-
-from .harness.balancer import Balancer
+from tests.support.relay import Relay
 
 ROUND_TRIP_S = 0.6
 BYTES_PER_S = 125_000
@@ -28,13 +27,13 @@ def hidden():
 
 
 def tunnel(cluster, **link):
-    return Balancer([cluster.followers()[0].client_endpoint], **link)
+    return Relay(cluster.followers()[0].client_endpoint, **link)
 
 
 def test_writes_succeed_after_a_watch_has_met_the_leader_behind_a_balancer(hidden):
     targets = [node.client_endpoint for node in (hidden.followers()[0], hidden.leader())]
     # With this attempt timeout, a call that waited for an advertised address would outlast the test.
-    with Balancer(targets) as balancer, raftkv.Client(balancer.address, timeout=9999, attempt_timeout=9999) as kv:
+    with Relay(*targets) as balancer, raftkv.Client(balancer.address, timeout=9999, attempt_timeout=9999) as kv:
         kv.increment("balanced")
         with kv.watch("balanced") as watch:
             assert [kv.increment("balanced") for _ in range(3)] == [2, 3, 4]

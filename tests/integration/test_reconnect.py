@@ -8,7 +8,7 @@ import raftkv
 from raftkv.wire import builders, commands
 from raftkv_jepsen.machines.cluster import Place
 from raftkv_jepsen.machines.ports import PortReservations
-from raftkv_jepsen.machines.proxy import LossyProxy
+from tests.support.relay import Relay
 
 from .harness.terms import LONG_ELECTION_TIMEOUT, move_leader
 
@@ -26,7 +26,7 @@ def test_a_read_at_a_follower_goes_on_when_its_link_to_the_leader_is_back(make_c
         cluster = make_cluster(environment=LONG_ELECTION_TIMEOUT, places=places)
         leader, follower = cluster["n1"], cluster["n2"]
         leader.flags["listen_peer"] = real
-        with closing(LossyProxy(real, port)):
+        with Relay(real, port=port):
             cluster.start()
             with raftkv.Client(leader.client_endpoint) as kv:
                 move_leader(kv, leader.name)
@@ -37,7 +37,7 @@ def test_a_read_at_a_follower_goes_on_when_its_link_to_the_leader_is_back(make_c
             (read,) = connection.send(builders.get(b"key"), timeout_ms=60_000)
             for _ in range(2):  # after two more turns of its loop, the follower has asked the leader
                 connection.get(b"key", serializable=True)
-            with closing(LossyProxy(real, port)):
+            with Relay(real, port=port):
                 answer = connection.answer(read, timeout_s=ANSWER_MAX_S)
     assert answer[0] == commands.OK
     assert answer[2][5] == b"value"

@@ -12,8 +12,8 @@ from raftkv.common.limits import MIB
 from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster, Place
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.ports import PortReservations
-from raftkv_jepsen.machines.proxy import LossyProxy
 from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.relay import Relay
 
 from .harness.bulk import put_all
 from .harness.figures import figure
@@ -57,10 +57,10 @@ class Late:
     follower: Node
     peer_endpoint: str
     proxy_port: int
-    proxy: LossyProxy | None = None
+    proxy: Relay | None = None
 
     def connect(self) -> None:
-        self.proxy = LossyProxy(self.peer_endpoint, self.proxy_port)
+        self.proxy = Relay(self.peer_endpoint, port=self.proxy_port)
 
     def cut(self) -> None:
         if self.proxy is not None:
