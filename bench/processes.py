@@ -4,23 +4,29 @@ Every process dies with this one (PR_SET_PDEATHSIG), so that not even a SIGKILL 
 behind. What differs between raftkv and etcd is in raftkv_cluster.py and etcd_cluster.py.
 """
 
-import contextlib
 import ctypes
 import http.client
 import os
 import resource
 import shutil
 import signal
-import socket
 import subprocess
+import sys
 import tempfile
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Callable, Protocol
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "jepsen-like"))
+
+# Only parts of the fault harness that do not import raftkv: drivers import this file beside other releases.
+from raftkv_jepsen.machines import etcd_program as etcd_program
+from raftkv_jepsen.machines.fork_server import die_with_parent
+from raftkv_jepsen.machines.ports import PortReservations
+
 HOST = "127.0.0.1"
-_PR_SET_PDEATHSIG = 1
+_ports = PortReservations()
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -29,12 +35,8 @@ class BenchError(Exception):
 
 
 def free_ports(count: int) -> list[int]:
-    """Free ports. All are held at the same time while searching, so that they differ."""
-    with contextlib.ExitStack() as stack:
-        sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for held in sockets:
-            held.bind((HOST, 0))
-        return [int(held.getsockname()[1]) for held in sockets]
+    """Ports that stay reserved until this process exits."""
+    return [_ports.take() for _ in range(count)]
 
 
 def wait_until(condition: Callable[[], bool], what: str, seconds_max: float, poll_seconds: float = 0.01) -> float:
@@ -64,11 +66,6 @@ def http_get(port: int, path: str, timeout_seconds: float = 1.0) -> tuple[int, b
         return 0, b""
     finally:
         connection.close()
-
-
-def die_with_parent() -> None:
-    """For Popen's preexec_fn: the child gets SIGKILL when the thread that started it ends."""
-    _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 @dataclass(slots=True)

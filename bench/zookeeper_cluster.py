@@ -22,9 +22,7 @@ class ZooKeeperKind:
     def command(self, member: Member, members: list[Member]) -> list[str]:
         """It also writes the member's configuration, which ZooKeeper reads only from files."""
         if not self._election_ports:
-            # The members' other ports are not bound yet, so they may be among the free ones.
-            taken = {port for each in members for port in (each.client_port, each.peer_port)}
-            self._election_ports = [port for port in free_ports(3 * len(members)) if port not in taken]
+            self._election_ports = free_ports(len(members))
         settings = {
             "tickTime": 2000,
             "initLimit": 10,

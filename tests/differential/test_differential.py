@@ -23,8 +23,9 @@ from raftkv.wire import intervals  # noqa: E402
 from raftkv.wire.etcd import rpc_pb2 as rpc  # noqa: E402
 from raftkv.wire.etcd import statuses  # noqa: E402
 from raftkv.wire.etcd.statuses import Status  # noqa: E402
+from raftkv_jepsen.machines.etcd_program import binary  # noqa: E402
 from tests.differential.compare import LENGTH, Difference, Pair, difference_in, differs_when_full, run_seed, shrunk  # noqa: E402
-from tests.differential.real import Etcd, binary, rpc_range  # noqa: E402
+from tests.differential.real import Etcd, rpc_range  # noqa: E402
 from tests.differential.stories import COMPACT, GRANT, PUT, RANGE, TXN, Step, StoryGenerator, alarm, operations_of  # noqa: E402
 from tests.differential.twin import Twin  # noqa: E402
 

@@ -4,7 +4,7 @@ from typing import Any, Generator, Iterator
 
 import pytest
 
-from tests.differential.real import binary
+from raftkv_jepsen.machines.etcd_program import binary
 
 from .etcdctl import Etcdctl
 from .servers import Servers, make_servers, servers_under_test

@@ -8,20 +8,12 @@ import signal
 import subprocess
 import threading
 import time
-from pathlib import Path
 from typing import Any, Sequence
 
-from tests.differential.real import binary
+from raftkv_jepsen.machines.etcd_program import binary
 
 RUN_SECONDS_MAX = 60.0
 LINE_SECONDS_MAX = 20.0
-
-
-def etcdctl_binary() -> str | None:
-    """Path of etcdctl, which lies beside etcd."""
-    etcd = binary()
-    path = Path(etcd).with_name("etcdctl") if etcd is not None else None
-    return str(path) if path is not None and os.access(path, os.X_OK) else None
 
 
 def environment() -> dict[str, str]:
@@ -34,7 +26,7 @@ class Etcdctl:
     """`ctl("put", "k", "v")` is its standard output. Every call is a process of its own."""
 
     def __init__(self, endpoints: str, *flags: str) -> None:
-        program = etcdctl_binary()
+        program = binary("etcdctl")
         assert program is not None
         self._words = [program, f"--endpoints={endpoints}", "--command-timeout=20s", "--dial-timeout=10s", *flags]
         self._endpoints = endpoints

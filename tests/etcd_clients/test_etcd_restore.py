@@ -25,9 +25,10 @@ from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.etcd.statuses import Status
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SmallDisk
+from raftkv_jepsen.machines.etcd_program import binary
 from raftkv_jepsen.machines.process import run_raftkv
 from tests.differential.compare import comparable
-from tests.differential.real import Etcd, EtcdWatch, binary, rpc_range
+from tests.differential.real import Etcd, EtcdWatch, rpc_range
 from tests.differential.stories import (
     COMPACT,
     DELETE,
@@ -41,9 +42,9 @@ from tests.differential.stories import (
     TXN,
     StoryGenerator,
 )
+from tests.support.etcd import EtcdCluster
 
 from .etcdctl import Etcdctl
-from .servers import EtcdCluster, EtcdOptions
 
 pytestmark = pytest.mark.integration
 
@@ -88,7 +89,7 @@ def stack():
 def start_etcd(stack):
     def start(**flags):
         flags = {**QUICK, "log-level": "info", **flags}  # `stop` reads the log
-        return stack.enter_context(EtcdCluster(EtcdOptions(size=1, flags=flags))).start().nodes[0]
+        return stack.enter_context(EtcdCluster(size=1, flags=flags)).start().nodes[0]
 
     return start
 

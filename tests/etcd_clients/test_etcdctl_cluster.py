@@ -172,7 +172,7 @@ def test_a_learner_joins_is_promoted_and_leaves(kind: str, make: Any) -> None:
     said = ctl("member", "add", "n2", "--learner", f"--peer-urls=http://{node.peer_endpoint}")
     member_id = said.split()[1]
     if kind == ETCD:
-        node.flags["initial-cluster"] = re.search('ETCD_INITIAL_CLUSTER="(.*)"', said)[1]
+        node.etcd_flags = {**node.etcd_flags, "initial-cluster": re.search('ETCD_INITIAL_CLUSTER="(.*)"', said)[1]}
     node.start()
 
     def row() -> dict[str, Any]:

@@ -14,11 +14,13 @@ from pathlib import Path
 import pytest
 
 import raftkv
+from raftkv_jepsen.machines.etcd_program import binary
 from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment
 from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.etcd import EtcdCluster
 
-from .etcdctl import Etcdctl, etcdctl_binary
-from .servers import EtcdCluster, EtcdOptions, http_get
+from .etcdctl import Etcdctl
+from .servers import http_get
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 
@@ -65,7 +67,7 @@ class Machine:
             wait_until(self.is_ready, "raftkv to be ready", deadline_s=WAIT_S, seen=self.raftkv.log_text)
             return ""
         assert line.split()[0] in ("raftkv", "etcdctl", "time", "rm"), line
-        folders = (Path(sys.executable).parent, Path(etcdctl_binary()).parent)
+        folders = (Path(sys.executable).parent, Path(binary("etcdctl")).parent)
         environment = raftkv_environment()
         environment["PATH"] = ":".join((*map(str, folders), environment["PATH"]))
         words = ["bash", "-c", line]
@@ -98,7 +100,7 @@ def test_the_lock_is_still_held_and_the_watch_misses_nothing(project, tmp_path):
     _, *steps = re.split(r"^\*\*\d\. ", page.partition("## The steps")[2].partition("\n## ")[0], flags=re.MULTILINE)
     install, rehearse, stop, find, restore, start, check = steps
     with ExitStack() as stack:
-        etcd = stack.enter_context(EtcdCluster(EtcdOptions(flags={"bcrypt-cost": "4"}))).start()
+        etcd = stack.enter_context(EtcdCluster(flags={"bcrypt-cost": "4"})).start()
         machines = [Machine(node, etcd, tmp_path / node.name) for node in etcd.nodes]
         fill(etcd.endpoints)
         root, anna = (Etcdctl(etcd.endpoints, f"--user={login}") for login in (f"root:{PASSWORD}", "anna:hers"))

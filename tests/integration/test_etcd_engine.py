@@ -31,12 +31,11 @@ from raftkv.errors import (
     WatchCompacted,
 )
 from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.etcd_program import binary
 from raftkv_jepsen.machines.waiting import wait_until
-from tests.differential.real import binary
-from tests.etcd_clients.servers import EtcdCluster, EtcdOptions
+from tests.support.etcd import EtcdCluster, OverEtcd
 
 from .conftest import StartCluster
-from .harness.overetcd import OverEtcd
 from .harness.users import ENVIRONMENT
 from .in_process import raftkv_
 
@@ -476,7 +475,7 @@ async def test_tls(tmp_path: Path) -> None:
         "client-cert-auth": "true",
     }
     tls = raftkv.Tls(ca, write("ann.pem", ann.cert_chain_pems[0]), write("ann-key.pem", ann.private_key_pem))
-    with EtcdCluster(EtcdOptions(size=1, flags=flags)) as etcd:
+    with EtcdCluster(size=1, flags=flags) as etcd:
         etcd.nodes[0].start()
         with raftkv.Client(f"etcds://{etcd.endpoints}", tls=tls) as kv:
             kv.put("k", "v", timeout=60)

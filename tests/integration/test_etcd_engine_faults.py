@@ -9,10 +9,10 @@ import pytest
 
 import raftkv
 from raftkv.errors import RaftKVError
-from tests.differential.real import binary
+from raftkv_jepsen.machines.etcd_program import binary
+from tests.support.etcd import OverEtcd
 
 from .harness.faults import LeaderKilled, LeaderStopped, kill_and_pause_leaders
-from .harness.overetcd import OverEtcd
 from .harness.recipe_workloads import TURNS, run_patiently, run_workloads
 
 pytestmark = [

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from raftkv_jepsen.machines.etcd_program import binary
 from tests.contract.processes import (
     held,
     test_held_signals,
@@ -17,10 +18,9 @@ from tests.contract.processes import (
     test_recipes_jobs,
     test_recipes_lock,
 )
-from tests.differential.real import binary
+from tests.support.etcd import OverEtcd
 
 from . import test_recipes_rendezvous
-from .harness.overetcd import OverEtcd
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(binary() is None, reason="etcd is not installed")]
 

@@ -12,7 +12,8 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from raftkv.wire.etcd import rpc_pb2 as rpc
-from tests.differential.real import Etcd, binary
+from raftkv_jepsen.machines.etcd_program import binary
+from tests.differential.real import Etcd
 
 pytestmark = pytest.mark.integration
 

@@ -17,10 +17,10 @@ from raftkv.wire.etcd import lock_pb2 as lock
 from raftkv.wire.etcd import reflection_pb2 as reflection
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.etcd_program import binary
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
-from tests.differential.real import binary
 from tests.etcd_clients.etcdctl import Etcdctl
 
 from .harness.relay import grpc_target

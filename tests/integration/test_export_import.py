@@ -10,8 +10,8 @@ import pytest
 
 import raftkv
 from raftkv.common.limits import MIB
-from tests.differential.real import binary
-from tests.etcd_clients.servers import EtcdCluster, EtcdOptions
+from raftkv_jepsen.machines.etcd_program import binary
+from tests.support.etcd import EtcdCluster
 
 from .in_process import run_in_process
 
@@ -33,7 +33,7 @@ def run(endpoints, *words, stdin=b""):
 def etcd():
     """With limits far below the defaults."""
     flags = {"max-txn-ops": "20", "max-request-bytes": "20000", "bcrypt-cost": "4"}
-    with EtcdCluster(EtcdOptions(size=1, flags=flags)) as cluster:
+    with EtcdCluster(size=1, flags=flags) as cluster:
         cluster.start()
         yield "etcd://" + cluster.endpoints
 

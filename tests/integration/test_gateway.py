@@ -14,8 +14,9 @@ from typing import Any
 
 import pytest
 
+from raftkv_jepsen.machines.etcd_program import binary
 from raftkv_jepsen.machines.waiting import wait_until
-from tests.differential.real import Etcd, binary
+from tests.differential.real import Etcd
 
 pytestmark = pytest.mark.integration
 

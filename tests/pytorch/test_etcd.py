@@ -8,10 +8,10 @@ import sys
 
 import pytest
 
+from raftkv_jepsen.machines.etcd_program import binary
 from raftkv_jepsen.machines.process import RAFTKV
-from tests.differential.real import binary
 from tests.etcd_clients.tls_servers import guarded  # noqa: F401
-from tests.integration.harness.overetcd import OverEtcd
+from tests.support.etcd import OverEtcd
 
 from .conftest import finish, output_of
 from .hosts import STEPS, groups, wait_for_group

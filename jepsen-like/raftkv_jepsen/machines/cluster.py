@@ -66,6 +66,7 @@ class Cluster:
         self.cluster_name = options.cluster_name
         self._defaults = SHORT_SEGMENTS if options.has_short_segments else {}
         self._environment = dict(options.environment)
+        self._node_class = options.node_class
         self._ports = PortReservations()
         self._at_close: list[Callable[[], None]] = []
         places = options.places or [self._loopback_place() for _ in range(options.size)]
@@ -90,7 +91,7 @@ class Cluster:
     def add_node(self, name: str, *, join: str, environment: dict[str, str] | None = None) -> Node:
         """Another node on loopback, not started: it joins through the client address `join`."""
         place = self._loopback_place()
-        node = Node(
+        node = self._node_class(
             name=name,
             client_endpoint=place.client_endpoint,
             peer_endpoint=place.peer_endpoint,

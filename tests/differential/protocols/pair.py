@@ -4,7 +4,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from tests.etcd_clients.servers import ETCD, EtcdCluster, EtcdOptions, Servers, make_servers, servers_under_test
+from tests.etcd_clients.servers import ETCD, Servers, make_servers, servers_under_test
+from tests.support.etcd import EtcdCluster
 
 
 class Both(NamedTuple):
@@ -16,7 +17,7 @@ class Both(NamedTuple):
 def both_servers() -> Iterator[Both]:
     """Both servers, started. Logins are made cheap, because stories of users have many of them."""
     with (
-        EtcdCluster(EtcdOptions(size=1, flags={"bcrypt-cost": "4"})) as real,
+        EtcdCluster(size=1, flags={"bcrypt-cost": "4"}) as real,
         make_servers(servers_under_test()[0]) as ours,
     ):
         if ours.kind != ETCD:

@@ -17,6 +17,7 @@ pytest.importorskip("h2", reason="h2 is not installed: make setup")
 
 from raftkv.wire.etcd import rpc_pb2 as rpc  # noqa: E402
 from raftkv.wire.etcd.statuses import Status  # noqa: E402
+from raftkv_jepsen.machines.etcd_program import binary  # noqa: E402
 from tests.differential.compare import Difference, difference_in  # noqa: E402
 from tests.differential.protocols import frames  # noqa: E402
 from tests.differential.protocols.auth_stories import ask, run_auth_seed  # noqa: E402
@@ -35,7 +36,6 @@ from tests.differential.protocols.compare import PROTOCOLS, ServerPair, align, r
 from tests.differential.protocols.fixed_requests import BODIES, FIXED_REQUESTS, GRPC_MESSAGES, OTHERS, comparable_part  # noqa: E402
 from tests.differential.protocols.pair import Both, both_servers  # noqa: E402
 from tests.differential.protocols.streams import Stream, run_stream_seed  # noqa: E402
-from tests.differential.real import binary  # noqa: E402
 from tests.differential.stories import GRANT, StoryGenerator  # noqa: E402
 from tests.etcd_clients.servers import Servers, http_get, make_servers, servers_under_test  # noqa: E402
 
