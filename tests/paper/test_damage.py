@@ -10,6 +10,7 @@ from raftkv.server.raft.messages import (
     HardState,
     InstallSnapshotResponse,
     RequestVoteResponse,
+    SnapshotMeta,
     TimeoutNow,
 )
 from raftkv.server.raft.node import Raft
@@ -63,6 +64,19 @@ def test_the_entry_counts_once_it_is_durable() -> None:
     solo = damaged([1, 1], lacks_before=3)
     solo.raft.step(solo.append((2, 1), [5], term=5))
     solo.take()
+    assert solo.raft.lacks_before
+    solo.save()
+    assert not solo.raft.lacks_before
+
+
+def test_a_snapshot_counts_once_it_is_durable() -> None:
+    """3.8: an earlier save may finish after the snapshot has replaced the log."""
+    solo = damaged([1, 1], lacks_before=3)
+    solo.raft.step(solo.append((2, 1), [2], term=5))
+    solo.take()
+    solo.raft.on_snapshot_installed(SnapshotMeta(9, 5, solo.raft.configuration, 45, 0, 1), True)
+    solo.take()
+    solo.save()
     assert solo.raft.lacks_before
     solo.save()
     assert not solo.raft.lacks_before

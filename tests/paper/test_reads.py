@@ -2,7 +2,15 @@
 
 import pytest
 
-from raftkv.server.raft.messages import AppendEntries, Heartbeat, HeartbeatResponse, ReadIndex, ReadIndexResponse
+from raftkv.server.raft.changes import Change
+from raftkv.server.raft.messages import (
+    AppendEntries,
+    Configuration,
+    Heartbeat,
+    HeartbeatResponse,
+    ReadIndex,
+    ReadIndexResponse,
+)
 from tests.unit.server.raft.cluster import HEARTBEAT, TIMEOUT, Cluster, config_of
 from tests.unit.server.raft.solo import Solo, of_kind
 
@@ -277,6 +285,18 @@ def test_a_lease_counts_from_the_sending_not_from_the_answer() -> None:
     clock.now_ms += 150
     solo.step(solo.heartbeat_response(2, beat.read_round, 200))
     assert solo.raft.reads.lease_until_ms == 1_180
+
+
+def test_the_lease_of_a_single_voter_rests_on_a_learner_and_ends_with_the_configuration() -> None:
+    """6.4.1: the members that have promised may be no quorum of the next configuration."""
+    configuration = Configuration(frozenset({1}), learners=frozenset({2}))
+    solo = Solo(size=2, configuration=configuration, lease_reads=True, clock_ms=Clock())
+    solo.lead()
+    (beat,) = of_kind(Heartbeat, solo.tick(HEARTBEAT))
+    solo.step(solo.heartbeat_response(2, beat.read_round, 200))
+    assert solo.raft.reads.lease_until_ms == 1_180
+    solo.raft.propose_change(Change(promote=frozenset({2})))
+    assert solo.raft.reads.lease_until_ms == 0
 
 
 def test_a_lease_needs_promises_of_a_quorum() -> None:

@@ -14,6 +14,7 @@ from raftkv.server.replica.reconfiguration import NewMember, Request, read_reque
 from raftkv.wire.commands import OK, Answer, error_of
 from raftkv.wire.protocol import CHANGE_MEMBERS
 from tests.unit.server.replica.minicluster import Member, MiniCluster
+from tests.unit.server.replica.response_sinks import ResponseRecorder, put_group
 
 N4 = NewMember("n4", "n4:2380", True, None)
 
@@ -51,6 +52,20 @@ def test_a_new_member_is_recorded_on_all_members_and_becomes_a_learner():
         assert {"n4"} < {record["name"] for record in member.storage.store.members()}
     again = ask(cluster, leader, add=(N4,))
     assert again[0][1]["ids"]["n4"] == node_id, "asked again, it is the same member"
+
+
+def test_a_record_that_is_applied_late_has_its_configuration_saved_in_the_same_turn():
+    cluster = MiniCluster(Limits(overlay_records_max=20))
+    leader = led(cluster)
+    leader.service.submit_writes(put_group(ResponseRecorder(), *(f"k{number}" for number in range(100))))
+    leader.turn()
+    ask(cluster, leader, add=(N4,))
+    leader.storage.commit()  # The store has had no room for the record until now.
+    assert not leader.raft.configuration.learners
+    saves = len(leader.journal.saves)
+    leader.turn()
+    assert leader.raft.configuration.learners
+    assert len(leader.journal.saves) > saves and not leader.raft.has_effects
 
 
 def test_a_follower_names_the_leader():
