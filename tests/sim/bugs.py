@@ -46,7 +46,7 @@ def run_bug(bug: Bug, first_seed: int | None = None, tell: Tell | None = None) -
     if bug.story is not None:
         catch = _play(bug, tell)
     elif first_seed is None:
-        catch = _run_seeds(bug, (bug.seed, *range(1, bug.seeds_max)), tell)
+        catch = _run_seeds(bug, dict.fromkeys((bug.seed, *range(1, bug.seeds_max))), tell)
     else:
         catch = _run_seeds(bug, range(first_seed, first_seed + bug.seeds_max), tell)
     catch.seconds = time.perf_counter() - started

@@ -149,6 +149,7 @@ def leader_counts_itself_early() -> Iterator[None]:
     "a follower appends wherever there is no gap, whatever the entry before is",
     "log matching (3.5)",
     knobs=CONFLICTS,
+    seed=7,
 )
 def no_consistency_check() -> Iterator[None]:
     def on_append_entries(state: State, message: AppendEntries) -> None:
@@ -265,6 +266,7 @@ def old_leader_is_obeyed() -> Iterator[None]:
         "disasters": (),
         "chaos_us": 4_000_000,
     },
+    seed=2,
 )
 def check_quorum_never_steps_down() -> Iterator[None]:
     def tick_leader(state: State) -> None:
@@ -285,6 +287,7 @@ def check_quorum_never_steps_down() -> Iterator[None]:
     "a leader takes what it sent for received",
     "liveness under message loss (3.5)",
     knobs={"loss": 0.1, "disasters": ("loss",), "members": 3, "chaos_us": 4_000_000},
+    seed=2,
 )
 def lost_appends_stay_lost() -> Iterator[None]:
     def on_rejected(state: State, progress: Progress, message: Any) -> None:

@@ -78,6 +78,7 @@ def half_kept() -> Iterator[None]:
     ONCE,
     knobs={**WORLD, "history_events_per_step": 7},
     limits=LONG,
+    seed=2,
 )
 def gap_at_the_switch() -> Iterator[None]:
     read_events = watches_module.read_events
@@ -206,6 +207,7 @@ def without_a_barrier() -> Iterator[None]:
     ONCE,
     knobs={**WORLD, "history_events_per_step": 1, "think_us": 5_000},
     limits={"watch_progress_interval_ms": 100, "watch_queue_events_max": 1, **LONG},
+    seed=4,
 )
 def progress_of_one_that_lags() -> Iterator[None]:
     with swapped(WatchHub, "_has_all", lambda self, watcher: True):
@@ -303,6 +305,7 @@ def one_compare_is_enough() -> Iterator[None]:
     "the branch of a nested transaction is chosen when its turn comes, not before the first change",
     "every compare is of the state before the whole transaction",
     knobs=WORLD,
+    seed=5,
 )
 def nested_compare_too_late() -> Iterator[None]:
     execute, plan = transactions._execute, transactions._plan
@@ -325,6 +328,7 @@ def nested_compare_too_late() -> Iterator[None]:
     "a transaction that comes again is done again",
     "exactly once (6.3)",
     knobs={**RESTLESS, "loss": 0.1, "call_timeout_s": 5.0},
+    seed=2,
 )
 def transaction_done_twice() -> Iterator[None]:
     run_once = apply._run_once

@@ -104,7 +104,7 @@ def failed_fsync_tried_again() -> Iterator[None]:
     "the checksum of a frame is not compared, so half a write counts as a whole one",
     "a log comes back with what was written, or without it (3.8)",
     knobs={**CRASHES, "disasters": ("power_loss",), "sync_us": (500, 40_000), "sector_bytes": 64},
-    seed=50,
+    seed=8,
 )
 def torn_tail_accepted() -> Iterator[None]:
     def decode(data: memoryview, offset: int) -> Frame | None:
@@ -127,7 +127,7 @@ def torn_tail_accepted() -> Iterator[None]:
     "recovery does not sync what it read, which after a crash of the process may only be cached",
     "what was acknowledged survives a power loss (3.8)",
     knobs={**CRASHES, "disasters": ("kill", "power_loss"), "sync_us": (500, 40_000)},
-    seed=14,
+    seed=40,
 )
 def page_cache_taken_for_the_disk() -> Iterator[None]:
     def settle(disk: Disk, directory: str, file: File, end: SegmentEnd) -> None:
@@ -170,6 +170,7 @@ def damaged_log_made_anew() -> Iterator[None]:
     "what was acknowledged survives a restart (5.1)",
     knobs={**CRASHES, "disasters": ("kill", "power_loss"), "commit_us": (10_000, 400_000)},
     limits=SMALL_LOG,
+    seed=7,
 )
 def log_compacted_too_early() -> Iterator[None]:
     with swapped(Store, "durable_applied_index", property(lambda self: self.applied_index)):
@@ -181,6 +182,7 @@ def log_compacted_too_early() -> Iterator[None]:
     "the applied index is committed one transaction after the data, so a restart applies entries again",
     "an entry is applied once (3.5, etcd#13766)",
     knobs={**CRASHES, "disasters": ("kill", "power_loss")},
+    seed=2,
 )
 def apply_twice_after_restart() -> Iterator[None]:
     original = Store._stored_state

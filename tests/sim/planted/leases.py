@@ -21,6 +21,7 @@ PROMISE = "no lease ends before its owner was told it would"
     "a leader takes it for granted that it still leads, and keeps leases alive that its successor ends",
     PROMISE,
     knobs={"leases": True, "disasters": ("isolate_leader",), "check_quorum": False, "nemesis_us": 1_500_000},
+    seed=2,
 )
 def keep_alive_without_a_round() -> Iterator[None]:
     submit = Service.submit_lease_request
@@ -40,6 +41,7 @@ def keep_alive_without_a_round() -> Iterator[None]:
     "a lease that was checkpointed is renewed only in the leader's memory",
     PROMISE,
     knobs={"leases": True, "disasters": ("kill", "isolate_leader", "transfer"), "nemesis_us": 600_000},
+    seed=10,
 )
 def keep_alive_before_the_reset() -> Iterator[None]:
     renew = Lessor.renew

@@ -16,6 +16,7 @@ from .registry import bug, swapped
     "a member that starts knows its pools but not when time changes something next",
     "members that applied the same entries have the same digest",
     knobs={"pools": True, "disasters": ("kill", "power_loss"), "nemesis_us": 300_000},
+    seed=2,
 )
 def forgotten_deadline() -> Iterator[None]:
     def load_without_deadline(keyspace: Keyspace, clock_ms: Milliseconds) -> Pools:
@@ -32,6 +33,7 @@ def forgotten_deadline() -> Iterator[None]:
     "what a session held when it ended stays held",
     "no share is lost with its worker",
     knobs={"pools": True},
+    seed=3,
 )
 def shares_of_the_dead() -> Iterator[None]:
     def look_away(self: Pools, events: Sequence[bytes]) -> Iterator[None]:
@@ -47,6 +49,7 @@ def shares_of_the_dead() -> Iterator[None]:
     "a demand is compared with what is free and one more",
     "never more is given than there is",
     knobs={"pools": True},
+    seed=3,
 )
 def one_more_than_there_is() -> Iterator[None]:
     free = Decision.free

@@ -23,6 +23,7 @@ LEASES = {"lease_reads": True, "check_quorum": True, "fast_failover": False, "dr
     "a leader takes it for granted that it still leads",
     "no read is older than any earlier answer (6.4)",
     knobs={"disasters": ("isolate_leader",), "check_quorum": False, "lease_reads": False, "fates": ("dead",)},
+    seed=3,
 )
 def read_index_without_a_round() -> Iterator[None]:
     def serve(state: State, reader: Reader) -> None:

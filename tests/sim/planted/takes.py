@@ -33,6 +33,7 @@ def takes_share_a_session() -> Iterator[None]:
     BREAKS,
     knobs=KNOBS,
     limits=LIMITS,
+    seed=2,
 )
 def take_without_a_guard() -> Iterator[None]:
     async def take_small(self: AsyncTake, small: list[KeyValue], page: RangeResult) -> list[KeyValue]:

@@ -44,6 +44,7 @@ def reads_without_a_permission_check() -> Iterator[None]:
     BREAKS,
     knobs=USERS,
     seeds_max=10,
+    seed=3,
 )
 def a_forwarded_write_that_loses_its_user() -> Iterator[None]:
     receive = forwarding.Forwarding.receive
