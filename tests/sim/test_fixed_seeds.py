@@ -1,7 +1,6 @@
-"""Seeds that are run every time: a few of each kind of world, those that ever failed, and one of them twice, because a
-seed is a whole history.
+"""Fixed seeds: a few of each kind of world, and one of them twice, because a seed is a whole history.
 
-`make soak` runs others.
+The long tests add more seeds, and those that have ever failed. `make soak` runs fresh ones.
 """
 
 import os
@@ -101,6 +100,13 @@ def test_more_seeds_with_everything(seed):
     run(seed, **EVERYTHING)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(100, 104))
+@pytest.mark.parametrize("extras", ["leases", "data", "pools", "takes", "users", "+".join(EVERYTHING)])
+def test_more_seeds_of_each_kind_of_world(extras, seed):
+    run(seed, **dict.fromkeys(extras.split("+"), True))
+
+
 def failed_seeds() -> list[tuple[int, list[str]]]:
     """Each with what its world has besides."""
     lines = (Path(__file__).parent / "failed_seeds.txt").read_text().splitlines()
@@ -108,6 +114,7 @@ def failed_seeds() -> list[tuple[int, list[str]]]:
     return [(int(line[0]), [word.removeprefix("--") for word in line[1:] if word.startswith("--")]) for line in words]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("seed", "extras"), failed_seeds())
 def test_seeds_that_failed_once(seed: int, extras: list[str]) -> None:
     run(seed, **dict.fromkeys(extras, True))

@@ -34,6 +34,13 @@ def test_half_a_day_keeps_the_promises(seed):
     assert simulate(Week(seed, days=0.5), seed).seen["jobs succeeded"] >= 5
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(6, 9))
+def test_a_week_keeps_the_promises(seed):
+    """Three consecutive seeds have a fleet without a pool, one with a plain pool, and one with shares."""
+    assert simulate(Week(seed), seed).seen["jobs succeeded"] >= 70
+
+
 def test_a_seed_is_replayed_exactly():
     first, second = (simulate(Week(2, days=0.1), 2) for _ in range(2))
     assert [one.job.history for one in first.jobs.values()] == [one.job.history for one in second.jobs.values()]
@@ -265,9 +272,13 @@ PLANTED = [
 ]
 
 
+@pytest.mark.parametrize("scenario", list(dict.fromkeys(scenario for _, scenario, _ in PLANTED)))
+def test_a_scenario_keeps_the_promises_without_a_planted_fault(scenario):
+    simulate(scenario)
+
+
 @pytest.mark.parametrize(("promise", "scenario", "plant"), PLANTED)
 def test_a_planted_fault_is_caught(monkeypatch, promise, scenario, plant):
-    simulate(scenario)
     plant(monkeypatch.setattr)
     with pytest.raises(Broken, match=f"the promise '{promise}' is broken"):
         simulate(scenario, promises=[promise])

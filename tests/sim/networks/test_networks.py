@@ -4,7 +4,8 @@ import pytest
 
 from raftkv.client.sansio.endpoints import ClusterView
 from raftkv.client.sansio.retry import Retry
-from tests.sim.networks.scenario import CLIENTS, COMBINATIONS, Broken, Scenario
+from tests.replay import replay
+from tests.sim.networks.scenario import CLIENTS, COMBINATIONS, Broken, Scenario, Unlucky
 
 QUICK_SEEDS = (7, 22, 52)
 # Each network with each fault, with the clients in turns. Seed 55 has a silent leader on a LAN.
@@ -20,6 +21,21 @@ def test_the_promises_hold_behind_a_balancer(seed):
 @pytest.mark.parametrize("seed", [seed for seed in SEEDS if seed not in QUICK_SEEDS])
 def test_the_promises_hold(seed):
     Scenario(seed).run()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("first", range(3 * COMBINATIONS, 12 * COMBINATIONS, COMBINATIONS))
+def test_the_promises_hold_on_each_network_with_each_client_and_fault(first):
+    inconclusive = []
+    for seed in range(first, first + COMBINATIONS):
+        try:
+            Scenario(seed).run()
+        except Unlucky:
+            inconclusive.append(seed)
+        except Exception as error:
+            error.add_note(replay("-m", "tests.sim.networks", "--seed", seed, "--trace"))
+            raise
+    assert len(inconclusive) <= 2
 
 
 @pytest.mark.parametrize("client", CLIENTS)
