@@ -22,6 +22,7 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "jepsen-like"))
 
 # Only parts of the fault harness that do not import raftkv: drivers import this file beside other releases.
 from raftkv_jepsen.machines import etcd_program as etcd_program
+from raftkv_jepsen.machines import waiting
 from raftkv_jepsen.machines.fork_server import die_with_parent
 from raftkv_jepsen.machines.ports import PortReservations
 
@@ -42,10 +43,10 @@ def free_ports(count: int) -> list[int]:
 def wait_until(condition: Callable[[], bool], what: str, seconds_max: float, poll_seconds: float = 0.01) -> float:
     """Wait for `condition` and return how many seconds it took. Raises BenchError after `seconds_max`."""
     started = time.monotonic()
-    while not condition():
-        if time.monotonic() - started > seconds_max:
-            raise BenchError(f"{what}: not within {seconds_max:.0f} s")
-        time.sleep(poll_seconds)
+    try:
+        waiting.wait_until(condition, what, deadline_s=seconds_max, interval_s=poll_seconds)
+    except waiting.DeadlinePassed as error:
+        raise BenchError(str(error)) from None
     return time.monotonic() - started
 
 
