@@ -1,4 +1,4 @@
-# The parts of `make test-all`. Tests are selected by the markers of their suites: tests/suites.py.
+# The parts of `make test-all`. Tests are selected by the markers of their suites: tests/support/tiers.py.
 
 PARALLEL := -n 3 --dist loadfile
 # Tests of clients and of real processes wait more than they compute.

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from tests.suites import TESTS
+from tests.support.tiers import TESTS
 
 CONTRACT = TESTS / "contract"
 OF_THE_PROJECT = re.compile(r"(raftkv\w*|tests)(\.|$)")

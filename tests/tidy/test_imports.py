@@ -4,7 +4,7 @@ import ast
 
 import pytest
 
-from tests.suites import TESTS
+from tests.support.tiers import TESTS
 
 # This file imports the recipes' tests themselves, to run them against etcd.
 RUNS_OTHER_TESTS = TESTS / "integration" / "test_etcd_engine_recipes.py"

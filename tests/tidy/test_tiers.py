@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.suites import MORE, SUITES, SUITES_OF_FOLDER, TESTS, folder_of
+from tests.support.tiers import MORE, SUITES, SUITES_OF_FOLDER, TESTS, folder_of
 
 FILES = {
     "unit/test_a.py": "def test_plain(): pass\n@pytest.mark.slow\ndef test_slow(): pass\n",
@@ -20,10 +20,10 @@ FILES = {
 @pytest.fixture
 def run_pytest(project, tmp_path):
     """Runs pytest in a project that has this one's configuration, and FILES as its tests."""
-    (tmp_path / "tests").mkdir()
-    for name in ("pyproject.toml", "tests/__init__.py", "tests/suites.py"):
+    (tmp_path / "tests/support").mkdir(parents=True)
+    for name in ("pyproject.toml", "tests/__init__.py", "tests/support/tiers.py"):
         shutil.copy(project / name, tmp_path / name)
-    (tmp_path / "tests" / "conftest.py").write_text('pytest_plugins = ["tests.suites"]\n')
+    (tmp_path / "tests" / "conftest.py").write_text('pytest_plugins = ["tests.support.tiers"]\n')
 
     def run(*words, files=()):
         for name, text in {**FILES, **dict(files)}.items():

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-TESTS = Path(__file__).parent
+TESTS = Path(__file__).parents[1]
 
 # The suites that can have tests in each folder. The first one is that of a test without a marker. If that is `quick`,
 # the second one takes its slow and long tests.
@@ -64,7 +64,7 @@ def suites_of(path: Path) -> tuple[str, ...]:
     """The suites of the folder that contains this path."""
     folder = folder_of(path)
     if folder not in SUITES_OF_FOLDER:
-        raise pytest.UsageError(f"tests/{folder} belongs to no suite: add it to tests/suites.py")
+        raise pytest.UsageError(f"tests/{folder} belongs to no suite: add it to tests/support/tiers.py")
     return SUITES_OF_FOLDER[folder]
 
 
@@ -124,7 +124,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     markers = {marker.name for marker in item.iter_markers()}
     suite = suite_of(item.path, markers)
     if not may_hold(item.path, suite) or (suite == "quick" and "long" in markers):
-        raise pytest.UsageError(f"the markers of {item.nodeid} do not fit the suite {suite}: see tests/suites.py")
+        raise pytest.UsageError(f"the markers of {item.nodeid} do not fit the suite {suite}: see tests/support/tiers.py")
     item.add_marker(suite)
     if suite == "timed":
         item.add_marker("long")
