@@ -1,10 +1,13 @@
 # Two commands matter: `make run` and `make test`. Both need Python 3.11 to 3.15 and PyPI; with 3.15, also a C compiler.
-# `make help` lists the targets that have a `##` comment, under the headings that begin with `##@`.
+# `make help` lists the targets that have a `##` comment. The others are in tools/*.mk.
 PYTHON ?= $(shell tools/choose_python.sh)
 VENV := .venv
 BIN := $(VENV)/bin
 PIP_OPTIONS := -qq --disable-pip-version-check
-PYTEST := $(BIN)/pytest -q
+# MORE has further options for each run of pytest, as in `make test-all MORE=--costs=30`.
+MORE :=
+PYTEST_OPTIONS := -q $(MORE)
+PYTEST := $(BIN)/pytest $(PYTEST_OPTIONS)
 # The environment grows with what is asked of it. Each of these files says that an extra of pyproject.toml is installed.
 SERVER := $(VENV)/.extra-server
 TEST := $(VENV)/.extra-test
@@ -13,32 +16,33 @@ export PIP_USER := false
 MAKEFLAGS += --no-print-directory
 unexport PYTHONDONTWRITEBYTECODE  # otherwise each of many processes would compile raftkv again
 
-##@ Daily
+help:
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@echo "Single parts are in tools/: ci.mk, long.mk, bench.mk and environments.mk."
 
-help: ## this list
-	@awk -F ':.*## ' '/^##@ / { print "\n" substr($$0, 5) } /^[a-z-]+:.*## / { printf "  %-24s %s\n", $$1, $$2 }' \
-		$(MAKEFILE_LIST) | tail -n +2
-
-run: $(SERVER) ## the main job on real data: load, kill the leader, verify (KEEP=1 keeps the cluster up)
+run: $(SERVER) ## load data, kill the leader, verify (KEEP=1 keeps the cluster up)
 	@KEEP="$(KEEP)" $(BIN)/python examples/main_job.py
 
-test: $(TEST) ## consensus, log, store, client, recipes, earlier releases, and three real members
+test: $(TEST) ## the quick tests
 	@$(PYTEST)
 
-test-all: test ## `test`, and all else that CI runs; as root, it installs Debian packages
+test-all: ## CI: lint, quick and slow tests; as root, it installs packages
+	@$(MAKE) test-first
+	@$(MAKE) test
 	@$(MAKE) test-rest
 
 setup: $(DEV) ## the virtual environment, with all tools for development
 
 lint: check-style check-types ## style, layers of imports, and types
 
-generate: blocking-client etcd-stubs reference ## the blocking client, etcd's messages and the reference, from their sources
+generate: blocking-client etcd-stubs reference ## the blocking client, etcd's messages and the reference
 
-docs: $(DEV) ## the manual as a site with search, in build/site; any warning is an error
+docs: $(DEV) ## the manual as a site with search, in build/site
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 	@echo "to read it: $(PYTHON) -m http.server --bind 127.0.0.1 --directory build/site"
 
-release-check: $(DEV) ## every long target in turn, then a table; goes on where it was stopped, or repeats TARGETS=sim; six hours
+# Its rows run side by side, so what they share is installed first.
+release-check: $(DEV) test-packages ## the long tests and other environments; resumes where it stopped
 	@$(BIN)/python tools/release_check.py $(TARGETS)
 
 clean: ## remove what was built, the virtual environment included

@@ -24,7 +24,7 @@ from hypothesis.internal.conjecture import providers
 from tests.replay import PROJECT, replay
 from tests.systems import IS_LINUX, skip_verbs_that_need_linux
 
-pytest_plugins = ["tests.support.tiers"]
+pytest_plugins = ["tests.support.tiers", "tests.support.costs", "tests.support.resume"]
 
 # A failed assertion in a support module of these folders shows its values, as one in a test does.
 pytest.register_assert_rewrite(

@@ -36,10 +36,10 @@ class JobTemplate(NamedTuple):
     words: Callable[[int, float], list[object]]  # what follows `python`, for a seed and so many minutes
 
 
-def simulator(*flags: str) -> JobTemplate:
+def simulator(*flags: str, module: str = "tests.sim") -> JobTemplate:
     return JobTemplate(
-        " ".join(("simulator", *flags)),
-        lambda seed, minutes: ["-m", "tests.sim", "--seed", seed, "--minutes", minutes, *flags],
+        " ".join((module, *flags)),
+        lambda seed, minutes: ["-m", module, "--seed", seed, "--minutes", minutes, *flags],
     )
 
 
@@ -67,6 +67,8 @@ COMPUTING = (
     simulator("--takes"),
     tests("random walks", "tests/properties/test_raft_safety.py"),
     simulator("--users"),
+    simulator(module="tests.sim.networks"),
+    simulator(module="tests.sim.fleet"),
     simulator("--leases", "--data", "--pools", "--users"),
     differential(),
 )
@@ -75,10 +77,11 @@ REAL = (
     FAULTS,
     differential("either"),
     differential("streams"),
-    tests("fuzzed connections", "-m", "timed", "tests/integration/test_fuzz_protocols.py"),
+    tests("fuzzed connections", "tests/integration/test_fuzz_protocols.py"),
     differential("auth"),
     tests("recipes under faults", "-m", "not long", "tests/integration/test_recipes_faults.py"),
     FAULTS,
+    tests("flipped bits", "--tier", "long", "tests/integration/test_flipped_bits.py"),
     differential("grpc"),
     differential("gateway"),
 )

@@ -1,18 +1,23 @@
 # Benchmarks and their environments. bench/README.md says what each one measures.
 
-##@ Benchmarks
+# The tests of real members with their bounds on pauses and CPU time. It needs the machine to itself.
+bench-bounds: $(DEV) network-tools
+	$(PYTEST) -n 2 --dist loadfile --timed tests/integration
 
-bench-torchft: $(TORCH)/.installed $(TORCHFT)/.installed ## torchft's rate while something fails every 30 s; 20 minutes
+# torchft's rate while something fails every 30 s; 20 minutes.
+bench-torchft: $(TORCH)/.installed $(TORCHFT)/.installed
 	$(TORCH_PYTEST) -raP tests/pytorch/torchft_rate.py
 
-bench: $(DEV) ## raftkv against etcd on this machine; prints a table after some minutes
+bench: $(DEV) ## raftkv against etcd on this machine
 	$(BIN)/python bench/compare.py
 
-bench-jobs: $(DEV) $(VENV)/peers/.installed ## jobs beside pgqueuer and procrastinate (FLAGS=--short); ten minutes
+# Jobs beside pgqueuer and procrastinate (FLAGS=--short); ten minutes.
+bench-jobs: $(DEV) $(VENV)/peers/.installed
 	@tools/install_packages.sh postgresql
 	$(BIN)/python bench/jobs.py --peers-python $(VENV)/peers/bin/python $(FLAGS)
 
-bench-locks: $(DEV) $(VENV)/peers/.installed ## locks beside etcd and ZooKeeper (FLAGS=--rounds=2); three minutes
+# Locks beside etcd and ZooKeeper (FLAGS=--rounds=2); three minutes.
+bench-locks: $(DEV) $(VENV)/peers/.installed
 	@tools/install_packages.sh zookeeper
 	$(BIN)/python bench/locks.py --peers-python $(VENV)/peers/bin/python $(FLAGS)
 
@@ -20,7 +25,8 @@ bench-locks: $(DEV) $(VENV)/peers/.installed ## locks beside etcd and ZooKeeper 
 BENCH := $(VENV)/bench
 BASE ?= 4482de43
 ON_BENCH := PYTHONPATH="$(CURDIR)/$(BENCH)/checkout" $(BIN)/python
-bench-all: bench-setup ## the main ratios, compiled, as a table and a chart (BASE=COMMIT FLAGS=--short); half an hour
+# The main ratios, compiled, as a table and a chart (BASE=COMMIT FLAGS=--short); half an hour.
+bench-all: bench-setup
 	$(ON_BENCH) bench/summary.py --peers-python $(VENV)/peers/bin/python --old $(BENCH)/$(BASE) \
 		--output build/bench/summary.json $(FLAGS)
 	$(VENV)/peers/bin/python bench/chart.py build/bench/summary.json build/bench/performance.svg
@@ -28,10 +34,12 @@ bench-all: bench-setup ## the main ratios, compiled, as a table and a chart (BAS
 bench-setup: $(BENCH)/checkout/.installed $(BENCH)/$(BASE)/.installed $(VENV)/peers/.installed
 	@tools/install_packages.sh postgresql zookeeper
 
-bench-jobs-scale: $(DEV) ## jobs with 1,000 and with a million kept ones (FLAGS=--kept=100000); five minutes
+# Jobs with 1,000 and with a million kept ones (FLAGS=--kept=100000); five minutes.
+bench-jobs-scale: $(DEV)
 	$(BIN)/python bench/jobs_at_scale.py $(FLAGS)
 
-bench-packing: $(DEV) ## the use of GPUs on a public trace, beside simple rules (TRACE=FOLDER); two minutes
+# The use of GPUs on a public trace, beside simple rules (TRACE=FOLDER); two minutes.
+bench-packing: $(DEV)
 	$(BIN)/python bench/packing.py $(TRACE) $(FLAGS)
 
 $(VENV)/peers/.installed: $(DEV) tools/bench.mk

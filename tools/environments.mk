@@ -52,25 +52,27 @@ $(COMPILED)/.installed: $(DEV) setup.py $(shell find raftkv cli -name '*.py')
 	else echo "no C compiler (cc) here: the tests of the compiled build run on the plain one"; fi
 	@touch $@
 
-##@ Build
-
-blocking-client: $(DEV) ## the blocking client, from the asyncio client
+# The blocking client, from the asyncio client.
+blocking-client: $(DEV)
 	$(BIN)/python tools/generate_blocking.py
 
-reference: $(DEV) ## the synopses, settings and errors in docs/reference/, from their declarations
+# The synopses, settings and errors in docs/reference/, from their declarations.
+reference: $(DEV)
 	$(BIN)/python tools/generate_reference.py
 	$(BIN)/python tools/generate_api_pages.py
 
-etcd-stubs: $(DEV) ## etcd's messages, from the .proto files
+# etcd's messages, from the .proto files.
+etcd-stubs: $(DEV)
 	$(BIN)/python tools/generate_etcd_stubs.py
 
-versions: ## constraints.txt, from the newest version of everything; run the tests before you commit it
+# constraints.txt, from the newest version of everything; run the tests before you commit it.
+versions:
 	@head -1 constraints.txt > constraints.new
 	@rm -rf $(VENV)/newest && $(PYTHON) -m venv $(VENV)/newest
 	$(VENV)/newest/bin/pip install $(PIP_OPTIONS) '.[dev]'
 	@$(VENV)/newest/bin/pip freeze --exclude raftkv >> constraints.new
 	@rm -rf $(VENV)/newest && mv constraints.new constraints.txt
 
-wheel: $(DEV) ## a compiled wheel in dist/, for this version of Python; needs a C compiler; two minutes
+wheel: $(DEV) ## a compiled wheel in dist/; needs a C compiler
 	@RAFTKV_COMPILE=1 $(BIN)/pip wheel $(PIP_OPTIONS) --no-deps --no-build-isolation --wheel-dir dist .
 	@echo "for $$($(BIN)/python -V): $$(ls -t dist/raftkv-*.whl | head -1)"

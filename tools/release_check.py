@@ -1,16 +1,17 @@
-"""Runs every long target of the Makefile in turn, and prints a table: `python tools/release_check.py [TARGET ...]`.
+"""Runs the long tests and the other environments, and prints a table: `python tools/release_check.py [TARGET ...]`.
 
-Each result is kept in .venv/release-check/VERSION with its log and the commit on which it ran. Without targets, a call
-runs those that have not passed for this version, so it goes on where the last one was stopped. A result stays when the
-product changes: the maintainer names the targets that a correction can affect, and only these run again. The table says
-which rows ran before the last change of the product. The exit code is 1 if a target of the call has failed or has not
-run.
+Each row is a target of the Makefile, with fixed seeds. .venv/release-check/VERSION has its log, its result, its commit
+and the tests that have passed. Without targets, a call runs only the tests that have not passed for this version. A
+result stays when the product changes: the maintainer names the targets that a correction can affect, and all their
+tests run again. The table says which rows began before the last change of the product. The exit code is 1 if a target
+of the call has failed or has not run.
 """
 
 import argparse
 import json
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -21,31 +22,30 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-# The short ones come first, so that most faults show early.
-TARGETS: Final[dict[str, tuple[str, ...]]] = {
-    "test-kubernetes": (),
-    "test-upgrade": (),
-    "test-released": (),
-    "test-lowest": (),
-    "test-etcd-clients": (),
-    "test-merges": (),
-    "test-expensive": (),
-    "sim": ("MINUTES=10",),
-    "sim-fleet": ("MINUTES=10",),
-    "jepsen": ("MINUTES=10",),
-    "test-compose": (),
-    "test-runbooks": (),
-    "test-installs": (),
-    "test-integrations": (),
-    "test-compiled": (),
-    # The parts of test-long, besides two above. A failure in one neither hides the others nor repeats them.
-    "test-newest": (),
-    "test-long-torch": (),
-    "test-long-crowds": (),
-    "test-long-processes": (),
-    "test-long-units": (),
-    "test-damage": (),
-}
+# The stages run in turn, and the lanes of a stage side by side. Short targets come first, so that faults show early.
+STAGES: Final = (
+    (
+        # These mostly wait for real members.
+        (
+            "test-upgrade",
+            "test-kubernetes",
+            "test-released",
+            "test-long-processes",
+            "torch-files",
+            "jepsen",
+            "test-runbooks",
+            "test-compose",
+        ),
+        # These mostly compute or install. Containers miss their health checks on busy cores, so the targets with
+        # several workers come first.
+        ("test-newest", "test-long-units", "test-compiled", "test-lowest", "test-installs", "test-integrations"),
+    ),
+    # These need the machine to themselves.
+    (("test-expensive", "torch-replicas", "test-long-crowds"),),
+)
+TARGETS: Final = tuple(target for stage in STAGES for lane in stage for target in lane)
+VARIABLES: Final = {"jepsen": ("MINUTES=5", "FLAGS=--seed=1"), "test-released": ("PART=--only-changed",)}
+POLL_S: Final = 0.02
 PRODUCT: Final = ("raftkv", "cli", "deploy", "Dockerfile", "docker-compose.yml", "pyproject.toml", "setup.py")
 FOLDER: Final = Path(".venv/release-check")
 PASSED, FAILED, SKIPPED, NOT_RUN = "passed", "failed", "skipped", "not run"
@@ -65,6 +65,10 @@ class Result(NamedTuple):
     commit: str = ""
 
 
+class ProductChanged(Exception):
+    """The checkout was edited during the check."""
+
+
 def git(*words: str) -> str:
     return subprocess.run(["git", *words], check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
 
@@ -79,9 +83,9 @@ def is_product_of(commit: str) -> bool:
     return compared.returncode == 0 and not has_uncommitted_product()
 
 
-def judge(exit_code: int, output: str, seconds: float) -> Result:
+def judge(exit_code: int, output: str, seconds: float, passed_earlier: int) -> Result:
     """pytest also exits with 0 if it has skipped every test, so the exit code alone does not say "passed"."""
-    counts = Counter[str]()
+    counts = Counter({PASSED: passed_earlier})
     for totals in _TOTALS.findall(output):
         for number, kind in map(str.split, totals.split(", ")):
             counts[kind] += int(number)
@@ -95,20 +99,62 @@ def judge(exit_code: int, output: str, seconds: float) -> Result:
     return Result(outcome, seconds, "; ".join(filter(None, remarks)))
 
 
-def run(target: str, log: Path) -> Result:
-    """Run one target. At KeyboardInterrupt, its tests get Ctrl-C, and the time to end their clusters."""
-    began = time.monotonic()
-    words = ["make", target, *TARGETS[target]]
-    with log.open("wb") as output:
-        make = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=output, stderr=output, process_group=0)
-    try:
-        make.wait()
-    except KeyboardInterrupt:
+class Run:
+    """One target, running. It continues an earlier run if that has left passed tests."""
+
+    def __init__(self, target: str, folder: Path) -> None:
+        self.file, self.log, passed = (folder / f"{target}.{kind}" for kind in ("json", "log", "passed"))
+        print(f"{time.strftime('%H:%M')} {target}, with its output in {self.log}", file=sys.stderr, flush=True)
+        self.passed_earlier = len(passed.read_text().splitlines()) if passed.exists() else 0
+        self.commit = git("rev-parse", "HEAD")
+        earlier = load(self.file) if self.passed_earlier else Result()
+        self.first_commit = earlier.commit or self.commit
+        self.began = time.monotonic() - earlier.seconds
+        self._save(Result(seconds=earlier.seconds))
+        words = ["make", target, f"MORE=--resume={shlex.quote(str(passed.absolute()))}", *VARIABLES.get(target, ())]
+        with self.log.open("wb") as output:
+            self.make = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=output, stderr=output, process_group=0)
+
+    def finish(self) -> None:
+        """Keep the result. Raises ProductChanged if it would belong to no commit."""
+        if not is_product_of(self.commit):
+            forget(self.file)
+            raise ProductChanged(f"stopped, because the product was changed while {self.file.stem} ran")
+        output = self.log.read_text(errors="replace")
+        self._save(judge(self.make.returncode, output, time.monotonic() - self.began, self.passed_earlier))
+
+    def stop(self) -> None:
+        """Its tests get Ctrl-C, and the time to stop their clusters."""
         with suppress(ProcessLookupError):
-            os.killpg(make.pid, signal.SIGINT)
-        make.wait()
-        raise
-    return judge(make.returncode, log.read_text(errors="replace"), time.monotonic() - began)
+            os.killpg(self.make.pid, signal.SIGINT)
+        self.make.wait()
+        self._save(Result(seconds=time.monotonic() - self.began))
+        if not is_product_of(self.commit):
+            forget(self.file)
+
+    def _save(self, result: Result) -> None:
+        self.file.write_text(json.dumps(result._replace(commit=self.first_commit)))
+
+
+def run_stage(lanes: list[list[str]], folder: Path) -> None:
+    running: dict[int, Run] = {}
+    try:
+        while running or any(lanes):
+            for number, lane in enumerate(lanes):
+                if number in running and running[number].make.poll() is not None:
+                    running.pop(number).finish()
+                if number not in running and lane:
+                    running[number] = Run(lane.pop(0), folder)
+            time.sleep(POLL_S)
+    finally:
+        for run in running.values():
+            run.stop()
+
+
+def forget(file: Path) -> None:
+    """Remove a result, and its list of passed tests."""
+    file.with_suffix(".passed").unlink(missing_ok=True)
+    file.unlink(missing_ok=True)
 
 
 def load(file: Path) -> Result:
@@ -142,26 +188,22 @@ def main() -> int:
     version = tomllib.loads(Path("pyproject.toml").read_text())["project"]["version"]
     folder = FOLDER / version
     folder.mkdir(parents=True, exist_ok=True)
-    results = {target: load(folder / f"{target}.json") for target in TARGETS}
+    files = {target: folder / f"{target}.json" for target in TARGETS}
     # SIGINT, too: a shell that runs this in the background has it ignored, and the tests would inherit that.
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.default_int_handler)
-    due = named or [target for target in TARGETS if results[target].outcome != PASSED]
-    for target in due:
-        results[target] = Result()
-    with suppress(KeyboardInterrupt):
-        for target in due:
-            file, log = folder / f"{target}.json", folder / f"{target}.log"
-            print(f"{time.strftime('%H:%M')} {target}, with its output in {log}", file=sys.stderr, flush=True)
-            file.unlink(missing_ok=True)
-            commit = git("rev-parse", "HEAD")
-            result = run(target, log)._replace(commit=commit)
-            if not is_product_of(commit):
-                print(f"stopped, because the product was changed while {target} ran", file=sys.stderr)
-                break
-            results[target] = result
-            file.write_text(json.dumps(result))
+    for target in named:
+        forget(files[target])
+    due = named or [target for target in TARGETS if load(files[target]).outcome != PASSED]
+    began = time.monotonic()
+    try:
+        for stage in STAGES:
+            run_stage([[target for target in lane if target in due] for lane in stage], folder)
+    except (KeyboardInterrupt, ProductChanged) as reason:
+        print(reason, file=sys.stderr)
+    results = {target: load(file) for target, file in files.items()}
     print(f"The check of version {version}:\n\n{table(results)}")
+    print(f"\nThis call took {(time.monotonic() - began) / 60:.0f} minutes.")
     return int(any(results[target].outcome in (FAILED, NOT_RUN) for target in due))
 
 

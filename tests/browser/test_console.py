@@ -14,8 +14,6 @@ from raftkv.client.sansio.txn import Put
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.browser.markup import HOSTILE
 
-pytestmark = pytest.mark.browser
-
 PAGES = ("#/", "#/keys", "#/locks", "#/queues", "#/workers", "#/pools", "#/usage", "#/training", "#/celery")
 TTL_S = 60.0
 

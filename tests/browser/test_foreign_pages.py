@@ -11,8 +11,6 @@ from playwright.sync_api import expect
 import raftkv
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 
-pytestmark = pytest.mark.browser
-
 # Tries each way to write the key `k`, and to read. Returns the ways whose answer the page has seen.
 ATTEMPTS = """async (member) => {
   const put = { method: "POST", body: JSON.stringify({ key: btoa("k"), value: btoa("v") }) };

@@ -4,7 +4,6 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
-import pytest
 from playwright.sync_api import expect
 
 import raftkv
@@ -13,8 +12,6 @@ from raftkv.client.recipes.jobs.storage.keys import FleetKeys
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.contract.processes.job_site import Site
 from tests.integration.harness.console import to_id
-
-pytestmark = pytest.mark.browser
 
 LINES = "epoch 3\n<img src=x onerror='alert(1)'>"
 

@@ -4,15 +4,12 @@ import json
 import re
 from dataclasses import replace
 
-import pytest
 from playwright.sync_api import expect
 
 import raftkv
 from raftkv.client.recipes.base.adapter import run
 from raftkv_jepsen.machines.process import run_raftkv
 from tests.browser.markup import HOSTILE
-
-pytestmark = pytest.mark.browser
 
 HOURS = {"vision": 120, "speech": 60, "search": 30, HOSTILE[0]: 20, "": 10, "ads": 5}
 

@@ -15,7 +15,7 @@ from . import questions, write_data
 from .conftest import ALONE, FORMATS, stored_cluster
 from .states import wait_equal
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 TEN_ELECTIONS_S = 3.0
 

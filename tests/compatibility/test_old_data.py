@@ -30,7 +30,7 @@ QUICK_FORMATS = ("format-3-v0.5",)
 partly_quick = pytest.mark.parametrize(
     "data",
     [
-        pytest.param(path, id=path.name, marks=pytest.mark.quick if path.name in QUICK_FORMATS else ())
+        pytest.param(path, id=path.name, marks=() if path.name in QUICK_FORMATS else pytest.mark.slow)
         for path in FORMATS
     ],
     indirect=True,
@@ -59,6 +59,7 @@ def as_json(value: Any) -> Any:
 # about 100 s. Only the last four tests change data.
 
 
+@pytest.mark.slow
 def test_a_lease_keeps_its_remaining_time(opened: Opened, root: raftkv.Client) -> None:
     """The lease does not begin anew, and it does not end before the time that its owner was told."""
     fading = opened.expected["fading lease"]
@@ -67,6 +68,7 @@ def test_a_lease_keeps_its_remaining_time(opened: Opened, root: raftkv.Client) -
     assert fading["remaining"] - passed_s <= remaining <= fading["promised"]
 
 
+@pytest.mark.slow
 def test_a_repeated_write_gets_its_first_answer(opened: Opened) -> None:
     """The writes of a session are sent again and are not applied again. A session that had ended stays unknown."""
     endpoints, expected = opened.cluster.endpoints.split(","), opened.expected
@@ -81,6 +83,7 @@ def test_all_answers_are_those_of_the_release(opened: Opened, root: raftkv.Clien
     assert found == {name: opened.expected[name] for name in found}
 
 
+@pytest.mark.slow
 def test_users_have_their_passwords_and_permissions(opened: Opened) -> None:
     assert questions.logins(opened.cluster.endpoints) == opened.expected["logins"]
 
@@ -101,6 +104,7 @@ def test_every_member_opens_its_own_data(opened: Opened) -> None:
         assert node.status()["damage_found"] == [], node.name
 
 
+@pytest.mark.slow
 def test_replaying_the_log_does_not_undo_a_logout(opened: Opened) -> None:
     """n1 applies both logins again, so only the stored logout makes it refuse one of the cookies."""
     if "cookies" not in opened.expected:
@@ -110,6 +114,7 @@ def test_replaying_the_log_does_not_undo_a_logout(opened: Opened) -> None:
     assert users == {"logged in": "ann", "logged out": None}
 
 
+@pytest.mark.slow
 def test_holders_finish_and_waiters_continue(opened: Opened, root: raftkv.Client) -> None:
     """The fencing tokens of the old holders are valid. What they held goes to the next in line."""
     held, expected = opened.expected["held"], opened.expected
@@ -131,6 +136,7 @@ def test_holders_finish_and_waiters_continue(opened: Opened, root: raftkv.Client
     wait_equal(opened.cluster)
 
 
+@pytest.mark.slow
 def test_jobs_and_tasks_of_celery_are_finished(opened: Opened) -> None:
     if "fleet" not in opened.expected:
         pytest.skip("version 0.1 had neither Celery nor these jobs")
@@ -138,6 +144,7 @@ def test_jobs_and_tasks_of_celery_are_finished(opened: Opened) -> None:
     wait_equal(opened.cluster)
 
 
+@pytest.mark.slow
 def test_limits_quotas_and_sweeps_hold(opened: Opened) -> None:
     if "sweeps" not in opened.expected:
         pytest.skip("versions up to 0.3.0 had neither store format 2 nor sweeps")
@@ -145,6 +152,7 @@ def test_limits_quotas_and_sweeps_hold(opened: Opened) -> None:
     wait_equal(opened.cluster)
 
 
+@pytest.mark.slow
 def test_ttls_team_usage_suspect_machines_and_the_records_of_beat_hold(opened: Opened, root: raftkv.Client) -> None:
     if "expiring" not in opened.expected:
         pytest.skip("versions up to 0.5.0 had none of these")
@@ -153,6 +161,7 @@ def test_ttls_team_usage_suspect_machines_and_the_records_of_beat_hold(opened: O
     wait_equal(opened.cluster)
 
 
+@pytest.mark.slow
 def test_raftkv_dev_starts_the_stored_cluster(data: Path, addresses: None, tmp_path: Path) -> None:
     expected = json.loads((data / "dev.json").read_text())
     unpack(data / "dev.tar.xz", tmp_path / "data")
@@ -177,6 +186,7 @@ def test_raftkv_dev_starts_the_stored_cluster(data: Path, addresses: None, tmp_p
         process.wait_exit(20)
 
 
+@pytest.mark.slow
 def test_backups_are_verified_and_restored(data: Path, tmp_path: Path) -> None:
     """One backup is from `raftkv snapshot save`, one from a client of etcd.
 
@@ -205,6 +215,7 @@ def test_backups_are_verified_and_restored(data: Path, tmp_path: Path) -> None:
             contents.finish_0_3(node.client_endpoint)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "folder", [path for path in FORMATS if (path / "restored.tar.xz").exists()], ids=lambda p: p.name
 )
@@ -221,6 +232,7 @@ def test_a_restored_member_keeps_its_revision_and_renews_no_lease_of_the_backup(
         assert "TTL" not in json.loads(answer)["result"], "to a client of etcd, the lease has expired"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "folder", [path for path in FORMATS if (path / "restored.tar.xz").exists()], ids=lambda p: p.name
 )
@@ -232,6 +244,7 @@ def test_a_restore_that_replaces_restored_data_exceeds_its_revision(folder: Path
     assert revision > json.loads((folder / "backup.json").read_text())["keys"]["revision"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "folder", [path for path in FORMATS if (path / "successor.tar.xz").exists()], ids=lambda p: p.name
 )

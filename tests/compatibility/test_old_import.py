@@ -12,7 +12,7 @@ from .conftest import ALONE, FORMATS, stored_cluster
 from .contents_0_4 import finish_imported
 from .questions import ask_imported
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 @pytest.fixture(params=[path for path in FORMATS if (path / "imported.json").exists()], ids=lambda path: path.name)

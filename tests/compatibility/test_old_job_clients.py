@@ -17,7 +17,7 @@ from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.upgrade import old_version
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 JOBS = 20
 OLD = """

@@ -14,8 +14,6 @@ from raftkv_jepsen.machines.waiting import wait_until
 from .harness.compose import MEMBERS, ComposeCluster
 from .harness.writing import Writing
 
-pytestmark = pytest.mark.e2e
-
 # An election takes up to two timeouts of 1 to 2 s after a silent loss, and an attempt that hangs has a deadline of its
 # own.
 LEAVE_SECONDS_MAX = 10.0

@@ -9,8 +9,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from raftkv_jepsen.machines.compose import OWNER_LABEL, PREFIX
 from raftkv_jepsen.machines.containers import NOT_HERE
 from raftkv_jepsen.machines.waiting import wait_until
@@ -19,8 +17,6 @@ from raftkv_jepsen.runner import NODES_READY, WAS_INTERRUPTED
 from .conftest import IMAGE
 from .harness.compose import ComposeCluster
 from .harness.faults import FAULTS
-
-pytestmark = pytest.mark.e2e
 
 NOT_THERE = {"clock-jump", "crash-point"}
 RUN_S = 600.0

@@ -20,8 +20,6 @@ from tests.support.runbook_commands import KubernetesRunbook
 from .harness.compose import ComposeCluster
 from .harness.kubelet import SHELL, Kubelet
 
-pytestmark = pytest.mark.e2e
-
 MEMBERS = ("raftkv-0", "raftkv-1", "raftkv-2")
 CONTROLLERS = ("statefulset-controller", "persistentvolumeclaim-protection-controller", "job-controller")
 NAMESPACE = "raftkv"

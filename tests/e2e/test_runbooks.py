@@ -11,8 +11,6 @@ from tests.support.runbook_commands import ComposeRunbook
 
 from .harness.compose import MEMBERS, ComposeCluster
 
-pytestmark = pytest.mark.e2e
-
 WAIT_SECONDS = 60.0
 
 

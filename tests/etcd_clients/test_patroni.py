@@ -13,7 +13,7 @@ from .environments import missing
 from .patroni import TTL_SECONDS, WAIT_SECONDS, PatroniCluster, Postgres, can_be_somebody
 from .servers import Servers
 
-pytestmark = [pytest.mark.integration, pytest.mark.patroni, pytest.mark.long]
+pytestmark = [pytest.mark.integration, pytest.mark.long]
 
 
 @pytest.fixture

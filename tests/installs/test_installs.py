@@ -70,7 +70,9 @@ def install(home, extra, url):
     # pip's cache would return the wheel that an earlier run has built from the same URL.
     pip = home / "bin/pip", "--quiet", "--disable-pip-version-check", "--no-cache-dir"
     call(*pip, "uninstall", "--yes", "raftkv", cwd=home)
-    call(*pip, "install", f"raftkv[{extra}] @ {url}" if extra else url, *BESIDE.get(extra, []), cwd=home)
+    call(
+        *pip, "install", "--no-compile", f"raftkv[{extra}] @ {url}" if extra else url, *BESIDE.get(extra, []), cwd=home
+    )
     (record,) = home.glob("lib/*/site-packages/raftkv-*.dist-info/RECORD")
     # These two say where it came from, and which setuptools has built it.
     return {line for line in record.read_text().splitlines() if not ("/direct_url.json," in line or "/WHEEL," in line)}
@@ -162,11 +164,15 @@ def test_the_archive_has_what_a_compiled_build_reads(sources):
         assert {"setup.py", "constraints.txt"} <= {name.partition("/")[2] for name in archive.getnames()}
 
 
+def test_each_source_installs_the_same_files(sources, home):
+    """The metadata, and so the extras, are among them."""
+    from_wheel, from_archive, from_git = (install(home, "", url) for url in sources.values())
+    assert from_wheel == from_archive == from_git
+
+
 @pytest.mark.parametrize("extra", EXAMPLES, ids=lambda extra: extra or "none")
 def test_an_extra_alone_runs_its_example(extra, sources, home, cluster, tmp_path):
-    """The example runs once, because each of the three installs the same files."""
-    from_wheel, from_archive, from_git = (install(home, extra, url) for url in sources.values())
-    assert from_wheel == from_archive == from_git
+    install(home, extra, sources["git" if extra == "doors" else "wheel"])  # so the main job runs from both
     (folder := tmp_path / "work").mkdir()
     kind = PROGRAMS.get(extra, Program)
     with closing(PortReservations()) as ports, closing(kind(cluster, folder, home)) as program:

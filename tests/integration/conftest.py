@@ -23,18 +23,6 @@ clusters_key = pytest.StashKey[list[Cluster]]()
 StartCluster = Callable[..., Cluster]
 
 
-@pytest.fixture(
-    scope="module",
-    params=[pytest.param(False, id="untimed"), pytest.param(True, id="timed", marks=pytest.mark.timed)],
-)
-def is_timed(request: pytest.FixtureRequest) -> bool:
-    """Whether the test may assert a bound on wall-clock or CPU time.
-
-    A test with this fixture runs twice: in CI without its bounds, and in the suite `timed` with them.
-    """
-    return request.param
-
-
 @pytest.fixture
 def make_cluster(request: pytest.FixtureRequest) -> Iterator[StartCluster]:
     """Makes a cluster that is not started; all made end with the test."""

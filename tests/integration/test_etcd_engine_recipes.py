@@ -1,7 +1,7 @@
 """The recipes on an etcd cluster: their own tests, word for word, with a client that was given etcd://.
 
 The same recipe has to behave the same, so no test is repeated here: the tests of the five files run against one member
-of etcd 3.5.1, and those in which leaders die against three. `make test-all` runs those that are QUICK.
+of etcd 3.5.1, and those in which leaders die against three. `make test-all` runs those that are IN_CI.
 """
 
 from types import FunctionType, ModuleType
@@ -24,7 +24,7 @@ from . import test_recipes_rendezvous
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(binary() is None, reason="etcd is not installed")]
 
-QUICK = {
+IN_CI = {
     "test_an_election_from_campaign_to_succession",
     "test_a_queue_in_order_and_by_priority",
     "test_readers_share_and_writers_do_not",
@@ -68,17 +68,24 @@ def test_a_signal(row, thing, training, start, kv, tmp_path):
     test_held_signals.test_a_signal(row, thing, training, start, kv, tmp_path)
 
 
-def again(test: Any, module: ModuleType) -> Any:
-    """The same test under a name and with marks of its own."""
+def again(test: Any) -> Any:
+    """The same test with marks of its own."""
     copy = FunctionType(test.__code__, test.__globals__, test.__name__, test.__defaults__, test.__closure__)
     copy.__dict__.update(test.__dict__)
     copy.__annotations__, copy.__module__, copy.__doc__ = test.__annotations__, __name__, test.__doc__
-    marks = [mark for mark in getattr(test, "pytestmark", []) if mark.name not in ("long", "quick", "timed", "crowd")]
-    copy.pytestmark = marks if test.__name__ in QUICK else [*marks, pytest.mark.long]
+    marks = [mark for mark in getattr(test, "pytestmark", []) if mark.name not in ("long", "crowd")]
+    copy.pytestmark = marks if test.__name__ in IN_CI else [*marks, pytest.mark.long]
     return copy
 
 
-for _module in (test_recipes, test_recipes_lock, test_lock_command, test_recipes_jobs, test_recipes_rendezvous):
-    for _name, _test in list(vars(_module).items()):
-        if _name.startswith("test_") and _name not in NEEDS_RAFTKV:
-            globals()[f"{_name}__{_module.__name__.rpartition('.')[2]}"] = again(_test, _module)
+def on_etcd(module: ModuleType) -> type:
+    """A class with the tests of that module."""
+    names = [name for name in vars(module) if name.startswith("test_") and name not in NEEDS_RAFTKV]
+    return type(module.__name__, (), {name: staticmethod(again(getattr(module, name))) for name in names})
+
+
+TestRecipes = on_etcd(test_recipes)
+TestLocks = on_etcd(test_recipes_lock)
+TestLockCommand = on_etcd(test_lock_command)
+TestJobs = on_etcd(test_recipes_jobs)
+TestRendezvous = on_etcd(test_recipes_rendezvous)

@@ -33,7 +33,7 @@ from tests.expensive_requests import GUARD, Data, one_of_each
 from .harness.cgroups import make_group, start_with_memory  # noqa: F401 (a fixture)
 from .harness.loop_probe import LoopProbe
 
-pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.expensive]
+pytestmark = [pytest.mark.integration, pytest.mark.long]
 
 LIMITS = Limits()
 MEMORY_BYTES = 512 * MIB

@@ -18,7 +18,7 @@ from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.relay import Relay
 
-pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.timed]
+pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.crowd]
 
 VALUE = os.urandom(MIB)
 WRITERS = 8

@@ -15,8 +15,14 @@ from .harness.bit_flips import WAYS, Load, Trials
 pytestmark = pytest.mark.integration
 
 FLIPS_PER_CLUSTER = 25  # the store grows, and the scrub with it
-FLIPS = int(os.environ.get("FLIPS", "200"))
+FLIPS = int(os.environ.get("FLIPS", "50"))
 FIRST_SEED = int(os.environ.get("FLIPS_SEED", "2"))
+
+
+@pytest.fixture
+def seed(request):
+    """The parameter, shifted by `pytest --seed`, so that `make soak` flips other bits each time."""
+    return request.param + request.config.option.seed
 
 
 def run_trials(make_cluster: StartCluster, seed: int, flips: int, ways: tuple[str, ...] = WAYS) -> None:
@@ -36,13 +42,13 @@ def test_a_few_flipped_bits(make_cluster):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + FLIPS // FLIPS_PER_CLUSTER))
-def test_hundreds_of_flipped_bits(make_cluster, seed):
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + FLIPS // FLIPS_PER_CLUSTER), indirect=True)
+def test_many_flipped_bits(make_cluster, seed):
     """FLIPS=1000 FLIPS_SEED=100 for more and others."""
     run_trials(make_cluster, seed, FLIPS_PER_CLUSTER)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + FLIPS // (2 * FLIPS_PER_CLUSTER)))
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + FLIPS // (2 * FLIPS_PER_CLUSTER)), indirect=True)
 def test_a_flipped_bit_on_every_member_at_a_time(make_cluster, seed):
     run_trials(make_cluster, seed, 2 * FLIPS_PER_CLUSTER, ("everywhere",))

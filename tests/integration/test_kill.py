@@ -22,6 +22,7 @@ def cluster(healthy):
     return healthy
 
 
+@pytest.mark.slow
 def test_leader_killed_again_and_again_loses_and_doubles_nothing(make_cluster):
     """Three times: SIGKILL the leader under load, go on without it, bring it back."""
     cluster = make_cluster(environment=LONG_ELECTION_TIMEOUT).start()
@@ -41,7 +42,6 @@ def test_leader_killed_again_and_again_loses_and_doubles_nothing(make_cluster):
     check_everywhere(cluster, ledger)
 
 
-@pytest.mark.quick
 def test_raw_writers_are_told_the_truth_when_the_leader_dies(cluster):
     """Without sessions and retries: acknowledged is there, refused is not, unknown is there once or never."""
     with RawWorkload([node.client_endpoint for node in cluster.nodes]) as workload:
@@ -56,6 +56,7 @@ def test_raw_writers_are_told_the_truth_when_the_leader_dies(cluster):
     check_everywhere(cluster, ledger)
 
 
+@pytest.mark.slow
 def test_all_members_killed_at_once_come_back_with_everything(cluster):
     """Twice, under load. The page cache survives SIGKILL, so power losses are left to the simulator."""
     with LibraryWorkload(cluster.endpoints) as workload:
@@ -70,6 +71,7 @@ def test_all_members_killed_at_once_come_back_with_everything(cluster):
     check_everywhere(cluster, ledger)
 
 
+@pytest.mark.slow
 def test_followers_killed_in_turn_disturb_nobody(stable, is_timed):
     """A follower's death costs no election and no pause worth the name."""
     cluster = stable
@@ -91,6 +93,7 @@ def test_followers_killed_in_turn_disturb_nobody(stable, is_timed):
     check_everywhere(cluster, ledger)
 
 
+@pytest.mark.slow
 def test_lost_replies_are_retried_and_applied_once(make_cluster):
     """Requests arrive, answers do not, the connection dies: the retry must get the first answer."""
     cluster = make_cluster()
@@ -125,6 +128,7 @@ def test_lost_replies_are_retried_and_applied_once(make_cluster):
     check_everywhere(cluster, ledger)
 
 
+@pytest.mark.slow
 def test_restart_of_one_member_at_a_time_under_load(cluster):
     """A rolling restart by SIGTERM: every member once, nothing lost, every exit code 0."""
     with LibraryWorkload(cluster.endpoints) as workload:

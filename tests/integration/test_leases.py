@@ -281,7 +281,8 @@ async def test_a_keep_alive_overtakes_writes(make_cluster):
             assert not any(put.done() for put in puts)
 
 
-@pytest.mark.timed
+@pytest.mark.long
+@pytest.mark.crowd
 async def test_load_does_not_starve_keep_alives(steady):
     """Two clients keep the write path full; a third one keeps a lease, and so does one of the two."""
     cluster, term = steady, leading_term(steady)

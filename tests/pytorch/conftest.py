@@ -16,16 +16,13 @@ from raftkv_jepsen.machines.process import RAFTKV, raftkv_environment
 from raftkv_jepsen.machines.waiting import wait_until
 
 SCRIPTS = Path(__file__).parent / "scripts"
-LONGEST_FILES = ("test_sequences.py", "test_outages.py")  # they begin first, so that they end with the others
+
 
 Start = Callable[..., "subprocess.Popen[str]"]
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     ours = [item for item in items if Path(__file__).parent in item.path.parents]
-    for item in ours:
-        item.add_marker(pytest.mark.integration)
-    items.sort(key=lambda item: item.path.name not in LONGEST_FILES or item.path.parent != Path(__file__).parent)
     try:
         import torch.distributed  # noqa: F401
     except ImportError:

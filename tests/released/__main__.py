@@ -11,10 +11,11 @@ import tempfile
 from pathlib import Path
 
 from tests.released.judgement import PREFIX, problems, read_differences, read_outcomes
+from tests.released.selection import CHECKOUT_VARIABLE
 from tests.released.tree import NoRelease, build_tree
 from tests.upgrade.old_version import LAST_RELEASE, REPOSITORY
 
-PYTEST = (sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider")
+PYTEST = (sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-p", "tests.released.selection")
 
 
 def all_tests(tree, environment):
@@ -36,6 +37,7 @@ def main(arguments):
             return 1
         # With this path, child processes import today's product, too, whatever is installed.
         environment = os.environ | {"PYTHONPATH": f"{tree}{os.pathsep}{tree / 'cli'}"}
+        environment[CHECKOUT_VARIABLE] = str(REPOSITORY)
         tests = all_tests(tree, environment) if differences else set()
         exit_code = subprocess.run(
             [*PYTEST, "-p", "tests.released.judgement", *arguments], cwd=tree, env=environment

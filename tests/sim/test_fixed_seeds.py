@@ -21,12 +21,12 @@ from .world import World
 EVERYTHING = {"leases": True, "data": True, "pools": True, "users": True}
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("seed", [2, 4])
 def test_a_seed_with_many_kinds_of_faults(seed):
     run(seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1, 3, *range(5, 10)])
 def test_a_seed(seed):
     run(seed)
@@ -35,10 +35,12 @@ def test_a_seed(seed):
 # What follows also demands that there was something to judge.
 
 
+@pytest.mark.slow
 def test_five_seeds_with_leases():
     assert sum(run(seed, leases=True).promises.expired for seed in range(5)) > 10, "leases came to their end"
 
 
+@pytest.mark.slow
 def test_five_seeds_with_the_whole_data_model():
     """Events, answers, and watches that were overtaken by a compaction."""
     heard = gone = transactions = past = waits = 0
@@ -54,16 +56,19 @@ def test_five_seeds_with_the_whole_data_model():
     assert heard > 500 and gone > 2 and transactions > 100 and past > 25 and waits > 25
 
 
+@pytest.mark.slow
 def test_five_seeds_with_pools():
     assert sum(len(run(seed, pools=True).pool_checks.granted) for seed in range(5)) > 50, "shares were given"
 
 
+@pytest.mark.slow
 def test_three_seeds_with_takes():
     calls = [call for seed in range(3) for taker in run(seed, takes=True).takers for call in taker.calls]
     sizes = [len(pair.value) for call in calls for pair in call.keys or ()]
     assert len(sizes) > 50 and sizes.count(LARGE_BYTES) > 5
 
 
+@pytest.mark.slow
 def test_five_seeds_with_users():
     """Eve was refused, often, and the administrator did something."""
     users = [run(seed, users=True).users for seed in range(5)]
@@ -72,6 +77,7 @@ def test_five_seeds_with_users():
     assert enabled >= 4 and managed > 50 and refused > 100, (enabled, managed, refused)
 
 
+@pytest.mark.slow
 def test_five_seeds_with_repairs():
     """Members were repaired more than once, and backups were given in between."""
     worlds = []
@@ -88,12 +94,12 @@ def test_five_seeds_with_repairs():
     assert sum(world.nemesis.backups for world in worlds) > 5
 
 
-@pytest.mark.quick
 @pytest.mark.compiled
 def test_a_seed_with_everything():
     run(2, **EVERYTHING)
 
 
+@pytest.mark.slow
 @pytest.mark.compiled
 @pytest.mark.parametrize("seed", [0, 1])
 def test_more_seeds_with_everything(seed):
@@ -120,6 +126,7 @@ def test_seeds_that_failed_once(seed: int, extras: list[str]) -> None:
     run(seed, **dict.fromkeys(extras, True))
 
 
+@pytest.mark.slow
 def test_a_seed_replays_alike_whatever_the_hashes(project: Path) -> None:
     stories = [
         subprocess.run(

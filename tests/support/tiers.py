@@ -1,12 +1,10 @@
-"""Puts each test into exactly one suite, and gives it the marker of that name: `pytest -m quick`.
+"""The three tiers of tests, and the option `--tier` that selects among them.
 
-A test belongs to the suite of its folder, unless one of these markers says otherwise:
+    quick    no marker: `make test`, which is `pytest` without arguments
+    slow     over half a second, or needs more than the extra `test`: CI
+    long     too slow for CI: `make release-check`
 
-    slow     takes more than half a second, or needs a tool beyond the extra `test`, so it is not in `make test`
-    quick    belongs to `make test`, although its folder does not
-    timed    asserts a bound on time, so it is also `long`; the fixture `is_timed` gives a test such a variant
-
-`long` is independent of the suite, except that no long test is quick. pyproject.toml describes each suite.
+A test has its own markers and those of its place in MARKERS_OF_PATH. pyproject.toml describes each marker.
 """
 
 from collections import Counter
@@ -16,128 +14,138 @@ from pathlib import Path
 import pytest
 
 TESTS = Path(__file__).parents[1]
+TIERS = ("quick", "slow", "long")
 
-# The suites that can have tests in each folder. The first one is that of a test without a marker. If that is `quick`,
-# the second one takes its slow and long tests.
-SUITES_OF_FOLDER = {
-    **dict.fromkeys(("unit", "paper", "scenarios", "tidy"), ("quick", "slow_units")),
-    **dict.fromkeys(("contract/cli", "contract/client", "contract/recipes"), ("quick", "slow_units")),
-    "contract/processes": ("processes", "quick", "timed"),
-    "compatibility": ("quick", "slow_units", "old_data"),
-    "properties": ("quick", "simulations"),
-    "sim": ("simulations", "quick"),
-    "differential": ("simulations",),
-    "integration": ("processes", "quick", "timed"),
-    **dict.fromkeys(("jepsen", "etcd_clients", "monitoring", "browser"), ("processes",)),
-    **{name: (name,) for name in ("pytorch", "e2e", "systemd", "kubernetes", "installs", "orchestrators", "upgrade")},
-}
-SUITES = {suite for suites in SUITES_OF_FOLDER.values() for suite in suites}
-
-# Markers of whole folders, for the runs on another Python. The first folder that contains the test counts.
-MARKER_OF_FOLDER = {
-    "contract/recipes": "recipes",
-    "contract/client": "interpreter",
-    "unit/client/recipes": "recipes",
-    "unit/client": "interpreter",
-    "unit/common": "interpreter",
-    "unit/server/replica": "interpreter",
-    "unit/wire": "interpreter",
+# The nearest entry counts. A run does not import the files of a later tier, so they may import what it lacks.
+MARKERS_OF_PATH = {
+    "browser": ("slow",),
+    "contract/processes": ("slow",),
+    "differential": ("slow",),
+    "etcd_clients": ("slow",),
+    "integration": ("slow",),
+    "jepsen": ("slow",),
+    "monitoring": ("slow",),
+    "pytorch": ("slow", "integration"),
+    "e2e": ("long",),
+    "installs": ("long",),
+    "kubernetes": ("long",),
+    "orchestrators": ("long",),
+    "systemd": ("long",),
+    "upgrade": ("long",),
+    "integration/test_kill.py": (),  # It has the killed leader of `make test`, and marks its other tests itself.
+    # CI repeats these on the newest Python.
+    "contract/client": ("interpreter",),
+    "unit/client": ("interpreter",),
+    "unit/client/recipes": (),
+    "unit/common": ("interpreter",),
+    "unit/server/replica": ("interpreter",),
+    "unit/wire": ("interpreter",),
 }
 
 # These files have few tests and take long. xdist would start them last, and its other workers would then be idle.
-FIRST_FILES = ("test_chaos.py", "test_celery.py")
+FIRST_FILES = (
+    "contract/processes/test_merge_platform.py",
+    "integration/test_celery.py",
+    "integration/test_chaos.py",
+    "integration/test_flipped_bits.py",
+    "pytorch/test_outages.py",
+    "pytorch/test_sequences.py",
+)
 
 # One more than there are cores on a small machine: some tests wait more than they compute.
 QUICK_WORKERS = 3
+COSTS_SHOWN = 10
 MORE = "`make test-all` adds lint, types, the slow tests, faults on real processes, etcd, PyTorch and the manual."
 
 is_default_run = pytest.StashKey[bool]()
 
 
-def folder_of(path: Path) -> str:
-    """The folder below tests/ that decides the suites of this path. Those of tests/contract differ from each other."""
-    parts = path.relative_to(TESTS).parts
-    return "/".join(parts[: 2 if parts[0] == "contract" else 1])
-
-
-def suites_of(path: Path) -> tuple[str, ...]:
-    """The suites of the folder that contains this path."""
-    folder = folder_of(path)
-    if folder not in SUITES_OF_FOLDER:
-        raise pytest.UsageError(f"tests/{folder} belongs to no suite: add it to tests/support/tiers.py")
-    return SUITES_OF_FOLDER[folder]
-
-
-def suite_of(path: Path, markers: set[str]) -> str:
-    """The suite of a test in that file, with these markers of its own."""
-    suites = suites_of(path)
-    if "timed" in markers:
-        return "timed"
-    if "quick" in markers:
-        return "quick"
-    if suites[0] == "quick" and "integration" in markers:
-        return "old_data"
-    return suites[1] if suites[0] == "quick" and markers & {"slow", "long"} else suites[0]
+def tier_of(markers) -> str:
+    return "long" if "long" in markers else "slow" if "slow" in markers else "quick"
 
 
 @cache
-def may_hold(path: Path, suite: str) -> bool:
-    """Whether a file or a folder can have tests of a suite. This is decided without importing it."""
-    suites = suites_of(path)
-    if suite == "quick" and suite in suites[1:] and path.match("test_*.py"):
-        return "pytest.mark.quick" in path.read_text(encoding="utf-8")
-    return suite in suites
+def markers_of(path: Path) -> tuple[str, ...]:
+    """Those that every test of this file has because of its place."""
+    if TESTS not in path.parents:
+        return ()
+    return MARKERS_OF_PATH.get(path.relative_to(TESTS).as_posix(), markers_of(path.parent))
 
 
-@cache
-def marker_of(path: Path) -> str | None:
-    return next((marker for folder, marker in MARKER_OF_FOLDER.items() if path.is_relative_to(TESTS / folder)), None)
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--tier",
+        action="append",
+        choices=TIERS,
+        help="run the tests of this tier; can be repeated (default: quick, and with a path or -m every tier)",
+    )
+    parser.addoption(
+        "--timed",
+        action="store_true",
+        help="run only the tests that take the fixture is_timed, and let them assert their bounds on time",
+    )
 
 
 @pytest.hookimpl(tryfirst=True)  # before xdist reads its options
 def pytest_cmdline_main(config: pytest.Config) -> None:
-    """`pytest` without a path and without -m is `make test`."""
+    """`pytest` without a selection is `make test`."""
     option = config.option
-    if option.markexpr or config.args_source != pytest.Config.ArgsSource.TESTPATHS:
+    if option.tier or option.timed or option.markexpr or config.args_source != pytest.Config.ArgsSource.TESTPATHS:
         return
-    option.markexpr = "quick"
+    option.tier = ["quick"]
     if hasattr(config, "workerinput"):  # a worker of xdist parses the same arguments, and must not start workers
         return
-    config.stash[is_default_run] = not (option.keyword or option.collectonly or getattr(option, "lf", False))
+    if not (option.keyword or option.collectonly or getattr(option, "lf", False)):
+        config.stash[is_default_run] = True
+        option.costs = option.costs or COSTS_SHOWN
     if getattr(option, "numprocesses", 0) is None and not option.usepdb and option.capture != "no":
         option.numprocesses, option.dist = QUICK_WORKERS, "loadfile"
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """With `-m SUITE` or `-m "SUITE and ..."`, files without a test of that suite are not imported.
-
-    Importing all tests takes each worker many seconds, and needs packages that the extra `test` does not have.
-    """
-    suite = config.option.markexpr.partition(" and ")[0]
-    if suite not in SUITES or " or " in config.option.markexpr or TESTS not in collection_path.parents:
+    """Importing all tests takes each worker many seconds, and needs packages that the extra `test` does not have."""
+    last = max(map(TIERS.index, config.option.tier or TIERS))
+    if TIERS.index(tier_of(markers_of(collection_path))) <= last:
         return None
-    is_known = folder_of(collection_path) in SUITES_OF_FOLDER
-    return True if is_known and not may_hold(collection_path, suite) else None
+    has_exceptions = any(name.startswith(f"{collection_path.relative_to(TESTS)}/") for name in MARKERS_OF_PATH)
+    return None if has_exceptions else True
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    markers = {marker.name for marker in item.iter_markers()}
-    suite = suite_of(item.path, markers)
-    if not may_hold(item.path, suite) or (suite == "quick" and "long" in markers):
-        raise pytest.UsageError(f"the markers of {item.nodeid} do not fit the suite {suite}: see tests/support/tiers.py")
-    item.add_marker(suite)
-    if suite == "timed":
-        item.add_marker("long")
-    if marker := marker_of(item.path):
+    for marker in markers_of(item.path):
         item.add_marker(marker)
 
 
-@pytest.hookimpl(trylast=True)  # after -m has deselected tests
+def is_selected(item: pytest.Item) -> bool:
+    option = item.config.option
+    if option.timed and "is_timed" not in item.fixturenames:
+        return False
+    return not option.tier or tier_of({marker.name for marker in item.iter_markers()}) in option.tier
+
+
+@pytest.hookimpl(trylast=True)  # after -m and -k have deselected tests
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """In the suite `processes`, FIRST_FILES begin. The others follow as in xdist, those with the most tests first."""
-    if config.option.markexpr.startswith("processes"):
-        counts = Counter(item.path for item in items)
-        items.sort(key=lambda item: (item.path.name not in FIRST_FILES, -counts[item.path], item.path))
+    keep_only(is_selected, items, config)
+    if hasattr(config, "workerinput"):
+        # With --no-loadscope-reorder, xdist keeps this order. Its own has the files with the most tests first, too.
+        counts, first = Counter(item.path for item in items), {TESTS / name for name in FIRST_FILES}
+        rank = {path: (path not in first, -count, str(path)) for path, count in counts.items()}
+        items.sort(key=lambda item: rank[item.path])
+
+
+def keep_only(condition, items: list[pytest.Item], config: pytest.Config) -> None:
+    """Deselect the other tests."""
+    kept, deselected = [], []
+    for item in items:
+        (kept if condition(item) else deselected).append(item)
+    items[:] = kept
+    config.hook.pytest_deselected(items=deselected)
+
+
+@pytest.fixture(scope="session")
+def is_timed(pytestconfig: pytest.Config) -> bool:
+    """Whether the test may assert a bound on wall-clock or CPU time. That is so only in `make bench-bounds`."""
+    return pytestconfig.option.timed
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)  # so that this line follows pytest's own summary

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.slow
 MAKEFILE = """
 .DEFAULT:
 	@echo $@ $(MINUTES) >> ran
-	@if test -e $@.script; then sh $@.script; else echo "2 passed in 0.10s"; fi
+	@if test -e $@.script; then sh $@.script $(MORE); else echo "2 passed in 0.10s"; fi
 """
 
 
@@ -65,7 +65,7 @@ def test_the_table_tells_passed_from_failed_and_skipped_and_only_passed_is_final
         "test-long-units", "echo '3 passed in 1.00s'; echo 'SKIPPED [1] a.py:1: no root'; echo '1 skipped in 1.00s'"
     )
     done, ran = checkout.check()
-    assert done.returncode == 1 and len(ran) == 21 and {"sim 10", "sim-fleet 10", "jepsen 10"} < set(ran)
+    assert done.returncode == 1 and len(ran) == len(set(ran)) == 17 and "jepsen 5" in ran
     assert f"| test-compose | skipped | {checkout.head()} | 0 | 20 skipped; no Docker engine |" in done.stdout
     assert f"| test-upgrade | failed | {checkout.head()} | 0 | 4 passed, 1 failed; tests/a.py::test_b |" in done.stdout
     assert f"| test-long-units | passed | {checkout.head()} | 0 | 3 passed, 1 skipped; no root |" in done.stdout
@@ -73,7 +73,7 @@ def test_the_table_tells_passed_from_failed_and_skipped_and_only_passed_is_final
     checkout.commit("test-upgrade.script", "")  # not a part of the product
     done, ran = checkout.check()
     assert (done.returncode, ran) == (0, ["test-upgrade", "test-compose"])
-    assert checkout.check("sim")[1] == ["sim 10"]
+    assert checkout.check("jepsen")[1] == ["jepsen 5"]
     assert "earlier product" not in done.stdout
 
 
@@ -81,25 +81,35 @@ def test_after_a_correction_only_the_named_rows_run_and_each_row_names_its_commi
     every_target, before = checkout.check()[1], checkout.head()
     checkout.commit("raftkv/a.py", "corrected")
     assert checkout.check()[1] == []
-    done, ran = checkout.check("sim", "test-upgrade")
-    assert (done.returncode, ran) == (0, ["sim 10", "test-upgrade"])
-    assert f"| sim | passed | {checkout.head()} |" in done.stdout
+    done, ran = checkout.check("jepsen", "test-upgrade")
+    assert (done.returncode, ran) == (0, ["test-upgrade", "jepsen 5"])
+    assert f"| jepsen | passed | {checkout.head()} |" in done.stdout
     assert done.stdout.count(f"| passed | {before} (earlier product) |") == len(every_target) - 2
 
     checkout.set_version("1.1")
-    assert checkout.check()[1] == every_target
+    assert sorted(checkout.check()[1]) == sorted(every_target)
 
 
-def test_every_part_of_test_long_is_run(checkout, project):
-    recipe = (project / "tools" / "long.mk").read_text().partition("\ntest-long:")[2].splitlines()[1]
-    make, *parts = recipe.split()
-    assert make == "@$(MAKE)" and parts and set(parts) < set(checkout.check()[1])
+def test_a_row_resumes_by_test_and_starts_again_when_it_is_named(checkout):
+    checkout.does("test-upgrade", """echo '"a"' >> "${1#--resume=}"; echo '1 failed, 1 passed in 1.00s'; exit 1""")
+    checkout.check()
+    before = checkout.head()
+    checkout.commit("raftkv/a.py", "corrected")
+    checkout.does("test-upgrade", "echo '1 passed in 1.00s'")
+    assert f"| test-upgrade | passed | {before} (earlier product) | 0 | 2 passed |" in checkout.check()[0].stdout
+    assert f"| test-upgrade | passed | {checkout.head()} | 0 | 1 passed |" in checkout.check("test-upgrade")[0].stdout
+
+
+def test_lanes_run_side_by_side_and_crowds_alone(checkout):
+    checkout.does("test-upgrade", "until grep -q test-integrations ran; do sleep 0.01; done")
+    done, ran = checkout.check()
+    assert (done.returncode, ran[-4:]) == (0, ["test-compose", "test-expensive", "torch-replicas", "test-long-crowds"])
 
 
 def test_no_result_is_kept_for_a_product_that_is_in_no_commit(checkout):
     checkout.does("test-upgrade", "touch raftkv/b.py")
     done, ran = checkout.check()
-    assert (done.returncode, ran) == (1, ["test-kubernetes", "test-upgrade"])
+    assert done.returncode == 1 and "test-kubernetes" not in ran
     assert "| test-upgrade | not run |" in done.stdout
     done, ran = checkout.check()
     assert (done.returncode, ran) == (2, []) and "not committed" in done.stderr
@@ -107,7 +117,7 @@ def test_no_result_is_kept_for_a_product_that_is_in_no_commit(checkout):
 
 @pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGTERM])
 def test_a_check_that_is_stopped_lets_the_target_clean_up_and_goes_on_there(checkout, stop):
-    checkout.does("test-upgrade", "trap 'touch cleaned; exit 1' INT; touch began; while sleep 0.05; do :; done")
+    checkout.does("test-kubernetes", "trap 'touch cleaned; exit 1' INT; touch began; while sleep 0.05; do :; done")
     with subprocess.Popen(checkout.words, cwd=checkout.folder, stdout=subprocess.PIPE, text=True) as check:
         deadline = time.monotonic() + 60
         while not (checkout.folder / "began").exists() and time.monotonic() < deadline:
@@ -115,7 +125,7 @@ def test_a_check_that_is_stopped_lets_the_target_clean_up_and_goes_on_there(chec
         check.send_signal(stop)
         table = check.communicate(timeout=60)[0]
     assert check.returncode == 1 and (checkout.folder / "cleaned").exists()
-    assert "| test-kubernetes | passed |" in table and "| test-upgrade | not run |" in table
-    checkout.does("test-upgrade", "")
+    assert "| test-upgrade | passed |" in table and "| test-kubernetes | not run |" in table
+    checkout.does("test-kubernetes", "")
     done, ran = checkout.check()
-    assert (done.returncode, len(ran), ran[0]) == (0, 20, "test-upgrade")
+    assert done.returncode == 0 and "test-kubernetes" in ran and "test-upgrade" not in ran

@@ -9,7 +9,7 @@ import pytest
 
 from tests.contract.processes.merge_platform import EXAMPLE, MergePlatform, choose
 
-pytestmark = [pytest.mark.integration, pytest.mark.merges]
+pytestmark = pytest.mark.integration
 
 HANGS, FAILS, ENDS_LATE = 9, 11, 34
 """Models whose first merge goes wrong in this way."""

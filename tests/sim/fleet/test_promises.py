@@ -24,11 +24,11 @@ from tests.sim.fleet.week import HOUR_S, Week, simulate
 from tests.sim.fleet.world import PEOPLE, Host, Spec
 
 
-@pytest.mark.quick
 def test_two_hours_keep_the_promises():
     assert simulate(Week(0, days=2 / 24), 0).seen["jobs succeeded"] >= 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1, 2])
 def test_half_a_day_keeps_the_promises(seed):
     assert simulate(Week(seed, days=0.5), seed).seen["jobs succeeded"] >= 5
@@ -284,6 +284,7 @@ def test_a_planted_fault_is_caught(monkeypatch, promise, scenario, plant):
         simulate(scenario, promises=[promise])
 
 
+@pytest.mark.slow
 def test_a_user_who_changes_teams_does_not_wait_behind_the_old_one():
     async def scenario(world):
         await world.create_pool(8, classes={}, quotas={"speech": {"gpu": 4}, "vision": {"gpu": 4}}, share=True)

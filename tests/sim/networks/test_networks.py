@@ -12,12 +12,12 @@ QUICK_SEEDS = (7, 22, 52)
 SEEDS = [seed for seed in range(COMBINATIONS) if (seed + seed // 10) % 2] + [55]
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("seed", QUICK_SEEDS)
 def test_the_promises_hold_behind_a_balancer(seed):
     Scenario(seed).run()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [seed for seed in SEEDS if seed not in QUICK_SEEDS])
 def test_the_promises_hold(seed):
     Scenario(seed).run()
@@ -45,6 +45,7 @@ def test_a_call_succeeds_after_the_idle_connections_to_all_members_were_dropped(
     scenario.run()
 
 
+@pytest.mark.slow
 def test_a_seed_with_threads_replays_exactly():
     first, second = [], []
     Scenario(59, first.append).run()
@@ -52,6 +53,7 @@ def test_a_seed_with_threads_replays_exactly():
     assert first and first == second
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("promise", "seed", "owner", "method", "result"),
     [
@@ -66,6 +68,7 @@ def test_a_wrong_client_is_caught(monkeypatch, promise, seed, owner, method, res
         Scenario(seed).run()
 
 
+@pytest.mark.slow
 def test_a_client_that_waits_again_for_an_unreachable_leader_is_caught(monkeypatch):
     monkeypatch.setattr("raftkv.client.sansio.endpoints.SLOW_FAILURES", frozenset())
     with pytest.raises(Broken, match=r"^delay:"):
