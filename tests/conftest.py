@@ -21,8 +21,8 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-from tests.replay import PROJECT, replay
-from tests.systems import IS_LINUX, skip_verbs_that_need_linux
+from tests.support.replay import PROJECT, replay
+from tests.support.systems import IS_LINUX, skip_verbs_that_need_linux
 
 pytest_plugins = ["tests.support.tiers", "tests.support.costs", "tests.support.resume"]
 

@@ -22,7 +22,7 @@ from itertools import cycle
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.replay import PROJECT, replay
+from tests.support.replay import PROJECT, replay
 
 JOB_MINUTES_MAX = 1.0  # of jobs that can be told how long to take
 FAULTS_SECONDS = 40

@@ -8,7 +8,7 @@ import griffe
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from tests.public import NOT_FOR_PROGRAMS
+from tests.support.public import NOT_FOR_PROGRAMS
 
 
 class PublicMembers(griffe.Extension):

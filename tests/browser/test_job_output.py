@@ -11,7 +11,7 @@ from raftkv.client.recipes.jobs.fleet.logs import store_log
 from raftkv.client.recipes.jobs.storage.keys import FleetKeys
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.contract.processes.job_site import Site
-from tests.integration.harness.console import to_id
+from tests.support.processes.console import to_id
 
 LINES = "epoch 3\n<img src=x onerror='alert(1)'>"
 

@@ -15,7 +15,7 @@ import pytest
 
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions, Place
 from raftkv_jepsen.machines.waiting import wait_until
-from tests.systems import IS_LINUX
+from tests.support.systems import IS_LINUX
 
 from . import common
 

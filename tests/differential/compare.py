@@ -29,7 +29,7 @@ from tests.differential.stories import (
     operations_of,
 )
 from tests.differential.twin import Twin, TwinWatch
-from tests.replay import replay
+from tests.support.replay import replay
 
 SHORT_TTL_SECONDS = 100
 STALL_SECONDS = 1.5

@@ -17,7 +17,7 @@ import raftkv
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.ports import PortReservations
 from tests.orchestrators.programs import PAGE, Airflow, Dagster, Prefect, Program, example
-from tests.replay import PROJECT
+from tests.support.replay import PROJECT
 
 EXTRAS = set(tomllib.loads((PROJECT / "pyproject.toml").read_text())["project"]["optional-dependencies"]) - {
     "test",

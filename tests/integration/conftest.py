@@ -11,10 +11,9 @@ from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.netns import NamespacesUnavailable, Network
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import Process, raftkv_environment
-
-from .harness.loop_probe import LoopProbe
-from .harness.relay import relays
-from .harness.terms import LONG_ELECTION_TIMEOUT
+from tests.support.processes.grpc_targets import relays
+from tests.support.processes.loop_probe import LoopProbe
+from tests.support.processes.terms import LONG_ELECTION_TIMEOUT
 
 GROWTH_MAX_BYTES = 96 * MIB
 ELECTION_TIMEOUT_S = 1.0

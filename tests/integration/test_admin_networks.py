@@ -9,9 +9,8 @@ import raftkv
 from raftkv.errors import MemberNotFound, TransferRefused
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.in_process import run_in_process
 from tests.support.relay import Relay
-
-from .in_process import run_in_process
 
 pytestmark = pytest.mark.integration
 

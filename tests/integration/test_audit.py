@@ -19,9 +19,9 @@ from raftkv.wire.protocol import AUTHENTICATE
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.process import raftkv_environment
 from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.processes.users import ANN, ENVIRONMENT, ROOT, found
 
 from ..unit.common.pipes import fill, read_until
-from .harness.users import ANN, ENVIRONMENT, ROOT, found
 
 pytestmark = pytest.mark.integration
 

@@ -15,8 +15,7 @@ from raftkv.wire.passwords import hash_password
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.native import ConnectionEnded, NativeConnection
 from raftkv_jepsen.machines.waiting import wait_until
-
-from .harness.users import ANN, REQUESTS, ROOT, all_operations, guarded, shared_guarded  # noqa: F401
+from tests.support.processes.users import ANN, REQUESTS, ROOT, all_operations, guarded, shared_guarded  # noqa: F401
 
 pytestmark = pytest.mark.integration
 

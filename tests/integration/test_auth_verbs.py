@@ -10,9 +10,8 @@ from raftkv.errors import UserEmpty
 from raftkv_cli.verbs import VERBS, load_verb
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.process import run_raftkv
-
-from .harness.users import ENVIRONMENT, EVE, KEYS, NOTHING, ROOT, THE_ROLE_ROOT, USER, Needs, found
-from .in_process import run_in_process
+from tests.support.in_process import run_in_process
+from tests.support.processes.users import ENVIRONMENT, EVE, KEYS, NOTHING, ROOT, THE_ROLE_ROOT, USER, Needs, found
 
 pytestmark = pytest.mark.integration
 

@@ -20,9 +20,8 @@ from raftkv.wire.protocol import BACKUP_OPEN
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.compatibility.protocols import gateway
-
-from .harness.bulk import put_all
-from .in_process import run_in_process
+from tests.support.in_process import run_in_process
+from tests.support.processes.bulk import put_all
 
 pytestmark = pytest.mark.integration
 

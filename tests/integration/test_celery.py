@@ -19,7 +19,7 @@ import raftkv
 from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.process import raftkv_environment
 from raftkv_jepsen.machines.waiting import wait_until
-from tests.integration.harness.celery_worker import PAGE, Worker
+from tests.support.processes.celery_worker import PAGE, Worker
 
 pytestmark = pytest.mark.integration
 

@@ -18,8 +18,8 @@ from raftkv.wire.commands import ALARM
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.contract.processes.share_settings import settings
 from tests.integration.celery_pool_tasks import LEASE_TTL_S, make_app
-from tests.integration.harness.celery_worker import Worker
-from tests.integration.harness.quota import QUOTA
+from tests.support.processes.celery_worker import Worker
+from tests.support.processes.quota import QUOTA
 
 pytestmark = pytest.mark.integration
 

@@ -4,8 +4,7 @@ import pytest
 
 import raftkv
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
-
-from .harness.users import ENVIRONMENT, ROOT, found
+from tests.support.processes.users import ENVIRONMENT, ROOT, found
 
 celery = pytest.importorskip("celery")
 pytestmark = [pytest.mark.integration, pytest.mark.long]

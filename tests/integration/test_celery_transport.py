@@ -9,7 +9,7 @@ import pytest
 
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.waiting import wait_until
-from tests.integration.harness.celery_worker import Worker
+from tests.support.processes.celery_worker import Worker
 
 pytestmark = pytest.mark.integration
 

@@ -16,10 +16,9 @@ from raftkv.wire import commands
 from raftkv_jepsen.machines.process import RAFTKV, Process
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.contract.processes.job_site import Site
-
-from .harness.cgroups import IS_VERSION_2, MEMORY, MEMORY_BYTES, make_group, start_with_memory  # noqa: F401
-from .harness.greeting import GREETING
-from .harness.large_lists import LISTERS, ask_without_reading, fill, list_at_once
+from tests.support.processes.cgroups import IS_VERSION_2, MEMORY, MEMORY_BYTES, make_group, start_with_memory  # noqa: F401
+from tests.support.processes.greeting import GREETING
+from tests.support.processes.large_lists import LISTERS, ask_without_reading, fill, list_at_once
 
 pytestmark = pytest.mark.integration
 

@@ -13,9 +13,8 @@ import pytest
 from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
 from raftkv_jepsen.machines.netns import Network
 from raftkv_jepsen.machines.node import Node
-
-from .harness.ledger import check_everywhere
-from .harness.workload import LibraryWorkload, RawWorkload
+from tests.support.processes.ledger import check_everywhere
+from tests.support.processes.workload import LibraryWorkload, RawWorkload
 
 pytestmark = [pytest.mark.integration, pytest.mark.netns]
 

@@ -18,12 +18,11 @@ from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
 from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SmallDisk
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
-
-from .harness.figures import figure
-from .harness.ledger import check_everywhere
-from .harness.watchers import Watcher, history, put
-from .harness.workload import LibraryWorkload, gap_s
-from .in_process import run_in_process
+from tests.support.in_process import run_in_process
+from tests.support.processes.figures import figure
+from tests.support.processes.ledger import check_everywhere
+from tests.support.processes.watchers import Watcher, history, put
+from tests.support.processes.workload import LibraryWorkload, gap_s
 
 pytestmark = pytest.mark.integration
 

@@ -16,11 +16,10 @@ from raftkv.wire import commands
 from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SmallDisk
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
-
-from .harness.bulk import put_all
-from .harness.disks import SMALL_DISK_BYTES, SMALL_SEGMENTS, inject, put_on_small_disk
-from .harness.ledger import UNKNOWN, check_everywhere
-from .harness.workload import LibraryWorkload
+from tests.support.processes.bulk import put_all
+from tests.support.processes.disks import SMALL_DISK_BYTES, SMALL_SEGMENTS, inject, put_on_small_disk
+from tests.support.processes.ledger import UNKNOWN, check_everywhere
+from tests.support.processes.workload import LibraryWorkload
 
 pytestmark = pytest.mark.integration
 

@@ -21,9 +21,8 @@ from raftkv.server.support.repairs import REPLACE_MEMBER
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
-
-from .harness.terms import move_leader
-from .harness.workload import LibraryWorkload
+from tests.support.processes.terms import move_leader
+from tests.support.processes.workload import LibraryWorkload
 
 pytestmark = pytest.mark.integration
 

@@ -11,9 +11,8 @@ import raftkv
 from raftkv.errors import RaftKVError
 from raftkv_jepsen.machines.etcd_program import binary
 from tests.support.etcd import OverEtcd
-
-from .harness.faults import LeaderKilled, LeaderStopped, kill_and_pause_leaders
-from .harness.recipe_workloads import TURNS, run_patiently, run_workloads
+from tests.support.processes.faults import LeaderKilled, LeaderStopped, kill_and_pause_leaders
+from tests.support.processes.recipe_workloads import TURNS, run_patiently, run_workloads
 
 pytestmark = [
     pytest.mark.integration,

@@ -22,8 +22,7 @@ from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.etcd_clients.etcdctl import Etcdctl
-
-from .harness.relay import grpc_target
+from tests.support.processes.grpc_targets import grpc_target
 
 pytestmark = pytest.mark.integration
 

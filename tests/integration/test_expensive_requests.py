@@ -28,10 +28,9 @@ from raftkv.wire.commands import GUARDED, LEASE_GRANT, LEASE_REVOKE, OK, PUT, RE
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.protocol import WAIT, WATCH_CREATE
 from raftkv.wire.watching import UNTIL_CHANGED, WATCH_PREV_KV
-from tests.expensive_requests import GUARD, Data, one_of_each
-
-from .harness.cgroups import make_group, start_with_memory  # noqa: F401 (a fixture)
-from .harness.loop_probe import LoopProbe
+from tests.support.expensive_requests import GUARD, Data, one_of_each
+from tests.support.processes.cgroups import make_group, start_with_memory  # noqa: F401 (a fixture)
+from tests.support.processes.loop_probe import LoopProbe
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 

@@ -12,8 +12,7 @@ import raftkv
 from raftkv.common.limits import MIB
 from raftkv_jepsen.machines.etcd_program import binary
 from tests.support.etcd import EtcdCluster
-
-from .in_process import run_in_process
+from tests.support.in_process import run_in_process
 
 pytestmark = pytest.mark.integration
 needs_etcd = pytest.mark.skipif(binary() is None, reason="etcd is not installed")

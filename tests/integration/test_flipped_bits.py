@@ -8,9 +8,9 @@ import random
 import pytest
 
 from raftkv_jepsen.machines.cluster import SMALL_LOG
+from tests.support.processes.bit_flips import WAYS, Load, Trials
 
 from .conftest import StartCluster
-from .harness.bit_flips import WAYS, Load, Trials
 
 pytestmark = pytest.mark.integration
 

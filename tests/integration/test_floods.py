@@ -18,9 +18,8 @@ from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.http2 import frames
 from raftkv.wire.http2.grpc import prefixed
 from raftkv.wire.protocol import hello_options
-
-from .harness.loop_probe import LoopProbe
-from .harness.raw_http2 import GREETING, body, head
+from tests.support.processes.loop_probe import LoopProbe
+from tests.support.processes.raw_http2 import GREETING, body, head
 
 pytestmark = pytest.mark.integration
 

@@ -14,7 +14,7 @@ import pytest
 import raftkv
 from raftkv.errors import NotAcquired, NotHeld, RaftKVError
 from raftkv_jepsen.machines.waiting import wait_until
-from tests.forked import fork, in_child, start
+from tests.support.forked import fork, in_child, start
 
 pytestmark = pytest.mark.integration
 

@@ -17,9 +17,8 @@ from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import RAFTKV, raftkv_environment, run_raftkv
 from raftkv_jepsen.machines.waiting import holds_for, wait_until
-from tests.runbook import block
-
-from .harness.disks import SMALL_SEGMENTS, put_on_small_disk
+from tests.support.processes.disks import SMALL_SEGMENTS, put_on_small_disk
+from tests.support.runbook import block
 
 pytestmark = pytest.mark.integration
 

@@ -9,8 +9,7 @@ import pytest
 
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv_jepsen.machines.waiting import wait_until
-
-from .harness.grpc_client import KV, TIMEOUT_S, Channel, Stream, refused
+from tests.support.processes.grpc_client import KV, TIMEOUT_S, Channel, Stream, refused
 
 pytestmark = pytest.mark.integration
 

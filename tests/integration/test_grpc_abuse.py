@@ -17,7 +17,7 @@ from raftkv.wire.http2 import frames
 from raftkv.wire.http2.grpc import prefixed
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
-from tests.integration.harness.raw_http2 import GREETING, attackers, body, ends_with, head, put
+from tests.support.processes.raw_http2 import GREETING, attackers, body, ends_with, head, put
 
 pytestmark = pytest.mark.integration
 

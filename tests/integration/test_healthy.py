@@ -9,9 +9,8 @@ import raftkv
 from raftkv.wire import commands
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
-
-from .harness.ledger import REFUSED, UNKNOWN, check_everywhere
-from .harness.workload import LibraryWorkload
+from tests.support.processes.ledger import REFUSED, UNKNOWN, check_everywhere
+from tests.support.processes.workload import LibraryWorkload
 
 pytestmark = pytest.mark.integration
 

@@ -13,8 +13,7 @@ from raftkv.integrations.celery.transport import Transport
 from raftkv_cli.verbs import VERBS, load_verb
 from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment
 from raftkv_jepsen.machines.waiting import wait_until
-
-from .harness.users import ENVIRONMENT
+from tests.support.processes.users import ENVIRONMENT
 
 pytestmark = pytest.mark.integration
 

@@ -12,8 +12,7 @@ from raftkv.errors import Compacted
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
-
-from .harness.bulk import put_all
+from tests.support.processes.bulk import put_all
 
 pytestmark = pytest.mark.integration
 

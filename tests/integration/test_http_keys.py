@@ -16,9 +16,8 @@ import pytest
 import raftkv
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.waiting import wait_until
-
-from .harness.console import Browser
-from .harness.users import ANN, ENVIRONMENT, ROOT, found
+from tests.support.processes.console import Browser
+from tests.support.processes.users import ANN, ENVIRONMENT, ROOT, found
 
 pytestmark = pytest.mark.integration
 needs_curl = pytest.mark.skipif(not shutil.which("curl"), reason="curl is not installed")

@@ -13,7 +13,7 @@ import pytest
 
 from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.process import Process, raftkv_environment
-from tests.wheel import build_wheel
+from tests.support.wheel import build_wheel
 
 pytestmark = pytest.mark.integration
 

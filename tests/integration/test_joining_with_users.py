@@ -10,9 +10,8 @@ from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
-from tests.runbook import section
-
-from .harness.deployments import PROJECT, lose_disk, wait_not_ready, with_settings_of
+from tests.support.processes.deployments import PROJECT, lose_disk, wait_not_ready, with_settings_of
+from tests.support.runbook import section
 
 pytestmark = pytest.mark.integration
 

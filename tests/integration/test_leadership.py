@@ -14,9 +14,8 @@ from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SyncFault
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
-
-from .harness.ledger import UNKNOWN, check_everywhere
-from .harness.workload import LibraryWorkload
+from tests.support.processes.ledger import UNKNOWN, check_everywhere
+from tests.support.processes.workload import LibraryWorkload
 
 pytestmark = pytest.mark.integration
 

@@ -16,9 +16,8 @@ from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import run_raftkv
 from raftkv_jepsen.machines.waiting import holds_for, wait_until
-
-from .harness.disks import inject
-from .harness.terms import LONG_ELECTION_TIMEOUT, leading_term, move_leader
+from tests.support.processes.disks import inject
+from tests.support.processes.terms import LONG_ELECTION_TIMEOUT, leading_term, move_leader
 
 pytestmark = pytest.mark.integration
 

@@ -34,9 +34,8 @@ from raftkv.wire.watching import UNTIL_EXISTS
 from raftkv_jepsen.machines.cluster import CLUSTER_NAME, Cluster, ClusterOptions
 from raftkv_jepsen.machines.native import ConnectionEnded
 from raftkv_jepsen.machines.waiting import wait_until
-
-from .harness.loop_probe import LoopProbe
-from .harness.raw_http2 import GREETING, body, head, put
+from tests.support.processes.loop_probe import LoopProbe
+from tests.support.processes.raw_http2 import GREETING, body, head, put
 
 pytestmark = pytest.mark.integration
 

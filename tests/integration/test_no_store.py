@@ -15,12 +15,11 @@ from raftkv.server.replica.no_store import NoStore
 from raftkv.wire import commands, protocol
 from raftkv_jepsen.machines.cluster import SMALL_LOG
 from raftkv_jepsen.machines.waiting import wait_until
-
-from .harness.damage import damage
-from .harness.relay import grpc_target
-from .harness.store_files import MAGIC_AT, fill, store_of
-from .harness.users import ENVIRONMENT, REQUESTS, ROOT, all_operations, found
-from .in_process import run_in_process
+from tests.support.in_process import run_in_process
+from tests.support.processes.damage import damage
+from tests.support.processes.grpc_targets import grpc_target
+from tests.support.processes.store_files import MAGIC_AT, fill, store_of
+from tests.support.processes.users import ENVIRONMENT, REQUESTS, ROOT, all_operations, found
 
 pytestmark = pytest.mark.integration
 

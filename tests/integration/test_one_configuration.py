@@ -12,12 +12,11 @@ from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
-
-from .harness.bulk import put_all
-from .harness.deployments import lose_disk, wait_not_ready, with_settings_of
-from .harness.ledger import check_everywhere
-from .harness.workload import LibraryWorkload
-from .in_process import run_in_process
+from tests.support.in_process import run_in_process
+from tests.support.processes.bulk import put_all
+from tests.support.processes.deployments import lose_disk, wait_not_ready, with_settings_of
+from tests.support.processes.ledger import check_everywhere
+from tests.support.processes.workload import LibraryWorkload
 
 pytestmark = pytest.mark.integration
 

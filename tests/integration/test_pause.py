@@ -10,9 +10,8 @@ from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.native import ConnectionEnded, NativeConnection
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
-
-from .harness.ledger import check_everywhere
-from .harness.workload import LibraryWorkload
+from tests.support.processes.ledger import check_everywhere
+from tests.support.processes.workload import LibraryWorkload
 
 pytestmark = pytest.mark.integration
 

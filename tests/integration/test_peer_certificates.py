@@ -12,9 +12,8 @@ import pytest
 
 import raftkv
 from raftkv_jepsen.machines.waiting import wait_until
-from tests.runbook import block, certificates, section
-
-from .in_process import run_in_process
+from tests.support.in_process import run_in_process
+from tests.support.runbook import block, certificates, section
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")]
 

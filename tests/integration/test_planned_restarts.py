@@ -17,11 +17,11 @@ import raftkv
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.processes.machine_waits import MachineWaits
+from tests.support.processes.steady_clients import SteadyClients
+from tests.support.processes.terms import LONG_ELECTION_TIMEOUT, leading_term, one_transfer
 
 from .conftest import clusters_key
-from .harness.machine_waits import MachineWaits
-from .harness.steady_clients import SteadyClients
-from .harness.terms import LONG_ELECTION_TIMEOUT, leading_term, one_transfer
 
 pytestmark = pytest.mark.integration
 

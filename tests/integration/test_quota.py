@@ -11,7 +11,7 @@ import raftkv
 from raftkv.errors import NoSpace
 from raftkv_jepsen.machines.process import run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
-from tests.integration.harness.quota import MIB, QUOTA
+from tests.support.processes.quota import MIB, QUOTA
 
 pytestmark = pytest.mark.integration
 

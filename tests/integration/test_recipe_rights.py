@@ -13,8 +13,7 @@ from raftkv import NewJob
 from raftkv.client.blocking.base_client import Recipes
 from raftkv.errors import RaftKVError
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
-
-from .harness.users import ENVIRONMENT, ROOT, found
+from tests.support.processes.users import ENVIRONMENT, ROOT, found
 
 pytestmark = pytest.mark.integration
 

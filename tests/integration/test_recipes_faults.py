@@ -9,9 +9,8 @@ import asyncio
 import pytest
 
 from raftkv_jepsen.workloads.locks import TTL_S
-
-from .harness.faults import ClientsCutOff, LeaderCutOff, LeaderKilled, LeaderStopped
-from .harness.recipe_workloads import TURNS, run_patiently, run_workloads
+from tests.support.processes.faults import ClientsCutOff, LeaderCutOff, LeaderKilled, LeaderStopped
+from tests.support.processes.recipe_workloads import TURNS, run_patiently, run_workloads
 
 pytestmark = [pytest.mark.integration, pytest.mark.crowd]
 

@@ -18,9 +18,8 @@ from raftkv.client.recipes.base.adapter import run
 from raftkv.errors import DeadlineExceeded, InvalidRequest, LockLost, NotANumber, QueueEmpty
 from raftkv.torch.proxy import Proxy
 from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.processes.faults import kill_and_pause_leaders
 from tests.unit.torch.proxy_writes import WRITES
-
-from .harness.faults import kill_and_pause_leaders
 
 pytestmark = pytest.mark.integration
 

@@ -8,9 +8,8 @@ import raftkv
 from raftkv.wire import builders, commands
 from raftkv_jepsen.machines.cluster import Place
 from raftkv_jepsen.machines.ports import PortReservations
+from tests.support.processes.terms import LONG_ELECTION_TIMEOUT, move_leader
 from tests.support.relay import Relay
-
-from .harness.terms import LONG_ELECTION_TIMEOUT, move_leader
 
 pytestmark = pytest.mark.integration
 

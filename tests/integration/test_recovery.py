@@ -22,9 +22,8 @@ from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
 from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SmallDisk
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
-
-from .harness.bulk import put_all
-from .in_process import run_in_process
+from tests.support.in_process import run_in_process
+from tests.support.processes.bulk import put_all
 
 pytestmark = pytest.mark.integration
 

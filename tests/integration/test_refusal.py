@@ -9,7 +9,7 @@ from raftkv_jepsen.machines.cluster import SMALL_LOG
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import Process, raftkv_environment, run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
-from tests.integration.harness.damage import EXIT_DEADLINE_S, damage, find_in_log, last_words
+from tests.support.processes.damage import EXIT_DEADLINE_S, damage, find_in_log, last_words
 
 pytestmark = pytest.mark.integration
 

@@ -14,8 +14,7 @@ from raftkv.client.recipes.rendezvous.torchrun.older import TorchrunRecord
 from raftkv.errors import LockLost
 from raftkv.torch.meeting import meet, report_alive
 from raftkv_jepsen.machines.waiting import wait_until
-
-from .in_process import raftkv_
+from tests.support.in_process import raftkv_
 
 pytestmark = pytest.mark.integration
 

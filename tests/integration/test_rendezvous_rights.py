@@ -13,9 +13,8 @@ from raftkv.client.recipes.rendezvous.torchrun.older import TorchrunRecord
 from raftkv.errors import LockLost
 from raftkv.torch import Lighthouse
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
-
-from .harness.users import ENVIRONMENT, ROOT, found
-from .in_process import run_in_process
+from tests.support.in_process import run_in_process
+from tests.support.processes.users import ENVIRONMENT, ROOT, found
 
 pytestmark = pytest.mark.integration
 

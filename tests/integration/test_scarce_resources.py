@@ -15,9 +15,8 @@ from raftkv.errors import Unreachable
 from raftkv_jepsen.machines.cluster import SMALL_LOG
 from raftkv_jepsen.machines.process import run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
-
-from .harness.bulk import put_all
-from .harness.greeting import GREETING
+from tests.support.processes.bulk import put_all
+from tests.support.processes.greeting import GREETING
 
 pytestmark = pytest.mark.integration
 

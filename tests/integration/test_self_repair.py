@@ -17,9 +17,8 @@ from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
 from raftkv_jepsen.nemesis.damage import place_in_store
-
-from .harness.damage import damage, find_in_log, flip_bit, last_words
-from .harness.store_files import MAGIC_AT, fill, store_of
+from tests.support.processes.damage import damage, find_in_log, flip_bit, last_words
+from tests.support.processes.store_files import MAGIC_AT, fill, store_of
 
 pytestmark = pytest.mark.integration
 

@@ -13,10 +13,9 @@ from raftkv.wire import commands, protocol
 from raftkv_jepsen.machines.native import ConnectionEnded
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
-
-from .harness.ledger import UNKNOWN, check_everywhere
-from .harness.terms import is_too_slow, leading_term, one_transfer
-from .harness.workload import LibraryWorkload, gap_s
+from tests.support.processes.ledger import UNKNOWN, check_everywhere
+from tests.support.processes.terms import is_too_slow, leading_term, one_transfer
+from tests.support.processes.workload import LibraryWorkload, gap_s
 
 pytestmark = pytest.mark.integration
 

@@ -13,13 +13,12 @@ from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster, Place
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.processes.bulk import put_all
+from tests.support.processes.figures import figure
+from tests.support.processes.ledger import REFUSED, UNKNOWN, Ledger, check_everywhere
+from tests.support.processes.terms import move_leader
+from tests.support.processes.workload import LibraryWorkload, gap_s
 from tests.support.relay import Relay
-
-from .harness.bulk import put_all
-from .harness.figures import figure
-from .harness.ledger import REFUSED, UNKNOWN, Ledger, check_everywhere
-from .harness.terms import move_leader
-from .harness.workload import LibraryWorkload, gap_s
 
 pytestmark = pytest.mark.integration
 

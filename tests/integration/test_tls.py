@@ -27,9 +27,9 @@ from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.process import RAFTKV, run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.in_process import run_in_process
 
 from .conftest import StartCluster, clusters_key
-from .in_process import run_in_process
 
 pytestmark = pytest.mark.integration
 

@@ -17,8 +17,7 @@ from raftkv.errors import InvalidRequest
 from raftkv.torch import Lighthouse
 from raftkv_jepsen.machines.process import RAFTKV, raftkv_environment
 from raftkv_jepsen.machines.waiting import wait_until
-
-from .in_process import raftkv_
+from tests.support.in_process import raftkv_
 
 pytestmark = pytest.mark.integration
 

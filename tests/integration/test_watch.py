@@ -17,10 +17,9 @@ from raftkv.common.limits import MIB
 from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
 from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment
 from raftkv_jepsen.machines.waiting import wait_until
-
-from .harness.terms import move_leader
-from .harness.watchers import Watcher, history, put
-from .harness.workload import LibraryWorkload
+from tests.support.processes.terms import move_leader
+from tests.support.processes.watchers import Watcher, history, put
+from tests.support.processes.workload import LibraryWorkload
 
 pytestmark = pytest.mark.integration
 

@@ -8,8 +8,7 @@ import raftkv
 from raftkv_jepsen.machines.process import raftkv_environment
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.contract.processes.untended_jobs import LATE_S, done, leave_work
-
-from .harness.console import Browser
+from tests.support.processes.console import Browser
 
 pytestmark = pytest.mark.integration
 

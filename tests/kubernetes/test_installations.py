@@ -21,7 +21,7 @@ from raftkv.server.config.config import DaemonConfig, add_arguments, load_config
 from raftkv_jepsen.machines.process import run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.etcd_clients.environments import missing
-from tests.runbook import block, row, section
+from tests.support.runbook import block, row, section
 
 from .control_plane import HELM, KUBECTL_SECONDS_MAX, ControlPlane, custom_resource
 from .local_pods import LOGIN, LocalPods, variables

@@ -10,7 +10,7 @@ import pytest
 
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.waiting import wait_until
-from tests.runbook import block
+from tests.support.runbook import block
 
 from .control_plane import ControlPlane, custom_resource
 

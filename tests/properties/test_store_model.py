@@ -50,7 +50,7 @@ from raftkv.wire.commands import (
     TXN,
     encode_batch,
 )
-from tests.memory_snapshots import SnapshotBytesReader, SnapshotBytesReceiver, dump_memory
+from tests.support.memory_snapshots import SnapshotBytesReader, SnapshotBytesReceiver, dump_memory
 from tests.unit.server.store.model import Model, Refused, check_shape
 from tests.unit.server.store.stores import append, delete, get, increment, meta_of, put, ranged, txn
 

@@ -14,7 +14,7 @@ from raftkv.server.store.mvcc.mvcc import Mvcc
 from raftkv.server.store.mvcc.overlay import Overlay
 from raftkv.wire import validate
 from raftkv.wire.commands import COMPARE_VALUE, OK, READ_TXN
-from tests.unit.junk import changed
+from tests.support.junk import changed
 from tests.unit.server.store.stores import Driver, delete, keyspace_of, put, ranged, txn
 
 SMALL = Limits(key_bytes_max=4, value_bytes_max=6, request_bytes_max=30, txn_operations_max=8)

@@ -16,9 +16,9 @@ from raftkv.errors import DiskFailure, NoSpace
 from raftkv.server.raft.messages import HardState
 from raftkv.server.wal import wal
 from raftkv.server.wal.wal import Wal
-from tests.fakedisk import FakeDisk
 from tests.properties.wal_model import SMALL, CheckedWal, run_example
 from tests.support.cases import first_quick
+from tests.support.fakedisk import FakeDisk
 from tests.unit.server.wal.logs import DIRECTORY, entries, entry
 
 

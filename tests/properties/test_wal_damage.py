@@ -11,9 +11,9 @@ import pytest
 from raftkv.errors import Corruption
 from raftkv.server.raft.messages import HardState
 from raftkv.server.wal import frame
-from tests.fakedisk import FakeDisk
 from tests.properties.wal_model import SMALL, CheckedWal, Model, finished_example, model_of, run_example
 from tests.support.cases import first_quick
+from tests.support.fakedisk import FakeDisk
 from tests.unit.server.wal.logs import DIRECTORY, entries, entry, reopen, segment_paths
 
 

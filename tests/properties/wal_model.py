@@ -6,7 +6,7 @@ from raftkv.common.limits import Limits
 from raftkv.server.raft.messages import Entry, HardState
 from raftkv.server.wal.recovery import Recovered
 from raftkv.server.wal.wal import Wal
-from tests.fakedisk import FakeDisk
+from tests.support.fakedisk import FakeDisk
 from tests.unit.server.wal.logs import DIRECTORY, IDENTITY, entries, entry, reopen, snapshot
 
 SMALL = Limits(wal_segment_bytes=1536)

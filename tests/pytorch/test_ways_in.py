@@ -12,7 +12,7 @@ import trustme
 import raftkv
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.process import RAFTKV
-from tests.integration.in_process import run_in_process
+from tests.support.in_process import run_in_process
 
 from .agents import fails, wait_for
 from .conftest import SCRIPTS, output_of

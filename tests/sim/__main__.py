@@ -5,8 +5,8 @@ import random
 import sys
 import time
 
-from tests.replay import replay
 from tests.sim import trace as telling
+from tests.support.replay import replay
 
 from .bugs import run_all
 from .scale import table

@@ -14,7 +14,7 @@ from raftkv.errors import Corruption, DiskFailure, NoSpace
 from raftkv.server.wal.frame import Identity
 from raftkv.server.wal.recovery import LogFiles
 from raftkv.server.wal.wal import Wal
-from tests.fakedisk import FakeDisk
+from tests.support.fakedisk import FakeDisk
 
 from .clock import Clock
 from .damage import LOG_DIRECTORY, Damage

@@ -11,7 +11,7 @@ from os.path import basename, join
 from raftkv.errors import Corruption
 from raftkv.server.wal import frame
 from raftkv.server.wal.segment import NEWEST_NAME, NEXT_NAME, PROBE_NAME, parse_name
-from tests.fakedisk import FakeDisk
+from tests.support.fakedisk import FakeDisk
 
 
 def disk_of_old_version(disk: FakeDisk, directory: str) -> "OldDisk":

@@ -16,7 +16,7 @@ from raftkv.server.store.keyspace.keyspace import TableChange
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.store import CommitJob, Store
 from raftkv.server.store.watch.delivery import WatchHub
-from tests.memory_snapshots import SnapshotBytesReader, SnapshotBytesReceiver, dump_memory
+from tests.support.memory_snapshots import SnapshotBytesReader, SnapshotBytesReceiver, dump_memory
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -5,7 +5,7 @@ Those tests need Docker or systemd. Making one of these objects needs neither, a
 
 import re
 
-from tests.runbook import block, certificates, row, section
+from tests.support.runbook import block, certificates, row, section
 
 
 def inline(heading: str, start: str) -> str:

@@ -13,8 +13,8 @@ from pathlib import Path
 from raftkv_jepsen.machines.netns import Network
 from raftkv_jepsen.machines.process import Process
 from raftkv_jepsen.machines.waiting import wait_until
-from tests.debian import ROOT, SUITE, SUITE_PYTHON, debian
 from tests.etcd_clients.environments import missing
+from tests.support.debian import ROOT, SUITE, SUITE_PYTHON, debian
 
 PROJECT = Path(__file__).resolve().parents[2]
 CHECKOUT = ("pyproject.toml", "setup.py", "constraints.txt", "README.md", "LICENSE", "raftkv", "cli", "deploy")

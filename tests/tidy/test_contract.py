@@ -77,7 +77,7 @@ def test_only_the_support_module_knows_internals():
         "from raftkv import wire",
         "from raftkv.testing import _Line",
         "from raftkv_cli.main import main",
-        "from tests.unit.junk import JUNK",
+        "from tests.support.junk import JUNK",
         "from ..unit import junk",
         "def test():\n    from raftkv_jepsen.machines import node",
         "raftkv.client.verbs.put",

@@ -14,7 +14,7 @@ from raftkv.wire.versions import SINCE, show_version
 from raftkv_cli.exit_codes import NOT_DONE_CODES
 from raftkv_cli.parsing.parse import GLOBAL_OPTIONS
 from raftkv_cli.verbs import VERBS, load_verb
-from tests.public import public_objects
+from tests.support.public import public_objects
 
 
 def verb_sections(project: Path) -> dict[str, str]:

@@ -9,7 +9,7 @@ import re
 import pytest
 
 import raftkv
-from tests.public import MADE_BY_PROGRAMS, public_members, public_objects
+from tests.support.public import MADE_BY_PROGRAMS, public_members, public_objects
 
 OBJECTS = public_objects()
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.wheel import build_wheel
+from tests.support.wheel import build_wheel
 
 pytestmark = pytest.mark.slow
 

@@ -4,7 +4,7 @@ import pytest
 
 import raftkv
 from raftkv_jepsen.machines.waiting import wait_until
-from tests.integration.harness.damage import damage, find_in_log
+from tests.support.processes.damage import damage, find_in_log
 
 from .version import DEADLINE_S
 

@@ -17,7 +17,7 @@ from tests.differential.protocols.clients import GatewayClient, GrpcClient
 from tests.differential.protocols.compare import PROTOCOLS, run_protocol_seed
 from tests.differential.protocols.pair import both_servers
 from tests.differential.protocols.streams import run_stream_seed
-from tests.replay import replay
+from tests.support.replay import replay
 
 SEEDS_PER_PROCESS_MAX = 500
 """Then both servers are restarted with empty data, because etcd's file keeps growing."""

@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.debian import SUITE, SUITE_PYTHON, debian
+from tests.support.debian import SUITE, SUITE_PYTHON, debian
 
 from .engine import Engine, EngineUnavailable, install, run
 

@@ -14,8 +14,8 @@ from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.sessions import Sessions, StoredSession
 from raftkv.server.store.steps import Steps
 from raftkv.wire.commands import Answer
-from tests.memory_snapshots import SnapshotBytesReceiver
 from tests.sim.planted import scripts
+from tests.support.memory_snapshots import SnapshotBytesReceiver
 
 from .registry import bug, swapped
 

@@ -9,7 +9,7 @@ import pytest
 import raftkv
 from raftkv.testing import raftkv_cluster  # noqa: F401
 from raftkv_cli.main import main
-from tests.unit.cli.cluster import Cluster
+from tests.support.recording_cluster import Cluster
 
 
 class Result(NamedTuple):

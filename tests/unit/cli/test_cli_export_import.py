@@ -13,7 +13,7 @@ from raftkv.errors import NoSpace, OutcomeUnknown, Unreachable
 from raftkv.wire.commands import TXN
 from raftkv_cli import progress
 from tests.support.cases import first_quick
-from tests.unit.cli.cluster import Cluster
+from tests.support.recording_cluster import Cluster
 
 ODD = {
     b"\0": b"",

@@ -19,7 +19,7 @@ from raftkv_cli.supervision import held_command, supervisor
 from raftkv_cli.supervision.leftovers import Leftovers, Rules, Sent
 from raftkv_cli.supervision.supervisor import MARK_VARIABLE, Supervisor
 from tests.support.cases import first_quick
-from tests.systems import needs_linux
+from tests.support.systems import needs_linux
 
 HOLD = held_command.hold_until_signal.__code__
 

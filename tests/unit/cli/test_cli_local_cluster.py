@@ -20,8 +20,8 @@ from raftkv_cli.local_cluster import Layout, LocalCluster, consecutive_ports, fr
 from raftkv_cli.signals import SignalInbox
 from raftkv_cli.spec import Failed
 from raftkv_jepsen.machines.waiting import wait_until
-from tests.integration.shell import state_of
-from tests.systems import IS_LINUX
+from tests.support.shell import state_of
+from tests.support.systems import IS_LINUX
 from tests.unit.cli.stand_ins import STAND_IN, StandIns
 
 DEADLINE_SECONDS = 20.0

@@ -10,7 +10,7 @@ import pytest
 
 import raftkv
 from raftkv.client.sansio import lease_schedule
-from tests.unit.client.fakeserver import FakeCluster, FakeMember
+from tests.support.fakeserver import FakeCluster, FakeMember
 
 HOUR_S = 3600.0
 """A timeout that no test outlasts: what happens before it has another cause."""

@@ -1,7 +1,7 @@
 """Counts the lease renewals that fake members have received."""
 
 from raftkv.wire.protocol import FORWARD, KEEP_ALIVE
-from tests.unit.client.fakeserver import FakeCluster
+from tests.support.fakeserver import FakeCluster
 
 
 def renewals(cluster: FakeCluster) -> int:

@@ -12,7 +12,7 @@ import pytest
 import raftkv
 from raftkv.errors import ClientClosed, ConfigError, DeadlineExceeded
 from raftkv_jepsen.machines.waiting import wait_until
-from tests.forked import in_child, start
+from tests.support.forked import in_child, start
 from tests.support.waiting import eventually
 
 

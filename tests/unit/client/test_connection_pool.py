@@ -15,8 +15,8 @@ from raftkv.client.sansio.session import ClientSession
 from raftkv.client.threads.connection import BlockingConnection, Borrower, Pool
 from raftkv.errors import ClientClosed, DeadlineExceeded, Unreachable
 from raftkv.wire.commands import GET
+from tests.support.fakeserver import FakeMember
 from tests.support.waiting import wait_until
-from tests.unit.client.fakeserver import FakeMember
 
 OPTIONS = Options(None, 5.0, 1.0, True, 600.0, 30.0, "test")
 

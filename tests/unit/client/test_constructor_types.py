@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.replay import PROJECT
+from tests.support.replay import PROJECT
 
 WRONG = {
     'raftkv.Client("a:1", tiemout=3)': "tiemout",

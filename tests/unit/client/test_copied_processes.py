@@ -13,8 +13,8 @@ from raftkv.client.process import fork
 from raftkv.client.sansio import session as sessions
 from raftkv.errors import InvalidRequest, NotHeld, SessionWindow
 from raftkv_jepsen.clients.copies import restore_snapshot
-from tests.forked import in_child, start
 from tests.support.cases import first_quick
+from tests.support.forked import in_child, start
 from tests.unit.client.watch_events import told
 
 

@@ -14,7 +14,7 @@ import pytest
 
 import raftkv
 from raftkv.testing import raftkv_cluster  # noqa: F401
-from tests.public import public_members, public_objects
+from tests.support.public import public_members, public_objects
 
 MAIN = [
     "put",

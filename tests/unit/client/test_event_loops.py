@@ -13,7 +13,7 @@ import uvloop
 
 import raftkv
 from raftkv.errors import ClientClosed
-from tests.forked import fork, in_child
+from tests.support.forked import fork, in_child
 from tests.support.waiting import eventually
 
 CALLS = {

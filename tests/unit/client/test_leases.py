@@ -26,7 +26,7 @@ from raftkv.errors import (
 )
 from raftkv.wire.commands import LEASE_GRANT, LEASE_REVOKE, OK
 from raftkv.wire.protocol import FORWARD, KEEP_ALIVE
-from tests.forked import in_child
+from tests.support.forked import in_child
 from tests.support.waiting import eventually
 from tests.unit.client.conftest import HOUR_S, Threaded
 from tests.unit.client.lease_renewals import renewals

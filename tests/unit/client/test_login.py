@@ -22,8 +22,8 @@ from raftkv.wire.users import (
     USER_CHANGE_PASSWORD,
     USER_GRANT_ROLE,
 )
+from tests.support.fakeserver import FakeCluster
 from tests.support.waiting import eventually
-from tests.unit.client.fakeserver import FakeCluster
 
 ANN = {"user": "ann", "password": "secret"}
 

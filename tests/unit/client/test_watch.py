@@ -12,8 +12,8 @@ import raftkv
 from raftkv.errors import ClientClosed, Compacted, InvalidRequest, RaftKVError, ShuttingDown
 from raftkv.wire.commands import failure
 from raftkv.wire.protocol import WAIT, WATCH_CREATE, WATCH_EVENTS
+from tests.support.fakeserver import FakeCluster, FakeMember
 from tests.support.waiting import eventually
-from tests.unit.client.fakeserver import FakeCluster, FakeMember
 from tests.unit.client.watch_events import told
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import trustme
 
-from tests.unit.client.fakeserver import FakeCluster
+from tests.support.fakeserver import FakeCluster
 
 
 class Forge:

@@ -9,7 +9,7 @@ import pytest
 
 from raftkv_jepsen.nemesis import damage
 from raftkv_jepsen.nemesis.context import NemesisContext
-from tests.unit.seeds import seeds
+from tests.support.seeds import seeds
 
 USED = bytes(range(1, 251)) * 20
 ALLOCATED_BYTES = 64 * 1024

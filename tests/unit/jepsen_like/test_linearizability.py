@@ -13,8 +13,8 @@ from raftkv_jepsen.checkers.linearizability import analyse, check_linearizable
 from raftkv_jepsen.checkers.models import APPENDS, CAS, COUNTER, INCREMENT, READ, REGISTER, TRANSACTIONS, TXN, Model
 from raftkv_jepsen.checkers.verdict import INVALID, UNKNOWN, VALID
 from raftkv_jepsen.history import INFO, NEVER_NS, OK, Operation
+from tests.support.seeds import seeds
 from tests.unit.jepsen_like.histories import cas, operation, read, recorded, refused, write
-from tests.unit.seeds import seeds
 
 GOOD = {
     "empty": [],

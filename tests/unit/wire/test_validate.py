@@ -32,7 +32,7 @@ from raftkv.wire.commands import (
 from raftkv.wire.intervals import Intervals
 from raftkv.wire.settings import settings_of
 from raftkv.wire.validate import validate
-from tests.unit.junk import changed, junk
+from tests.support.junk import changed, junk
 
 LIMITS = Limits(key_bytes_max=10, value_bytes_max=20, request_bytes_max=40, txn_operations_max=4)
 OPEN = b"\0"

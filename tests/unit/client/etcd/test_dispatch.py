@@ -11,7 +11,7 @@ from raftkv.client.etcd.aio_engine import AsyncEtcdEngine
 from raftkv.client.sansio import requests
 from raftkv.client.sansio.retry import READ
 from raftkv.errors import ClientClosed, InvalidRequest, RaftKVError, Unreachable
-from tests.forked import in_child
+from tests.support.forked import in_child
 
 
 async def test_a_call_on_a_closed_channel_ends_with_client_closed(closed_address: str) -> None:

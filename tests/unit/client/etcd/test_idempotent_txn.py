@@ -32,8 +32,8 @@ from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.etcd.statuses import Status
 from raftkv.wire.protocol import WAIT
 from raftkv.wire.watching import UNTIL_EXISTS
+from tests.support.seeds import seeds
 from tests.unit.client.etcd.paper_etcd import LOST, Call, PaperClient, PaperEtcd
-from tests.unit.seeds import seeds
 
 CLIENTS, CALLS = 4, 12
 

@@ -12,7 +12,7 @@ import pytest
 import raftkv
 from raftkv.client.recipes.pool import list_pools, list_requests
 from raftkv.errors import RaftKVError
-from tests.integration.in_process import run_in_process
+from tests.support.in_process import run_in_process
 
 pytestmark = pytest.mark.slow
 

@@ -11,7 +11,7 @@ from raftkv.common.limits import DEFAULT_LIMITS, GIB, MIB, Limits
 from raftkv.errors import ConfigError
 from raftkv.server.host import preflight
 from raftkv.server.host.preflight import Facts, Finding
-from tests.systems import needs_linux
+from tests.support.systems import needs_linux
 
 GOOD = Facts(
     open_files=65536,

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.server.host.systemd import notify
-from tests.systems import needs_linux
+from tests.support.systems import needs_linux
 
 
 @needs_linux("abstract sockets")

@@ -4,7 +4,7 @@ import os
 import threading
 
 from raftkv.server.host.time_slice import shorten_time_slice
-from tests.systems import needs_linux
+from tests.support.systems import needs_linux
 
 
 @needs_linux("sched_getscheduler")

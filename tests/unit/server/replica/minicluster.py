@@ -19,7 +19,7 @@ from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.store import Store
 from raftkv.server.store.watch.delivery import WatchHub
 from raftkv.wire.settings import settings_of
-from tests.memory_snapshots import SnapshotBytesReader, SnapshotBytesReceiver, dump_memory
+from tests.support.memory_snapshots import SnapshotBytesReader, SnapshotBytesReceiver, dump_memory
 
 TICK_MS = 25
 

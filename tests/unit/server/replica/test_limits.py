@@ -8,7 +8,7 @@ from raftkv.server.raft.effects import ReadReady
 from raftkv.server.replica.groups import Group
 from raftkv.wire.commands import PUBLISH_MEMBER
 from raftkv.wire.protocol import KEEP_ALIVE
-from tests.unit.line_count import lines_of
+from tests.support.line_count import lines_of
 from tests.unit.server.replica.fakes import Bench
 from tests.unit.server.replica.response_sinks import ResponseRecorder, get_group, put_group
 

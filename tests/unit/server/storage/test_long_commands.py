@@ -24,7 +24,7 @@ from raftkv.wire.commands import (
 )
 from raftkv.wire.pools import CREATE, POOL_REQUEST, POOL_SET
 from raftkv.wire.protocol import ACK, new_packer
-from tests.unit.line_count import counting_lines
+from tests.support.line_count import counting_lines
 from tests.unit.server.protocols.native.native_client import NativeClient
 from tests.unit.server.store.stores import ranged
 

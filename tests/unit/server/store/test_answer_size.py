@@ -35,7 +35,7 @@ from raftkv.wire.commands import (
 from raftkv.wire.protocol import WAIT
 from raftkv.wire.validate import validate
 from raftkv.wire.watching import UNTIL_DELETED, UNTIL_EXISTS
-from tests.expensive_requests import GUARD, LARGE, Data, one_of_each
+from tests.support.expensive_requests import GUARD, LARGE, Data, one_of_each
 
 from .stores import SESSION, Driver, delete, get, put, ranged, txn
 

@@ -11,7 +11,7 @@ from raftkv.server.store.mvcc.ranges import RangeCursor
 from raftkv.server.store.store import Store
 from raftkv.wire.commands import KEYS_ONLY, SORT_ASCEND, SORT_CREATE, SORT_DESCEND, UNCOUNTED, Answer
 from tests.support.cases import first_quick
-from tests.unit.seeds import seeds
+from tests.support.seeds import seeds
 from tests.unit.server.store.stores import LIMITS, Driver, delete, put, ranged, txn
 
 PREFIXES = ((b"a/", b"a0"), (b"b/", b"b0"), (b"b/1", b"b/2"), (b"a", b"\0"), (b"\0", b"\0"))

@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.server.store.mvcc import key_counts, mvcc, ranges
 from raftkv.wire.commands import COUNT_ONLY
-from tests.unit.seeds import seeds
+from tests.support.seeds import seeds
 from tests.unit.server.store.stores import TWINS, Driver, delete, keyspace_of, put, ranged, txn
 
 

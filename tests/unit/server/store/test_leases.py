@@ -18,7 +18,7 @@ from raftkv.wire.commands import (
     LEASES,
     Answer,
 )
-from tests.memory_snapshots import SnapshotBytesReceiver, dump_memory
+from tests.support.memory_snapshots import SnapshotBytesReceiver, dump_memory
 from tests.unit.server.store.stores import (
     SESSION,
     TWINS,

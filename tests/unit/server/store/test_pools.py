@@ -23,7 +23,7 @@ from raftkv.wire.pools import (
     grant_key,
     request_key,
 )
-from tests.memory_snapshots import SnapshotBytesReceiver, dump_memory
+from tests.support.memory_snapshots import SnapshotBytesReceiver, dump_memory
 from tests.unit.server.store.pool_bench import DEMAND, Bench
 from tests.unit.server.store.stores import LIMITS, TWINS, delete, keyspace_of, meta_of, put
 

@@ -24,7 +24,7 @@ from raftkv.wire.commands import (
     SORT_VERSION,
     UNCOUNTED,
 )
-from tests.unit.seeds import seeds
+from tests.support.seeds import seeds
 from tests.unit.server.store.stores import TWINS, Driver, delete, keyspace_of, put, ranged
 
 

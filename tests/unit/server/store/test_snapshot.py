@@ -10,7 +10,7 @@ from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.snapshot import SnapshotFile, SnapshotFileReader, SnapshotReceiver, install, write
 from raftkv.server.store.store import Store
-from tests.memory_snapshots import SnapshotBytesReader, SnapshotBytesReceiver, dump_memory
+from tests.support.memory_snapshots import SnapshotBytesReader, SnapshotBytesReceiver, dump_memory
 from tests.unit.server.store.snapshots import CONFIGURATION, made_snapshot, store_path
 from tests.unit.server.store.stores import LIMITS, TWINS, Driver, keyspace_of, meta_of, put, ranged
 

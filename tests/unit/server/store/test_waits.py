@@ -11,7 +11,7 @@ from raftkv.server.store.store import Store
 from raftkv.server.store.watch.delivery import WatchHub
 from raftkv.wire.protocol import WAIT
 from raftkv.wire.watching import UNTIL_CHANGED, UNTIL_DELETED, UNTIL_DIFFERS, UNTIL_EXISTS
-from tests.unit.line_count import lines_of
+from tests.support.line_count import lines_of
 from tests.unit.server.store.stores import LIMITS, Driver, delete, put, txn
 
 

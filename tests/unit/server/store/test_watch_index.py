@@ -7,7 +7,7 @@ import pytest
 from raftkv.server.store.watch import watch_index
 from raftkv.server.store.watch.watch_index import WatchIndex
 from raftkv.wire.commands import prefix_range_end
-from tests.unit.line_count import lines_of
+from tests.support.line_count import lines_of
 
 
 def test_every_range_that_has_the_key_is_found_once_and_no_other() -> None:

@@ -29,7 +29,7 @@ from raftkv.server.transport.frames import (
     frame_of,
     take_batch,
 )
-from tests.unit.junk import changed, junk
+from tests.support.junk import changed, junk
 
 FRAME_MAX = 1 << 20
 ENTRIES = [raft.Entry(8, 3, 1, b"a" * 300), raft.Entry(9, 3, 0, b""), raft.Entry(10, 4, 2, b"\x00\xff")]

@@ -10,7 +10,7 @@ import uvloop
 from raftkv.errors import ConfigError
 from raftkv.server.transport.listening import listen
 from raftkv_jepsen.machines.ports import PortReservations
-from tests.systems import needs_linux
+from tests.support.systems import needs_linux
 
 
 @pytest.fixture(params=[asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])

@@ -7,7 +7,7 @@ from raftkv.server.raft.messages import Configuration, Entry, HardState, Snapsho
 from raftkv.server.wal.frame import Identity
 from raftkv.server.wal.recovery import Recovered
 from raftkv.server.wal.wal import Wal
-from tests.fakedisk import FakeDisk
+from tests.support.fakedisk import FakeDisk
 
 DIRECTORY = "/data/wal"
 IDENTITY = Identity(cluster_name="prod", node_id=7, name="n1", incarnation=2**62 + 1)

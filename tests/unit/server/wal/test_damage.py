@@ -15,8 +15,8 @@ from raftkv.server.raft.messages import ENTRY_CONFIGURATION, Configuration, Entr
 from raftkv.server.wal import frame, mark, vote
 from raftkv.server.wal.segment import DAMAGED_SUFFIX
 from raftkv.server.wal.wal import Wal
-from tests.fakedisk import FakeDisk
 from tests.support.cases import first_quick
+from tests.support.fakedisk import FakeDisk
 from tests.unit.server.wal.logs import (
     DIRECTORY,
     IDENTITY,

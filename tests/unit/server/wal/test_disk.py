@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.server.wal.disk import RealDisk, RealFile
-from tests.systems import needs_linux
+from tests.support.systems import needs_linux
 
 
 def test_written_buffers_are_read_back_in_order(tmp_path: Path) -> None:

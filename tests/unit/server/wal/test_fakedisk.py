@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from raftkv.server.wal.frame import padded
-from tests.fakedisk import FakeDisk
+from tests.support.fakedisk import FakeDisk
 
 
 def synced_file(disk: FakeDisk, path: str, data: bytes) -> None:

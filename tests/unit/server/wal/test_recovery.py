@@ -12,7 +12,7 @@ from raftkv.server.wal.frame import SegmentHeader
 from raftkv.server.wal.recovery import list_segments
 from raftkv.server.wal.segment import NEWEST_NAME
 from raftkv.server.wal.wal import Wal
-from tests.fakedisk import FakeDisk
+from tests.support.fakedisk import FakeDisk
 from tests.unit.server.wal.logs import (
     DIRECTORY,
     IDENTITY,

@@ -15,7 +15,7 @@ from raftkv.server.wal import vote
 from raftkv.server.wal.disk import RealDisk
 from raftkv.server.wal.recovery import Recovered
 from raftkv.server.wal.wal import Wal
-from tests.fakedisk import FakeDisk
+from tests.support.fakedisk import FakeDisk
 from tests.unit.server.wal.logs import (
     DIRECTORY,
     IDENTITY,

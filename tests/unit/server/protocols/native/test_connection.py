@@ -31,9 +31,9 @@ from raftkv.wire.protocol import (
     hello_options,
 )
 from tests.support.cases import first_quick
+from tests.support.junk import changed
+from tests.support.seeds import seeds
 from tests.unit.conftest import Run
-from tests.unit.junk import changed
-from tests.unit.seeds import seeds
 from tests.unit.server.protocols.native.native_client import (
     SESSION,
     FakeApi,

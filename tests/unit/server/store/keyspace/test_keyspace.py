@@ -23,7 +23,7 @@ from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace, check_whole
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.snapshot import replace
 from raftkv.server.support import system_calls
-from tests.systems import needs_linux
+from tests.support.systems import needs_linux
 from tests.unit.server.store.stores import LIMITS, TWINS, keyspace_of
 
 LONG = b"p" * 478

@@ -17,7 +17,7 @@ from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
 from raftkv.server.store.keyspace.lmdb_pages import all_trees, changed_pages, find_small_value, read_meta
 from raftkv.server.store.keyspace.page_sums import SUMS_SUFFIX
 from raftkv_jepsen.nemesis import damage
-from tests.systems import needs_linux
+from tests.support.systems import needs_linux
 
 LIMITS = Limits()
 KEYS = [b"%05d" % number for number in range(4000)]

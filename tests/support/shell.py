@@ -12,7 +12,7 @@ from pathlib import Path
 
 from raftkv_jepsen.machines.process import raftkv_environment
 from raftkv_jepsen.machines.waiting import wait_until
-from tests.systems import IS_LINUX
+from tests.support.systems import IS_LINUX
 
 PROMPT = "READY> "
 

@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.replay import PROJECT
+from tests.support.replay import PROJECT
 
 
 def build_wheel(directory: Path) -> Path:

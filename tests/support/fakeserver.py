@@ -53,7 +53,7 @@ from raftkv.wire.protocol import (
     WATCH_CREATE,
 )
 from raftkv.wire.validate import check_request
-from tests.systems import IS_LINUX
+from tests.support.systems import IS_LINUX
 
 Behaviour: TypeAlias = "str | type[RaftKVError] | RaftKVError"
 T = TypeVar("T")

@@ -7,7 +7,7 @@ import grpc
 import pytest
 
 from raftkv.wire.etcd import rpc_pb2 as rpc
-from tests.integration.harness.relay import grpc_target
+from tests.support.processes.grpc_targets import grpc_target
 
 KV = "/etcdserverpb.KV/"
 TIMEOUT_S = 10.0

@@ -7,7 +7,7 @@ from pathlib import Path
 SUITE, SUITE_PYTHON = "bookworm", (3, 11)
 MIRROR = "http://deb.debian.org/debian"
 PACKAGES = "systemd,systemd-sysv,dbus,python3,python3-venv,cron,openssl,iproute2"
-ROOT = Path(__file__).resolve().parents[1] / ".venv" / "debian"
+ROOT = Path(__file__).resolve().parents[2] / ".venv" / "debian"
 
 
 def debian() -> Path:
