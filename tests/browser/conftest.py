@@ -69,7 +69,7 @@ def open_page(tab):
 
 
 @pytest.fixture(scope="module")
-def cluster():
+def real_cluster():
     """Three members for all tests of a file."""
     with Cluster() as cluster:
         yield cluster.start()

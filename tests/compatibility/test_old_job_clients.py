@@ -87,22 +87,22 @@ def sources(release, tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def cluster():
+def real_cluster():
     with Cluster(ClusterOptions(size=1)) as cluster:
         yield cluster.start()
 
 
 @pytest.fixture
-def new(cluster):
-    with raftkv.Client(cluster.endpoints) as kv:
+def new(real_cluster):
+    with raftkv.Client(real_cluster.endpoints) as kv:
         kv.delete_prefix("train/")
         with kv.jobs("train", ttl=2, worker="new", resources={"gpu": 1}) as jobs:
             yield jobs
 
 
 @pytest.fixture
-def old(sources, cluster):
-    client = OldClient(sources, cluster.endpoints)
+def old(sources, real_cluster):
+    client = OldClient(sources, real_cluster.endpoints)
     yield client
     client.process.kill()
     client.process.communicate()
@@ -143,9 +143,9 @@ def test_each_job_is_done_once(old, new, release):
     assert {job.state for job in new.list()} == {"succeeded"}
 
 
-def test_an_old_client_preserves_the_fields_of_later_releases(old, new, cluster):
+def test_an_old_client_preserves_the_fields_of_later_releases(old, new, real_cluster):
     new.submit("x", job_id="a")
-    with raftkv.Client(cluster.endpoints) as kv:
+    with raftkv.Client(real_cluster.endpoints) as kv:
         document = json.loads(kv.get("train/j/a"))
         document["labels"] = {FIELDS_LABEL: '{"deadline": 7}'}
         kv.put("train/j/a", json.dumps(document))
@@ -163,23 +163,23 @@ def wait_in(job_id, old, cluster):
 
 @pytest.mark.parametrize("asks", [{"resources": {"gpu": 1}}, {"progress_limit": 60}])
 @pytest.mark.parametrize("release", [old_version.FIRST_RELEASE], indirect=True)
-def test_an_old_worker_that_waits_in_a_job_does_not_run_it_too(old, new, cluster, asks):
+def test_an_old_worker_that_waits_in_a_job_does_not_run_it_too(old, new, real_cluster, asks):
     new.submit("x", job_id="for-new", **asks)
     new.submit("x", job_id="for-any")
-    wait_in("for-new", old, cluster)
+    wait_in("for-new", old, real_cluster)
     with new.claim(5) as claim:
         assert claim.id == "for-new"
         assert old.end() == ["for-any", "running"]
 
 
 @pytest.mark.parametrize("release", [old_version.FIRST_RELEASE], indirect=True)
-def test_an_old_worker_is_none_of_several_that_need_resources(old, new, cluster):
+def test_an_old_worker_is_none_of_several_that_need_resources(old, new, real_cluster):
     new.submit("x", job_id="for-new", workers=2, resources={"gpu": 1})
-    wait_in("for-new", old, cluster)
+    wait_in("for-new", old, real_cluster)
     with pytest.raises(raftkv.NotAcquired):
         new.claim(0)
     with (
-        raftkv.Client(cluster.endpoints) as kv,
+        raftkv.Client(real_cluster.endpoints) as kv,
         kv.jobs("train", worker="other", resources={"gpu": 1}) as other,
         ThreadPoolExecutor() as pool,
     ):
@@ -219,7 +219,7 @@ def test_an_old_client_neither_shortens_nor_holds_up_the_delays_in_the_index(old
     assert new.show("a").state == "cancelled"
 
 
-def test_old_clients_keep_the_index_by_resources_right(old, new, release, cluster):
+def test_old_clients_keep_the_index_by_resources_right(old, new, release, real_cluster):
     new.submit("x", job_id="a", resources={"gpu": 1})
     new.submit("x", job_id="b", resources={"gpu": 1})
     old("submit", "x", job_id="c", **({} if release == old_version.FIRST_RELEASE else {"resources": {"gpu": 1}}))
@@ -227,7 +227,7 @@ def test_old_clients_keep_the_index_by_resources_right(old, new, release, cluste
     assert old("cancel", "a") == ["a", "cancelled"]
     new.retry("a")
     assert [new.claim(5).id for _ in range(4)] == ["a", "b", "c", "d"]
-    with raftkv.Client(cluster.endpoints) as kv:
+    with raftkv.Client(real_cluster.endpoints) as kv:
         assert kv.get_prefix("train/q/") == []
 
 

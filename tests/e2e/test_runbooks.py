@@ -15,7 +15,7 @@ WAIT_SECONDS = 60.0
 
 
 @pytest.fixture(scope="module")
-def cluster(built: ComposeCluster) -> Iterator[ComposeCluster]:
+def compose_cluster(built: ComposeCluster) -> Iterator[ComposeCluster]:
     """The page's first commands."""
     start, put, get = ComposeRunbook().first_steps
     built.type(start)
@@ -55,13 +55,13 @@ def in_container(command: str) -> str:
     return f"{ComposeRunbook().in_member} {command}"
 
 
-def test_back_up_and_restore(cluster: ComposeCluster) -> None:
-    cluster.type(in_container("raftkv put saved 1"))
+def test_back_up_and_restore(compose_cluster: ComposeCluster) -> None:
+    compose_cluster.type(in_container("raftkv put saved 1"))
     save = ComposeRunbook().save
-    cluster.type(save)
-    cluster.type(in_container("raftkv put saved wrong"))
-    follow(cluster, ComposeRunbook().restore)
-    wait_all_have(cluster, "saved")
+    compose_cluster.type(save)
+    compose_cluster.type(in_container("raftkv put saved wrong"))
+    follow(compose_cluster, ComposeRunbook().restore)
+    wait_all_have(compose_cluster, "saved")
 
 
 def wait_all_have(cluster: ComposeCluster, key: str) -> None:
@@ -71,80 +71,80 @@ def wait_all_have(cluster: ComposeCluster, key: str) -> None:
         assert cluster.cli("get", key, members=(member,)) == "1\n"
 
 
-def test_replace_a_member(cluster: ComposeCluster) -> None:
+def test_replace_a_member(compose_cluster: ComposeCluster) -> None:
     *delete, let_in = ComposeRunbook().replace
-    follow(cluster, delete)
+    follow(compose_cluster, delete)
     wait_until(
-        lambda: "raftkv member remove n2" in cluster.compose("logs", "--no-color", "n2"),
+        lambda: "raftkv member remove n2" in compose_cluster.compose("logs", "--no-color", "n2"),
         "the new member to say what it waits for",
         deadline_s=WAIT_SECONDS,
     )
-    cluster.type(in_container(let_in))
-    wait_all_have(cluster, "saved")
+    compose_cluster.type(in_container(let_in))
+    wait_all_have(compose_cluster, "saved")
 
 
-def test_recover_a_lost_quorum(cluster: ComposeCluster) -> None:
+def test_recover_a_lost_quorum(compose_cluster: ComposeCluster) -> None:
     """As for a backup, with another command in the second step."""
-    cluster.cli("put", "last", "1")
-    cluster.wait_caught_up("n1")
+    compose_cluster.cli("put", "last", "1")
+    compose_cluster.wait_caught_up("n1")
     recover = ComposeRunbook().recover.removeprefix("raftkv ")
     stop, _, restore, *others = ComposeRunbook().restore
-    follow(cluster, [stop])
-    cluster.type(re.sub(r"(?<= n1 )snapshot.*", recover, restore), given="n1\n")
-    follow(cluster, others)
-    wait_all_have(cluster, "last")
+    follow(compose_cluster, [stop])
+    compose_cluster.type(re.sub(r"(?<= n1 )snapshot.*", recover, restore), given="n1\n")
+    follow(compose_cluster, others)
+    wait_all_have(compose_cluster, "last")
 
 
-def test_grow_and_shrink(cluster: ComposeCluster) -> None:
+def test_grow_and_shrink(compose_cluster: ComposeCluster) -> None:
     start = ComposeRunbook().grow
-    file = cluster.context / "docker-compose.yml"
+    file = compose_cluster.context / "docker-compose.yml"
     before = file.read_text()
     (service,) = re.findall(r"^  n3:\n(?:    .*\n)+", before, re.MULTILINE)
     new = service.replace("n3", "n4").replace("N3", "N4").replace("2383", "2385")
     file.write_text(before.replace(service, service + new).replace("  n3: {}", "  n3: {}\n  n4: {}"))
-    cluster.type(start)
-    cluster.wait_healthy("n4")
-    wait_until(lambda: voters(cluster) == {*MEMBERS, "n4"}, "n4 to vote", deadline_s=WAIT_SECONDS)
-    cluster.type(in_container("raftkv member remove n4"))
+    compose_cluster.type(start)
+    compose_cluster.wait_healthy("n4")
+    wait_until(lambda: voters(compose_cluster) == {*MEMBERS, "n4"}, "n4 to vote", deadline_s=WAIT_SECONDS)
+    compose_cluster.type(in_container("raftkv member remove n4"))
     remove = ComposeRunbook().remove
-    cluster.type(remove.replace("n5", "n4"))
+    compose_cluster.type(remove.replace("n5", "n4"))
     file.write_text(before)
-    assert voters(cluster) == set(MEMBERS)
+    assert voters(compose_cluster) == set(MEMBERS)
 
 
 def voters(cluster: ComposeCluster) -> set[str]:
     return {line.split()[0] for line in cluster.cli("member", "list").splitlines() if " voter" in line}
 
 
-def test_upgrade(cluster: ComposeCluster) -> None:
+def test_upgrade(compose_cluster: ComposeCluster) -> None:
     """The image gets another version, as after `git pull`."""
     build, replace = ComposeRunbook().upgrade
-    before = cluster.engine.docker("images", "-q", cluster.image)
-    (cluster.context / "README.md").write_text("Another version\n")
-    cluster.type(build)
-    leader = cluster.leader()
+    before = compose_cluster.engine.docker("images", "-q", compose_cluster.image)
+    (compose_cluster.context / "README.md").write_text("Another version\n")
+    compose_cluster.type(build)
+    leader = compose_cluster.leader()
     for member in (*(member for member in MEMBERS if member != leader), leader):
-        cluster.type(replace.replace("n3", member))
-        cluster.wait_healthy(member)
-    assert cluster.engine.docker("images", "-q", cluster.image) != before
-    wait_all_have(cluster, "last")
+        compose_cluster.type(replace.replace("n3", member))
+        compose_cluster.wait_healthy(member)
+    assert compose_cluster.engine.docker("images", "-q", compose_cluster.image) != before
+    wait_all_have(compose_cluster, "last")
 
 
-def test_tls(cluster: ComposeCluster) -> None:
+def test_tls(compose_cluster: ComposeCluster) -> None:
     """The page's settings, and certificates that the containers' user can read."""
     issue = "".join(ComposeRunbook().certificates)
-    cluster.type(issue)
-    cluster.type(f"mkdir peers && cd peers\n{issue}")
+    compose_cluster.type(issue)
+    compose_cluster.type(f"mkdir peers && cd peers\n{issue}")
     others = "".join(
         f"""  {name}:\n    volumes: ["./tls/{name}:/etc/raftkv/tls:ro"]\n    environment: *tls\n"""
         for name in MEMBERS[1:]
     )
-    (cluster.context / "docker-compose.override.yml").write_text(ComposeRunbook().tls_settings + others)
+    (compose_cluster.context / "docker-compose.override.yml").write_text(ComposeRunbook().tls_settings + others)
     for name in MEMBERS:
         for source, target in ((".", f"tls/{name}/"), ("peers", f"tls/{name}/peer-")):
-            cluster.type(f"install -D -m 0644 {source}/ca.pem {target}ca.pem")
-            cluster.type(f"install -m 0644 {source}/{name}.pem {target}cert.pem")
-            cluster.type(f"install -m 0400 -o 10001 {source}/{name}-key.pem {target}key.pem")
-    cluster.type("docker compose stop && docker compose up -d")
-    cluster.wait_healthy()
-    assert cluster.type(in_container("raftkv get last")) == "1\n"
+            compose_cluster.type(f"install -D -m 0644 {source}/ca.pem {target}ca.pem")
+            compose_cluster.type(f"install -m 0644 {source}/{name}.pem {target}cert.pem")
+            compose_cluster.type(f"install -m 0400 -o 10001 {source}/{name}-key.pem {target}key.pem")
+    compose_cluster.type("docker compose stop && docker compose up -d")
+    compose_cluster.wait_healthy()
+    assert compose_cluster.type(in_container("raftkv get last")) == "1\n"

@@ -40,7 +40,7 @@ def make_cluster(request: pytest.FixtureRequest) -> Iterator[StartCluster]:
 
 
 @pytest.fixture
-def cluster(make_cluster: StartCluster) -> Cluster:
+def real_cluster(make_cluster: StartCluster) -> Cluster:
     """Three members on loopback, ready."""
     return make_cluster().start()
 

@@ -137,8 +137,8 @@ def test_a_member_joins_with_a_login(guarded: Cluster) -> None:
         assert code_of(connection, [commands.GET, 0, b"b/1"]) == "permission_denied"
 
 
-def test_authentication_is_not_enabled_over_insecure_peers(cluster: Cluster) -> None:
-    with cluster.leader().connect() as connection:
+def test_authentication_is_not_enabled_over_insecure_peers(real_cluster: Cluster) -> None:
+    with real_cluster.leader().connect() as connection:
         connection.call([users.USER_ADD, 0, "root", hash_password("x"), False])
         connection.call([users.USER_GRANT_ROLE, 0, "root", "root"])
         assert isinstance(connection.outcome([users.AUTH_ENABLE, 0]), InsecurePeers)

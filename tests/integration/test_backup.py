@@ -108,13 +108,13 @@ def test_keep_makes_room_on_a_full_volume(shared_cluster, tmp_path, monkeypatch,
         assert snapshot("status", str(new)).returncode == 0
 
 
-def test_a_saved_member_becomes_a_new_cluster(cluster, tmp_path):
-    file, follower = tmp_path / "backup.rkv", cluster.followers()[0]
-    with raftkv.Client(cluster.endpoints) as kv:
-        put_all(cluster.leader(), ((b"k%d" % number, b"v%d" % number * 100) for number in range(500)))
+def test_a_saved_member_becomes_a_new_cluster(real_cluster, tmp_path):
+    file, follower = tmp_path / "backup.rkv", real_cluster.followers()[0]
+    with raftkv.Client(real_cluster.endpoints) as kv:
+        put_all(real_cluster.leader(), ((b"k%d" % number, b"v%d" % number * 100) for number in range(500)))
         kv.delete("k7")
         token = kv.put("lock", "mine").revision
-        cluster.wait_applied_equal()
+        real_cluster.wait_applied_equal()
         saved = snapshot("save", str(file), "--endpoints", follower.client_endpoint, "-o", "json")
         assert saved.returncode == 0, saved.stderr
         assert json.loads(saved.stdout)["revision"] == token, "everything acknowledged before is in it"
@@ -123,10 +123,10 @@ def test_a_saved_member_becomes_a_new_cluster(cluster, tmp_path):
     assert looked.returncode == 0, looked.stderr
     found = json.loads(looked.stdout)
     assert (found["revision"], found["records"], found["members"]) == (token, 500, ["n1", "n2", "n3"])
-    for node in cluster.nodes:
+    for node in real_cluster.nodes:
         node.kill()
 
-    node = cluster.add_node("r1", join="")
+    node = real_cluster.add_node("r1", join="")
     del node.flags["join"]
     node.cluster_name = "second"
     made = snapshot(
@@ -145,8 +145,8 @@ def test_a_saved_member_becomes_a_new_cluster(cluster, tmp_path):
     assert json.loads(made.stdout)["source_cluster_name"] == found["cluster_name"] != "second"
     first_revision = json.loads(made.stdout)["revision"]
     assert first_revision > token + 10**9
-    cluster.nodes[:] = [node]
-    cluster.cluster_name = "second"
+    real_cluster.nodes[:] = [node]
+    real_cluster.cluster_name = "second"
     node.start()
     node.wait_ready()
     with raftkv.Client(node.client_endpoint) as kv:
@@ -156,11 +156,11 @@ def test_a_saved_member_becomes_a_new_cluster(cluster, tmp_path):
             kv.range("lock", revision=token)
         assert kv.put("lock", "again").revision == first_revision + 1
     assert node.status()["cluster_id"] != found["cluster_id"]
-    second = cluster.add_node("r2", join=node.client_endpoint)
+    second = real_cluster.add_node("r2", join=node.client_endpoint)
     second.start()
     second.wait_ready()
     wait_until(lambda: all_vote(node), "r2 to vote", deadline_s=20)
-    cluster.wait_applied_equal()
+    real_cluster.wait_applied_equal()
 
 
 def test_a_restore_reuses_no_lease_or_token_of_an_earlier_cluster(make_cluster, tmp_path):
@@ -192,9 +192,9 @@ def test_a_restore_reuses_no_lease_or_token_of_an_earlier_cluster(make_cluster, 
     assert tokens == sorted(set(tokens))
 
 
-def test_without_a_quorum_there_is_only_a_stale_backup(cluster, tmp_path):
-    behind, ahead = cluster.followers()
-    leader, folder = cluster.leader(), tmp_path / "backups"
+def test_without_a_quorum_there_is_only_a_stale_backup(real_cluster, tmp_path):
+    behind, ahead = real_cluster.followers()
+    leader, folder = real_cluster.leader(), tmp_path / "backups"
     folder.mkdir()
     behind.kill()
     with raftkv.Client(leader.client_endpoint) as kv:

@@ -18,13 +18,13 @@ def errors_of(node: Node) -> str:
     return "" if status is None else " ".join(status["errors"])
 
 
-def test_a_copied_data_directory_is_started_beside_the_original(cluster):
+def test_a_copied_data_directory_is_started_beside_the_original(real_cluster):
     """Both would vote as the same member. The second one ends, and the cluster goes on."""
-    original = cluster.followers()[0]
+    original = real_cluster.followers()[0]
     assert original.terminate() == 0
-    copy = cluster.add_node("copy", join="")
-    cluster.nodes.remove(copy)
-    cluster.at_close(copy.kill)
+    copy = real_cluster.add_node("copy", join="")
+    real_cluster.nodes.remove(copy)
+    real_cluster.at_close(copy.kill)
     shutil.copytree(original.data_directory, copy.data_directory)
     copy.name, copy.flags = original.name, {}
     original.start()
@@ -33,16 +33,16 @@ def test_a_copied_data_directory_is_started_beside_the_original(cluster):
     assert copy.daemon.wait_exit(60) == 1
     assert "runs twice" in copy.daemon.log_text() and "delete its copy" in copy.daemon.log_text()
     original.wait_ready()
-    cluster.wait_applied_equal()
+    real_cluster.wait_applied_equal()
 
 
-def test_a_backup_is_restored_onto_one_member_of_a_running_cluster(cluster):
+def test_a_backup_is_restored_onto_one_member_of_a_running_cluster(real_cluster):
     """It is a second cluster with old data at a known address, and does not serve.
 
     If it knows no address of the others, it is not healthy, and named on both sides.
     """
-    victim = cluster.followers()[0]
-    backup = str(cluster.directory / "backup.rkv")
+    victim = real_cluster.followers()[0]
+    backup = str(real_cluster.directory / "backup.rkv")
     assert run_raftkv("--endpoints", victim.client_endpoint, "snapshot", "save", backup).returncode == 0
     assert victim.terminate() == 0
     restored = run_raftkv(
@@ -53,7 +53,7 @@ def test_a_backup_is_restored_onto_one_member_of_a_running_cluster(cluster):
     assert victim.terminate() == 0
     save_former_addresses(victim.data_directory, [])
     victim.start()
-    others = cluster.others(victim)
+    others = real_cluster.others(victim)
     wait_until(lambda: "expect their member here" in errors_of(victim), "the second cluster to be named", deadline_s=20)
     for node in others:
         wait_until(lambda node=node: "both clusters are called" in errors_of(node), "the others to name it")

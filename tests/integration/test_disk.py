@@ -153,21 +153,15 @@ def test_follower_with_a_full_disk_and_back(make_cluster):
     check_everywhere(cluster, ledger)
 
 
-@pytest.fixture
-def cluster(healthy):
-    """One for the whole file: whoever has lost its disk has it back afterwards."""
-    return healthy
-
-
-def test_failing_sync_ends_the_member_with_a_clear_line(cluster):
+def test_failing_sync_ends_the_member_with_a_clear_line(healthy):
     """After a failed fdatasync the page cache may lie: no retry, the process ends, the others go on.
 
     First a follower's, then the leader's.
     """
-    with LibraryWorkload(cluster.endpoints) as workload:
+    with LibraryWorkload(healthy.endpoints) as workload:
         workload.wait_acknowledged(100)
-        for victim in (cluster.followers()[0], cluster.leader()):
-            with inject(victim, "error=EIO", cluster):
+        for victim in (healthy.followers()[0], healthy.leader()):
+            with inject(victim, "error=EIO", healthy):
                 assert victim.daemon.wait_exit(15) == 1
             words = victim.daemon.log_text().strip().splitlines()[-1]
             assert "Traceback" not in victim.daemon.log_text()
@@ -178,35 +172,35 @@ def test_failing_sync_ends_the_member_with_a_clear_line(cluster):
             victim.wait_ready()
         ledger = workload.stop()
     assert ledger.count(UNKNOWN) == 0, ledger.errors
-    check_everywhere(cluster, ledger)
+    check_everywhere(healthy, ledger)
 
 
-def test_slow_sync_of_the_leader_causes_no_election(cluster):
+def test_slow_sync_of_the_leader_causes_no_election(healthy):
     """Heartbeats do not wait for the disk: 600 ms per sync is slow, and no dead leader."""
-    leader = cluster.leader()
-    term = cluster.statuses()[leader.name]["term"]
-    with LibraryWorkload(cluster.endpoints, writers=2) as workload:
+    leader = healthy.leader()
+    term = healthy.statuses()[leader.name]["term"]
+    with LibraryWorkload(healthy.endpoints, writers=2) as workload:
         workload.wait_acknowledged(50)
-        with inject(leader, "delay_enter=600000", cluster):
+        with inject(leader, "delay_enter=600000", healthy):
             time.sleep(4)  # twice the longest election timeout; terms only grow, so that one look behind it is enough
-        assert {status["term"] for status in cluster.statuses().values()} == {term}, "an election was caused"
+        assert {status["term"] for status in healthy.statuses().values()} == {term}, "an election was caused"
         workload.wait_acknowledged(50)
         ledger = workload.stop()
-    assert cluster.leader() is leader
-    check_everywhere(cluster, ledger)
+    assert healthy.leader() is leader
+    check_everywhere(healthy, ledger)
 
 
-def test_slow_sync_of_a_follower_slows_nobody_down(cluster):
+def test_slow_sync_of_a_follower_slows_nobody_down(healthy):
     """The quorum is the leader and the other follower."""
-    leader = cluster.leader()
-    follower = cluster.others(leader)[0]
-    with LibraryWorkload(cluster.endpoints, writers=2) as workload:
-        with inject(follower, "delay_enter=1500000", cluster):
+    leader = healthy.leader()
+    follower = healthy.others(leader)[0]
+    with LibraryWorkload(healthy.endpoints, writers=2) as workload:
+        with inject(follower, "delay_enter=1500000", healthy):
             # If each write of the two writers waited for that disk, these would take more than three minutes.
             workload.wait_acknowledged(250, deadline_s=60)
         ledger = workload.stop()
-    assert cluster.leader() is leader
-    check_everywhere(cluster, ledger)
+    assert healthy.leader() is leader
+    check_everywhere(healthy, ledger)
 
 
 def commit_until_full(keyspace: LmdbKeyspace, source: random.Random) -> None:

@@ -77,44 +77,44 @@ def metric(node: Node, name: str) -> float:
     return float(found[1]) if found else -1.0
 
 
-def test_a_follower_that_has_diverged_stops_and_the_others_serve_on(cluster):
+def test_a_follower_that_has_diverged_stops_and_the_others_serve_on(real_cluster):
     """Without self-repair. A new member in its place is whole."""
-    leader = cluster.leader()
-    with raftkv.Client(cluster.endpoints) as kv:
+    leader = real_cluster.leader()
+    with raftkv.Client(real_cluster.endpoints) as kv:
         kv.put("key", "right")
-    wait_until(lambda: agreed_everywhere(cluster), "all to know that they are one", seen=cluster.statuses)
-    astray = cluster.others(leader)[0]
+    wait_until(lambda: agreed_everywhere(real_cluster), "all to know that they are one", seen=real_cluster.statuses)
+    astray = real_cluster.others(leader)[0]
     assert astray.terminate() == 0
     go_astray(astray)
     astray.flags["self_repair"] = "off"
-    term = cluster.statuses()[leader.name]["term"]
+    term = real_cluster.statuses()[leader.name]["term"]
     with LibraryWorkload(leader.client_endpoint, writers=2) as workload:
         workload.wait_acknowledged(100)
         astray.start()
         index, own, agreed = wait_stopped(astray)
         assert own != agreed
-        assert index <= cluster.statuses()[leader.name]["applied_index"]
+        assert index <= real_cluster.statuses()[leader.name]["applied_index"]
         workload.wait_acknowledged(100)
         ledger = workload.stop()
     assert ledger.errors == []
-    status = cluster.statuses()[leader.name]
+    status = real_cluster.statuses()[leader.name]
     assert (status["role"], status["term"]) == ("leader", term), "an election was caused"
     # Whether the leader says so too is left open here: the member may stop before the leader has heard its digest.
     # A restart does not mend it.
     astray.start()
     wait_stopped(astray)
-    with raftkv.Client(cluster.endpoints) as kv:
+    with raftkv.Client(real_cluster.endpoints) as kv:
         assert kv.get("key") == b"right"
-        assert cluster.statuses()[leader.name]["term"] == term
+        assert real_cluster.statuses()[leader.name]["term"] == term
         # What the message tells the operator to do does.
         kv.member_remove(astray.name)
-        cluster.nodes.remove(astray)
-        node = cluster.add_node("n4", join=leader.client_endpoint)
+        real_cluster.nodes.remove(astray)
+        node = real_cluster.add_node("n4", join=leader.client_endpoint)
         node.start()
         node.wait_ready()
         wait_until(lambda: all(member.voter for member in kv.members()), "n4 to vote", deadline_s=20)
         kv.put("key", "new")
-    wait_until(lambda: agreed_everywhere(cluster), "all to know that they are one", seen=cluster.statuses)
+    wait_until(lambda: agreed_everywhere(real_cluster), "all to know that they are one", seen=real_cluster.statuses)
 
 
 def test_a_leader_that_has_diverged_gets_the_store_of_a_quorum(make_cluster):
@@ -145,14 +145,14 @@ def test_a_leader_that_has_diverged_gets_the_store_of_a_quorum(make_cluster):
         assert kv.get("key") == b"right"
 
 
-def test_other_content_with_right_checksums_is_found_without_a_write(cluster):
+def test_other_content_with_right_checksums_is_found_without_a_write(real_cluster):
     """The running digest is of what apply did. So the members compare what they have, too."""
-    with raftkv.Client(cluster.endpoints) as kv:
+    with raftkv.Client(real_cluster.endpoints) as kv:
         kv.put("counter", "7")
         kv.put("key", "right")
-    cluster.wait_applied_equal()
-    astray = cluster.followers()[0]
+    real_cluster.wait_applied_equal()
+    astray = real_cluster.followers()[0]
     assert astray.terminate() == 0
     go_astray(astray, b"counter", b"8", digest_too=False)
     astray.start()
-    wait_repaired(astray, cluster)
+    wait_repaired(astray, real_cluster)

@@ -35,7 +35,7 @@ class LeaderStoppedAndRestarted(LeaderStopped):
 
 
 @pytest.fixture
-def cluster():
+def etcd_cluster():
     with OverEtcd(3) as cluster:
         cluster.start()
         yield cluster
@@ -43,15 +43,17 @@ def cluster():
 
 @pytest.mark.crowd
 @pytest.mark.parametrize("name", [name for name in TURNS if name != "pool"])
-async def test_recipe(cluster, name, tmp_path):
-    await run_workloads([name], [LeaderStoppedAndRestarted(cluster), LeaderKilled(cluster)], tmp_path, clients=20)
+async def test_recipe(etcd_cluster, name, tmp_path):
+    await run_workloads(
+        [name], [LeaderStoppedAndRestarted(etcd_cluster), LeaderKilled(etcd_cluster)], tmp_path, clients=20
+    )
 
 
-async def test_patient_clients_notice_nothing(cluster):
-    await run_patiently([LeaderStopped(cluster), LeaderKilled(cluster)])
+async def test_patient_clients_notice_nothing(etcd_cluster):
+    await run_patiently([LeaderStopped(etcd_cluster), LeaderKilled(etcd_cluster)])
 
 
-def test_threads_count_and_append_and_every_call_is_done_once(cluster):
+def test_threads_count_and_append_and_every_call_is_done_once(etcd_cluster):
     over = threading.Event()
     numbers: list[int] = []
     letters: list[int] = [0] * THREADS
@@ -66,11 +68,11 @@ def test_threads_count_and_append_and_every_call_is_done_once(cluster):
             except RaftKVError as error:
                 doubts.append(error)
 
-    clients = [raftkv.Client(cluster.endpoints), raftkv.Client(cluster.endpoints)]
+    clients = [raftkv.Client(etcd_cluster.endpoints), raftkv.Client(etcd_cluster.endpoints)]
     threads = [threading.Thread(target=work, args=(clients[number % 2], number)) for number in range(THREADS)]
     for thread in threads:
         thread.start()
-    asyncio.run(kill_and_pause_leaders(cluster))
+    asyncio.run(kill_and_pause_leaders(etcd_cluster))
     over.set()
     for thread in threads:
         thread.join()
@@ -84,11 +86,11 @@ def test_threads_count_and_append_and_every_call_is_done_once(cluster):
         client.close()
 
 
-async def test_watches_hear_everything_once_and_in_order(cluster):
+async def test_watches_hear_everything_once_and_in_order(etcd_cluster):
     heard: dict[str, list[tuple[int, bytes]]] = {"async": [], "blocking": []}
     written = 0
     over = asyncio.Event()
-    async with raftkv.connect(cluster.endpoints, timeout=60) as kv:
+    async with raftkv.connect(etcd_cluster.endpoints, timeout=60) as kv:
         first = (await kv.put("w/begin", "")).revision
 
         async def listen() -> None:
@@ -99,7 +101,7 @@ async def test_watches_hear_everything_once_and_in_order(cluster):
                         return
 
         def listen_too() -> None:
-            with raftkv.Client(cluster.endpoints) as own, own.watch(prefix="w/", start_revision=first) as watch:
+            with raftkv.Client(etcd_cluster.endpoints) as own, own.watch(prefix="w/", start_revision=first) as watch:
                 for event in watch:
                     heard["blocking"].append((event.revision, event.key))
                     if event.key == b"w/end":
@@ -117,7 +119,7 @@ async def test_watches_hear_everything_once_and_in_order(cluster):
             group.create_task(listen())
             group.create_task(asyncio.to_thread(listen_too))
             producers = [group.create_task(produce(number)) for number in range(TASKS)]
-            await kill_and_pause_leaders(cluster)
+            await kill_and_pause_leaders(etcd_cluster)
             over.set()
             await asyncio.gather(*producers)
             await kv.put("w/end", "")

@@ -55,7 +55,7 @@ def healthy(one_etcd):
 
 
 @pytest.fixture
-def cluster():
+def real_cluster():
     with OverEtcd(3) as cluster:
         cluster.start()
         yield cluster

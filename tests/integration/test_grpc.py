@@ -15,15 +15,9 @@ pytestmark = pytest.mark.integration
 
 
 @pytest.fixture
-def cluster(healthy):
-    """One for the file: who ends a member leaves it to the next test to start it again."""
-    return healthy
-
-
-@pytest.fixture
-def channels(cluster):
+def channels(healthy):
     """One per member."""
-    made = [Channel(node.client_endpoint) for node in cluster.nodes]
+    made = [Channel(node.client_endpoint) for node in healthy.nodes]
     yield made
     for channel in made:
         channel.channel.close()
@@ -39,19 +33,19 @@ def test_every_member_serves_reads_and_writes(channels):
     assert len({channel.get(b"k0").header.cluster_id for channel in channels}) == 1
 
 
-def test_transactions_that_only_read_are_answered_by_every_member_without_the_log(cluster, channels):
+def test_transactions_that_only_read_are_answered_by_every_member_without_the_log(healthy, channels):
     channels[0].put(b"read", b"v")
     look = rpc.RequestOp(request_range=rpc.RangeRequest(key=b"read"))
     request = rpc.TxnRequest(
         compare=[rpc.Compare(target=rpc.Compare.VERSION, result=rpc.Compare.EQUAL, key=b"read", version=1)],
         success=[look],
     )
-    before = cluster.statuses()[cluster.leader().name]["applied_index"]
+    before = healthy.statuses()[healthy.leader().name]["applied_index"]
     for _ in range(100):
         for channel in channels:
             answer = channel.call(KV + "Txn", request, rpc.TxnResponse)
             assert answer.succeeded and answer.responses[0].response_range.kvs[0].value == b"v"
-    assert cluster.statuses()[cluster.leader().name]["applied_index"] - before < 100, "each would have been an entry"
+    assert healthy.statuses()[healthy.leader().name]["applied_index"] - before < 100, "each would have been an entry"
 
 
 def test_large_messages_both_ways_and_their_bound(channels):
@@ -120,10 +114,10 @@ def test_a_canceled_call_and_a_deadline_leave_the_connection_as_it_was(channels)
     assert channel.get(b"k").count == 1
 
 
-def test_a_paused_majority_ends_in_the_clients_deadline_and_then_it_goes_on(cluster, channels):
-    leader = cluster.leader()
-    channel = channels[cluster.nodes.index(leader)]
-    others = [node for node in cluster.nodes if node is not leader]
+def test_a_paused_majority_ends_in_the_clients_deadline_and_then_it_goes_on(healthy, channels):
+    leader = healthy.leader()
+    channel = channels[healthy.nodes.index(leader)]
+    others = [node for node in healthy.nodes if node is not leader]
     for node in others:
         node.pause()
     try:
@@ -151,9 +145,9 @@ def write_once(channels: list[Channel]) -> bool:
     return False
 
 
-def test_a_killed_leader_loses_no_acknowledged_write_of_followers_clients(cluster, channels):
-    leader = cluster.leader()
-    survivors = [channel for channel, node in zip(channels, cluster.nodes, strict=True) if node is not leader]
+def test_a_killed_leader_loses_no_acknowledged_write_of_followers_clients(healthy, channels):
+    leader = healthy.leader()
+    survivors = [channel for channel, node in zip(channels, healthy.nodes, strict=True) if node is not leader]
     acknowledged: list[bytes] = []
 
     def write(count: int) -> None:
@@ -173,9 +167,9 @@ def test_a_killed_leader_loses_no_acknowledged_write_of_followers_clients(cluste
         assert set(acknowledged) <= {item.key for item in channel.get(b"key-", b"key.").kvs}
 
 
-def test_a_member_that_shuts_down_ends_its_streams_and_sends_clients_away(cluster, channels):
-    follower = next(node for node in cluster.nodes if node is not cluster.leader())
-    channel = channels[cluster.nodes.index(follower)]
+def test_a_member_that_shuts_down_ends_its_streams_and_sends_clients_away(healthy, channels):
+    follower = next(node for node in healthy.nodes if node is not healthy.leader())
+    channel = channels[healthy.nodes.index(follower)]
     stream = Stream(channel)
     stream.create(b"k")
     assert follower.terminate() == 0

@@ -21,12 +21,6 @@ pytestmark = pytest.mark.integration
 KV = "/etcdserverpb.KV/"
 
 
-@pytest.fixture
-def cluster(healthy):
-    """One for the file: who ends a member leaves it to the next test to start it again."""
-    return healthy
-
-
 def calls_of(channel: Any) -> tuple[Any, Any]:
     """Put and Range."""
     return tuple(
@@ -37,8 +31,8 @@ def calls_of(channel: Any) -> tuple[Any, Any]:
     )
 
 
-async def test_many_calls_of_an_asyncio_client(cluster):
-    async with grpc.aio.insecure_channel(cluster.leader().client_endpoint) as channel:
+async def test_many_calls_of_an_asyncio_client(healthy):
+    async with grpc.aio.insecure_channel(healthy.leader().client_endpoint) as channel:
         put, get = calls_of(channel)
 
         async def write(number: int) -> int:
@@ -69,8 +63,8 @@ async def test_many_calls_of_an_asyncio_client(cluster):
         watch.cancel()
 
 
-def test_messages_of_a_megabyte_and_a_half_both_ways(cluster):
-    channel = Channel(cluster.leader().client_endpoint)
+def test_messages_of_a_megabyte_and_a_half_both_ways(healthy):
+    channel = Channel(healthy.leader().client_endpoint)
     values = [bytes([n]) * 700_000 for n in (1, 2)]
     puts = [rpc.RequestOp(request_put=rpc.PutRequest(key=b"m%d" % n, value=value)) for n, value in enumerate(values)]
     both = rpc.RequestOp(request_range=rpc.RangeRequest(key=b"m", range_end=b"n"))
@@ -79,9 +73,9 @@ def test_messages_of_a_megabyte_and_a_half_both_ways(cluster):
     channel.channel.close()
 
 
-def test_a_range_as_a_stream(cluster):
+def test_a_range_as_a_stream(healthy):
     """Go's `GetStream` and `etcdctl get --stream`, with more than fits into the client's 4 MiB for one message."""
-    channel = Channel(cluster.leader().client_endpoint)
+    channel = Channel(healthy.leader().client_endpoint)
     for number in range(6):
         channel.call(KV + "Put", rpc.PutRequest(key=b"stream%d" % number, value=b"v" * 1_000_000), rpc.PutResponse)
     get_stream = channel.channel.unary_stream(
@@ -95,12 +89,12 @@ def test_a_range_as_a_stream(cluster):
     channel.channel.close()
 
 
-def test_streams_and_calls_that_want_a_leader(cluster):
-    leader = cluster.leader()
+def test_streams_and_calls_that_want_a_leader(healthy):
+    leader = healthy.leader()
     channel = Channel(leader.client_endpoint)
     stream = Stream(channel, metadata=[("hasleader", "true")])
     stream.create(b"k")
-    others = [node for node in cluster.nodes if node is not leader]
+    others = [node for node in healthy.nodes if node is not leader]
     for node in others:
         node.pause()
     try:
@@ -183,8 +177,8 @@ def test_pings_in_silence_and_a_limit_that_is_set(make_cluster):
     assert b"too_many_pings" in answer
 
 
-def test_a_member_that_leaves_says_so_twice(cluster):
-    follower = next(node for node in cluster.nodes if node is not cluster.leader())
+def test_a_member_that_leaves_says_so_twice(healthy):
+    follower = next(node for node in healthy.nodes if node is not healthy.leader())
     with attackers(follower, 1) as (client,):
         client.send(GREETING)
         wait_until(lambda: frames.frame(frames.SETTINGS, frames.ACK, 0, b"") in client.read(seconds=0.2), "a greeting")

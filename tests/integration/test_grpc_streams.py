@@ -138,10 +138,10 @@ def wait_written(writers: list[Writing], count: int) -> None:
     wait_until(lambda: written() >= before + count, "writes", deadline_s=30, seen=written)
 
 
-def test_streams_outlive_the_leader(cluster, closing):
-    grant(cluster)
-    leader = cluster.leader()
-    staying = cluster.others(leader)
+def test_streams_outlive_the_leader(real_cluster, closing):
+    grant(real_cluster)
+    leader = real_cluster.leader()
+    staying = real_cluster.others(leader)
     hearings = [Hearing(node) for node in staying]
     keepings = [Keeping(node) for node in staying]
     writers = [Writing(node, number) for number, node in enumerate(staying * 2)]
@@ -150,7 +150,7 @@ def test_streams_outlive_the_leader(cluster, closing):
     leader.kill()
     wait_written(writers, 200)
     leader.start()
-    cluster.wait_ready()
+    real_cluster.wait_ready()
     wait_written(writers, 200)
     for writer in writers:
         writer.close()
@@ -174,9 +174,9 @@ def test_streams_outlive_the_leader(cluster, closing):
 
 
 @pytest.mark.long
-def test_a_leader_that_is_told_to_stop_costs_clients_of_others_nothing(cluster, closing):
-    leader = cluster.leader()
-    writers = [Writing(node, number) for number, node in enumerate(cluster.others(leader) * 2)]
+def test_a_leader_that_is_told_to_stop_costs_clients_of_others_nothing(real_cluster, closing):
+    leader = real_cluster.leader()
+    writers = [Writing(node, number) for number, node in enumerate(real_cluster.others(leader) * 2)]
     closing += writers
     wait_written(writers, 200)
     assert leader.terminate() == 0
@@ -212,11 +212,11 @@ def test_a_member_that_is_cut_off_sends_its_streams_away(separated, network, clo
 
 
 @pytest.mark.long
-def test_a_client_that_takes_nothing_is_told_from_history(cluster, closing):
+def test_a_client_that_takes_nothing_is_told_from_history(real_cluster, closing):
     """It is sent what fits into its window and some buffers, and later everything, in order; meanwhile others do not
     wait for it.
     """
-    node = cluster.leader()
+    node = real_cluster.leader()
     channel = Channel(node.client_endpoint)
     stream = Stream(channel)
     stream.create(b"k", range_end=b"l")

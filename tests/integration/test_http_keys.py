@@ -234,9 +234,9 @@ def test_a_follower_waits_for_the_next_leader(healthy, ask):
 
 
 @pytest.mark.long
-def test_without_a_majority_an_error_says_whether_the_write_may_have_happened(cluster):
-    ask = client_of(cluster.leader())
-    for node in cluster.followers():
+def test_without_a_majority_an_error_says_whether_the_write_may_have_happened(real_cluster):
+    ask = client_of(real_cluster.leader())
+    for node in real_cluster.followers():
         node.pause()
     pending = ask("PUT", "/kv/k", SECRET)
     assert (pending.status, json.loads(pending.body)["may_have_happened"]) == (504, True)
@@ -255,25 +255,25 @@ done; done
 
 @needs_curl
 @pytest.mark.long
-def test_twenty_curl_loops_lose_no_increment_through_a_killed_leader(cluster, tmp_path):
+def test_twenty_curl_loops_lose_no_increment_through_a_killed_leader(real_cluster, tmp_path):
     def written(*statuses):
         rows = map(str.split, (tmp_path / "outcomes").read_text().split("\n")[:-1])
         return [int(number) for status, number in rows if status in statuses]
 
     (tmp_path / "outcomes").touch()
-    assert client_of(cluster.leader())("PUT", "/kv/n", "0").status == 204
-    command = ["sh", "-c", INCREMENT, "sh", *cluster.endpoints.split(",")]
+    assert client_of(real_cluster.leader())("PUT", "/kv/n", "0").status == 204
+    command = ["sh", "-c", INCREMENT, "sh", *real_cluster.endpoints.split(",")]
     loops = [subprocess.Popen(command, cwd=tmp_path) for _ in range(20)]
     try:
         wait_until(lambda: len(written("204")) >= 20, "increments", deadline_s=120)
-        cluster.leader().kill()
+        real_cluster.leader().kill()
         before = len(written("204"))
         wait_until(lambda: len(written("204")) >= before + 20, "increments under the next leader", deadline_s=120)
     finally:
         (tmp_path / "stop").touch()
         for loop in loops:
             loop.wait(150)
-    with raftkv.Client(cluster.endpoints, timeout=20) as kv:
+    with raftkv.Client(real_cluster.endpoints, timeout=20) as kv:
         final = kv.get_kv("n")
     acknowledged, counted = written("204"), set(range(1, int(final.value) + 1))
     assert written("412")

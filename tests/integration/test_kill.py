@@ -15,12 +15,6 @@ pytestmark = pytest.mark.integration
 FAILOVER_DEADLINE_S = 25.0  # less than the election timeout, so only fast failover meets it
 
 
-@pytest.fixture
-def cluster(healthy):
-    """One for the whole file: whoever is killed comes back."""
-    return healthy
-
-
 @pytest.mark.slow
 def test_leader_killed_again_and_again_loses_and_doubles_nothing(make_cluster):
     """Three times: SIGKILL the leader under load, go on without it, bring it back."""
@@ -41,33 +35,33 @@ def test_leader_killed_again_and_again_loses_and_doubles_nothing(make_cluster):
     check_everywhere(cluster, ledger)
 
 
-def test_raw_writers_are_told_the_truth_when_the_leader_dies(cluster):
+def test_raw_writers_are_told_the_truth_when_the_leader_dies(healthy):
     """Without sessions and retries: acknowledged is there, refused is not, unknown is there once or never."""
-    with RawWorkload([node.client_endpoint for node in cluster.nodes]) as workload:
+    with RawWorkload([node.client_endpoint for node in healthy.nodes]) as workload:
         workload.wait_acknowledged(200)
         for _ in range(2):
-            leader = cluster.leader()
+            leader = healthy.leader()
             leader.kill()
             workload.wait_acknowledged(200)
             leader.start()
             leader.wait_ready()
         ledger = workload.stop()
-    check_everywhere(cluster, ledger)
+    check_everywhere(healthy, ledger)
 
 
 @pytest.mark.slow
-def test_all_members_killed_at_once_come_back_with_everything(cluster):
+def test_all_members_killed_at_once_come_back_with_everything(healthy):
     """Twice, under load. The page cache survives SIGKILL, so power losses are left to the simulator."""
-    with LibraryWorkload(cluster.endpoints) as workload:
+    with LibraryWorkload(healthy.endpoints) as workload:
         for _ in range(2):
             workload.wait_acknowledged(300)
-            for node in cluster.nodes:
+            for node in healthy.nodes:
                 node.kill()
-            cluster.start()
+            healthy.start()
         workload.wait_acknowledged(100)
         ledger = workload.stop()
     assert ledger.count(UNKNOWN) == 0, ledger.errors
-    check_everywhere(cluster, ledger)
+    check_everywhere(healthy, ledger)
 
 
 @pytest.mark.slow
@@ -128,10 +122,10 @@ def test_lost_replies_are_retried_and_applied_once(make_cluster):
 
 
 @pytest.mark.slow
-def test_restart_of_one_member_at_a_time_under_load(cluster):
+def test_restart_of_one_member_at_a_time_under_load(healthy):
     """A rolling restart by SIGTERM: every member once, nothing lost, every exit code 0."""
-    with LibraryWorkload(cluster.endpoints) as workload:
-        for node in cluster.nodes:
+    with LibraryWorkload(healthy.endpoints) as workload:
+        for node in healthy.nodes:
             workload.wait_acknowledged(100)
             assert node.terminate() == 0
             node.start()
@@ -139,4 +133,4 @@ def test_restart_of_one_member_at_a_time_under_load(cluster):
         workload.wait_acknowledged(100)
         ledger = workload.stop()
     assert ledger.count(UNKNOWN) == 0, ledger.errors
-    check_everywhere(cluster, ledger)
+    check_everywhere(healthy, ledger)

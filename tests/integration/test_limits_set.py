@@ -54,9 +54,9 @@ def test_limits_change_for_a_connected_client(make_cluster):
 
 
 @pytest.mark.long
-def test_the_largest_request_passes_every_protocol_and_reaches_a_member_that_was_away(cluster):
+def test_the_largest_request_passes_every_protocol_and_reaches_a_member_that_was_away(real_cluster):
     value = bytes(15 * MIB)  # about twice peer_frame_bytes_max
-    follower, away = cluster.followers()
+    follower, away = real_cluster.followers()
     assert away.terminate() == 0
     gateway = http.client.HTTPConnection(follower.client_endpoint, timeout=30)
 
@@ -68,7 +68,7 @@ def test_the_largest_request_passes_every_protocol_and_reaches_a_member_that_was
         response.read()
 
     async def scenario(grpc_put):
-        async with raftkv.AsyncClient(cluster.endpoints, timeout=30) as kv:
+        async with raftkv.AsyncClient(real_cluster.endpoints, timeout=30) as kv:
             post(b"small")
             grpc_put(rpc.PutRequest(key=b"grpc", value=b"small").SerializeToString())
             await kv.put("native", "small")
@@ -83,7 +83,7 @@ def test_the_largest_request_passes_every_protocol_and_reaches_a_member_that_was
     with closing(gateway), grpc.insecure_channel(follower.client_endpoint) as channel:
         asyncio.run(scenario(channel.unary_unary("/etcdserverpb.KV/Put")))
     away.start()
-    cluster.wait_applied_equal(deadline_s=60)
+    real_cluster.wait_applied_equal(deadline_s=60)
     with raftkv.Client(away.client_endpoint, timeout=30) as kv:
         assert [kv.get(key, stale=True) == value for key in ("native", "json", "grpc")] == [True] * 3
 

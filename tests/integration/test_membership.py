@@ -53,16 +53,16 @@ def join(cluster: Cluster, name: str) -> Node:
     return node
 
 
-def test_a_member_joins_gets_a_vote_and_holds_everything(cluster):
+def test_a_member_joins_gets_a_vote_and_holds_everything(real_cluster):
     """`raftkv serve --join` and nothing else."""
-    with LibraryWorkload(cluster.endpoints, pause_s=PAUSE_S) as workload:
+    with LibraryWorkload(real_cluster.endpoints, pause_s=PAUSE_S) as workload:
         workload.wait_acknowledged(200)
-        join(cluster, "n4")
-        wait_voters(cluster, "n1", "n2", "n3", "n4")
+        join(real_cluster, "n4")
+        wait_voters(real_cluster, "n1", "n2", "n3", "n4")
         workload.wait_acknowledged(100)
         ledger = workload.stop()
     assert not ledger.errors
-    check_everywhere(cluster, ledger)
+    check_everywhere(real_cluster, ledger)
 
 
 def test_a_member_that_needs_a_snapshot_joins_and_a_restart_finds_it_a_member(make_cluster):
@@ -82,60 +82,60 @@ def test_a_member_that_needs_a_snapshot_joins_and_a_restart_finds_it_a_member(ma
     cluster.wait_applied_equal()
 
 
-def test_all_three_are_replaced_in_one_change_under_load(cluster):
-    old = list(cluster.nodes)
-    with LibraryWorkload(cluster.endpoints, pause_s=PAUSE_S) as workload:
+def test_all_three_are_replaced_in_one_change_under_load(real_cluster):
+    old = list(real_cluster.nodes)
+    with LibraryWorkload(real_cluster.endpoints, pause_s=PAUSE_S) as workload:
         workload.wait_acknowledged(100)
         for name in ("n4", "n5", "n6"):
-            with raftkv.Client(cluster.endpoints) as kv:
-                node = cluster.add_node(name, join=old[0].client_endpoint)
+            with raftkv.Client(real_cluster.endpoints) as kv:
+                node = real_cluster.add_node(name, join=old[0].client_endpoint)
                 kv.member_add(name, node.peer_endpoint, learner=True)
             node.start()
             node.wait_ready()
-        with raftkv.Client(cluster.endpoints, timeout=15) as kv:
+        with raftkv.Client(real_cluster.endpoints, timeout=15) as kv:
             kv.member_change(promote=["n4", "n5", "n6"], remove=["n1", "n2", "n3"])
         for node in old:
             wait_stopped(node)
-        del cluster.nodes[:3]
+        del real_cluster.nodes[:3]
         workload.wait_acknowledged(100)
         ledger = workload.stop()
-    assert voters_of(cluster) == {"n4", "n5", "n6"}
-    check_everywhere(cluster, ledger)
+    assert voters_of(real_cluster) == {"n4", "n5", "n6"}
+    check_everywhere(real_cluster, ledger)
     for node in old:
         assert node.start().wait_exit(15) == 0, "a former member does not come back, and has not failed"
         assert "was removed from the cluster" in node.daemon.log_text()
 
 
-def test_a_leader_that_is_removed_hands_over_first(cluster):
-    leader = cluster.leader()
-    term = cluster.statuses()[leader.name]["term"]
-    with raftkv.Client(cluster.endpoints) as kv:
+def test_a_leader_that_is_removed_hands_over_first(real_cluster):
+    leader = real_cluster.leader()
+    term = real_cluster.statuses()[leader.name]["term"]
+    with raftkv.Client(real_cluster.endpoints) as kv:
         kv.member_remove(leader.name)
         wait_stopped(leader)
         kv.put("after", "it")
     assert "handing" in leader.daemon.log_text() or "now follower" in leader.daemon.log_text()
-    cluster.nodes.remove(leader)
-    assert cluster.statuses()[cluster.leader().name]["term"] == term + 1, "one election, without a timeout"
-    assert len(voters_of(cluster)) == 2
+    real_cluster.nodes.remove(leader)
+    assert real_cluster.statuses()[real_cluster.leader().name]["term"] == term + 1, "one election, without a timeout"
+    assert len(voters_of(real_cluster)) == 2
 
 
-def test_a_member_that_was_removed_while_it_was_down_learns_it_when_it_comes_back(cluster):
+def test_a_member_that_was_removed_while_it_was_down_learns_it_when_it_comes_back(real_cluster):
     """It is told when it names its cluster, and in its first moments it has the name in memory only."""
-    gone = cluster.followers()[0]
+    gone = real_cluster.followers()[0]
     with raftkv.Client(gone.client_endpoint) as kv:
         kv.backup(lambda data: None)  # of what is on its disk, which is all that it has applied
     gone.kill()
-    with raftkv.Client(cluster.endpoints) as kv:
+    with raftkv.Client(real_cluster.endpoints) as kv:
         kv.member_remove(gone.name)
     gone.start()
     wait_stopped(gone)
 
 
-def test_refusals_change_nothing(cluster, closed_address):
-    leader = cluster.leader()
-    followers = cluster.followers()
-    cluster.wait_applied_equal()  # any member answers what the members are
-    with raftkv.Client(cluster.endpoints) as kv:
+def test_refusals_change_nothing(real_cluster, closed_address):
+    leader = real_cluster.leader()
+    followers = real_cluster.followers()
+    real_cluster.wait_applied_equal()  # any member answers what the members are
+    with raftkv.Client(real_cluster.endpoints) as kv:
         before = kv.members()
         for change, reason in (
             ({"remove": ["n9"]}, "there is no member 'n9'"),
@@ -150,7 +150,7 @@ def test_refusals_change_nothing(cluster, closed_address):
         with pytest.raises(MembershipRefused, match="there is a member 'n1' already"):
             kv.member_add("n1", closed_address)
         with pytest.raises(MembershipRefused, match="is the peer address of member 'n1'"):
-            kv.member_add("n7", cluster["n1"].peer_endpoint)
+            kv.member_add("n7", real_cluster["n1"].peer_endpoint)
         kv.member_add("n8", closed_address, learner=True)
         with pytest.raises(MembershipRefused, match="member n8 cannot get a vote"):
             kv.member_promote("n8")
@@ -166,7 +166,7 @@ def test_refusals_change_nothing(cluster, closed_address):
             kv.member_change(demote=[followers[1].name])
         assert kv.members() == before
         kv.member_remove(followers[0].name)
-        wait_voters(cluster, leader.name, followers[1].name)
+        wait_voters(real_cluster, leader.name, followers[1].name)
 
 
 def test_a_member_moves_to_another_address_by_restarting_there(healthy, closed_address):
@@ -187,25 +187,25 @@ def test_a_member_moves_to_another_address_by_restarting_there(healthy, closed_a
     cluster.wait_applied_equal()
 
 
-def test_a_member_that_was_down_while_all_peers_were_replaced_catches_up(cluster):
+def test_a_member_that_was_down_while_all_peers_were_replaced_catches_up(real_cluster):
     """It knows none of them: they come to it, and are let in because they belong to the same cluster."""
-    away = cluster.followers()[0]
+    away = real_cluster.followers()[0]
     away.kill()
-    stay = [node for node in cluster.nodes if node is not away]
+    stay = [node for node in real_cluster.nodes if node is not away]
     for name in ("n4", "n5"):
-        node = cluster.add_node(name, join=stay[0].client_endpoint)
+        node = real_cluster.add_node(name, join=stay[0].client_endpoint)
         node.start()
         node.wait_ready()
-    wait_voters(cluster, "n1", "n2", "n3", "n4", "n5")
-    with raftkv.Client(cluster.endpoints, timeout=15) as kv:
+    wait_voters(real_cluster, "n1", "n2", "n3", "n4", "n5")
+    with raftkv.Client(real_cluster.endpoints, timeout=15) as kv:
         kv.member_remove(*(node.name for node in stay))
         for node in stay:
             wait_stopped(node)
-            cluster.nodes.remove(node)
+            real_cluster.nodes.remove(node)
         kv.put("while", "it was away")
     away.start()
     away.wait_ready()
-    cluster.wait_applied_equal()
+    real_cluster.wait_applied_equal()
 
 
 def test_joining_is_refused_in_one_line(healthy):

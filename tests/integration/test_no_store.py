@@ -160,19 +160,19 @@ def test_grpc_clients_cannot_connect_to_a_new_member_until_it_has_the_data(make_
         assert status(b"", timeout=60, wait_for_ready=True)
 
 
-def test_recover_rebuilds_a_lost_store_from_a_complete_log(cluster):
+def test_recover_rebuilds_a_lost_store_from_a_complete_log(real_cluster):
     """It finds the other members in the log, and so refuses while they run."""
-    victim = cluster.followers()[0]
-    with raftkv.Client(cluster.endpoints) as kv:
+    victim = real_cluster.followers()[0]
+    with raftkv.Client(real_cluster.endpoints) as kv:
         kv.put("key", "value")
-    cluster.wait_applied_equal()
+    real_cluster.wait_applied_equal()
     victim.kill()
     for file in store_of(victim).parent.iterdir():
         file.unlink()
     recover = ("recover", "--data-dir", str(victim.data_directory), "--yes")
     assert b"still running" in run_in_process(*recover, environment={}).stderr
     assert not store_of(victim).exists()
-    for node in cluster.others(victim):
+    for node in real_cluster.others(victim):
         node.kill()
     done = run_in_process(*recover, environment={})
     assert done.returncode == 0, done.stderr

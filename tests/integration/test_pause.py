@@ -22,12 +22,6 @@ WRITE_PAUSE_S = 0.05
 READ = [commands.GET, 0, KEY]
 
 
-@pytest.fixture
-def cluster(healthy):
-    """One for the whole file: whoever was paused wakes up."""
-    return healthy
-
-
 def answered_values(connection: NativeConnection, ids: list[int]) -> list[bytes | None]:
     """The values of the reads that were served; a refusal or a closed connection serves nothing."""
     values: list[bytes | None] = []
@@ -55,11 +49,11 @@ def write_without(cluster: Cluster, paused: Node) -> bytes:
     return value
 
 
-def test_paused_leader_does_not_speak_for_its_old_term(cluster):
+def test_paused_leader_does_not_speak_for_its_old_term(healthy):
     """No stale read, sent while it is stopped or the moment it wakes; and what it acknowledges later is in the new
     history.
     """
-    leader = cluster.leader()
+    leader = healthy.leader()
     pinned, writing = leader.connect(timeout_s=10), leader.connect(timeout_s=10)
     pinned.put(KEY, b"old")
     assert pinned.get(KEY) == b"old"
@@ -67,7 +61,7 @@ def test_paused_leader_does_not_speak_for_its_old_term(cluster):
     concurrent_ids = pinned.send(*[READ] * READS_PER_MOMENT)
     keys = [b"slept/%d" % number for number in range(50)]
     write_ids = writing.send(*[[commands.PUT, 0, key, b"x", 0, 0] for key in keys])
-    newest = write_without(cluster, leader)
+    newest = write_without(healthy, leader)
     later_ids = pinned.send(*[READ] * READS_PER_MOMENT)
     leader.resume()
     fresh_ids = pinned.send(*[READ] * READS_PER_MOMENT)
@@ -95,16 +89,16 @@ def test_paused_leader_does_not_speak_for_its_old_term(cluster):
         assert all(connection.get(key) is None for key in refused)
 
 
-def test_paused_follower_serves_no_stale_read(cluster):
+def test_paused_follower_serves_no_stale_read(healthy):
     """The same through a follower, which asks the leader for an index."""
-    leader = cluster.leader()
-    follower = cluster.others(leader)[0]
+    leader = healthy.leader()
+    follower = healthy.others(leader)[0]
     with leader.connect() as connection:
         connection.put(KEY, b"old")
     pinned = follower.connect(timeout_s=10)
     assert pinned.get(KEY) == b"old"
     follower.pause()
-    newest = write_without(cluster, follower)
+    newest = write_without(healthy, follower)
     later_ids = pinned.send(*[READ] * READS_PER_MOMENT)
     follower.resume()
     fresh_ids = pinned.send(*[READ] * READS_PER_MOMENT)
@@ -113,15 +107,15 @@ def test_paused_follower_serves_no_stale_read(cluster):
     pinned.close()
 
 
-def test_client_leaves_a_paused_leader(cluster):
+def test_client_leaves_a_paused_leader(healthy):
     """A hanging member is left after one attempt's deadline; sessions make the retries exact."""
-    with LibraryWorkload(cluster.endpoints) as workload:
+    with LibraryWorkload(healthy.endpoints) as workload:
         workload.wait_acknowledged(100)
-        leader = cluster.leader()
+        leader = healthy.leader()
         leader.pause()
         workload.wait_acknowledged(200, deadline_s=30)
         leader.resume()
         wait_until(lambda: leader.is_ready(), "the woken member to be ready")
         workload.wait_acknowledged(100)
         ledger = workload.stop()
-    check_everywhere(cluster, ledger)
+    check_everywhere(healthy, ledger)

@@ -40,19 +40,19 @@ def five(is_timed):
 
 
 @pytest.fixture
-def cluster(five, request):
+def real_cluster(five, request):
     request.node.stash[clusters_key] = [five]
     return five.start()
 
 
-def test_each_member_in_turn(cluster, is_timed):
+def test_each_member_in_turn(real_cluster, is_timed):
     """Members differ only in their role, so CI restarts one follower and the leader."""
-    for node in cluster.nodes if is_timed else (cluster.followers()[0], cluster.leader()):
-        restart(cluster, node, is_timed=is_timed)
+    for node in real_cluster.nodes if is_timed else (real_cluster.followers()[0], real_cluster.leader()):
+        restart(real_cluster, node, is_timed=is_timed)
 
 
-def test_a_follower_and_then_the_leader(cluster, is_timed):
-    restart(cluster, cluster.followers()[0], cluster.leader(), is_timed=is_timed)
+def test_a_follower_and_then_the_leader(real_cluster, is_timed):
+    restart(real_cluster, real_cluster.followers()[0], real_cluster.leader(), is_timed=is_timed)
 
 
 def restart(cluster: Cluster, *nodes: Node, is_timed: bool) -> None:
@@ -97,22 +97,22 @@ def longest_pause_s(times: list[float], waits: MachineWaits) -> float:
     return max(later - earlier - waits.between(earlier, later) for earlier, later in itertools.pairwise(times))
 
 
-def test_an_idle_leader_transfers_to_a_member_that_stays(cluster, is_timed):
+def test_an_idle_leader_transfers_to_a_member_that_stays(real_cluster, is_timed):
     """All followers have the same log, and the one that has just stopped counts as active."""
-    leader = cluster.leader()
-    ids = {name: status["id"] for name, status in cluster.statuses().items()}
+    leader = real_cluster.leader()
+    ids = {name: status["id"] for name, status in real_cluster.statuses().items()}
     for place in range(2):
-        follower = sorted(cluster.others(leader), key=lambda node: ids[node.name])[
+        follower = sorted(real_cluster.others(leader), key=lambda node: ids[node.name])[
             place
         ]  # the leader changes each time
-        staying = cluster.others(leader, follower)
+        staying = real_cluster.others(leader, follower)
         with (
             raftkv.Client(",".join(node.client_endpoint for node in staying)) as kv,
-            machine_waits(cluster, is_timed) as waits,
-            one_transfer(cluster),
+            machine_waits(real_cluster, is_timed) as waits,
+            one_transfer(real_cluster),
         ):
             kv.put("idle", "1")
-            cluster.wait_applied_equal()
+            real_cluster.wait_applied_equal()
             logged = len(leader.daemon.log_text())
             stopping = "transferring leadership"
             follower.daemon.send(signal.SIGTERM)
@@ -126,5 +126,5 @@ def test_an_idle_leader_transfers_to_a_member_that_stays(cluster, is_timed):
             assert ended_s - began_s - waits.between(began_s, ended_s) < PAUSE_MAX_S
         for node in (leader, follower):
             assert node.daemon.wait_exit(EXIT_DEADLINE_S) == 0
-        cluster.start()
-        leader = cluster.leader()
+        real_cluster.start()
+        leader = real_cluster.leader()

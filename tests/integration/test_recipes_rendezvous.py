@@ -284,27 +284,27 @@ def test_waits_end_with_the_life_that_they_are_in(kv, healthy):
 
 
 @pytest.mark.long
-def test_a_round_goes_on_after_an_outage_that_was_longer_than_its_ttl(cluster):
+def test_a_round_goes_on_after_an_outage_that_was_longer_than_its_ttl(real_cluster):
     """Nothing expires without a leader, and a new one gives each lease its full time."""
-    with raftkv.Client(cluster.endpoints, timeout=60) as kv, kv.rendezvous("outage", ttl=6) as store:
+    with raftkv.Client(real_cluster.endpoints, timeout=60) as kv, kv.rendezvous("outage", ttl=6) as store:
         store.set("before", "1")
         token = store.token
         with kv.lease(7) as lease:
-            for node in cluster.nodes:
+            for node in real_cluster.nodes:
                 node.kill()
             wait_until(lease.lost.is_set, "a lease of a longer ttl to be lost")
-        cluster.start()
+        real_cluster.start()
         assert store.get("before") == b"1"
         store.set("after", "1")
         assert store.token == token
 
 
 @pytest.mark.long
-async def test_three_hundred_ranks_meet_while_leaders_die(cluster):
+async def test_three_hundred_ranks_meet_while_leaders_die(real_cluster):
     """Each sets its address, waits for all others, and passes three barriers; nobody's number is given twice."""
     ranks = 300
     numbers: list[int] = []
-    opened = [raftkv.connect(cluster.endpoints, timeout=30) for _ in range(4)]
+    opened = [raftkv.connect(real_cluster.endpoints, timeout=30) for _ in range(4)]
 
     async def take_part(place: int) -> None:
         store = opened[place % 4].rendezvous("big", 0, timeout=100)
@@ -321,7 +321,7 @@ async def test_three_hundred_ranks_meet_while_leaders_die(cluster):
     async with asyncio.TaskGroup() as group:
         for place in range(ranks):
             group.create_task(take_part(place))
-        await kill_and_pause_leaders(cluster, between_s=0.5)
+        await kill_and_pause_leaders(real_cluster, between_s=0.5)
     assert sorted(numbers) == list(range(ranks))
     assert await opened[0].rendezvous("big").num_keys() == ranks + 1
     for kv in opened:

@@ -162,19 +162,19 @@ def test_the_only_member_goes_on_without_its_damaged_log(make_cluster):
         kv.put("after", "it")
 
 
-def test_recover_asks_for_confirmation_and_creates_a_separate_cluster(cluster):
+def test_recover_asks_for_confirmation_and_creates_a_separate_cluster(real_cluster):
     """Without the right answer nothing is changed; with it, neither members nor clients of the old cluster mistake the
     new one for it.
     """
-    survivor = lose_two(cluster)
+    survivor = lose_two(real_cluster)
     refused = recover(survivor.data_directory, typed="yes\n")
     assert refused.returncode == 1
     assert "only member of a NEW cluster" in refused.stderr
     assert refused.stderr.rstrip().endswith("nothing was changed")
-    cluster.start()
+    real_cluster.start()
     with raftkv.Client(survivor.client_endpoint, timeout=5) as kv:
         check_recovered(kv)
-        for node in cluster.nodes:
+        for node in real_cluster.nodes:
             node.kill()
         done = recover(survivor.data_directory, typed=f"{survivor.name}\n")
         assert done.returncode == 0, done.stderr
@@ -183,12 +183,12 @@ def test_recover_asks_for_confirmation_and_creates_a_separate_cluster(cluster):
         survivor.wait_ready()
         with pytest.raises(ClusterMismatch):
             kv.get("k299")
-    old = [node for node in cluster.nodes if node is not survivor]
+    old = [node for node in real_cluster.nodes if node is not survivor]
     for node in old:
         node.start()
-    cluster.leader(old)  # they are a majority of the old cluster, and go on being that one
+    real_cluster.leader(old)  # they are a majority of the old cluster, and go on being that one
     survivor.daemon.wait_logged(SECOND_CLUSTER)  # two clusters would take writes
-    for node in cluster.nodes:
+    for node in real_cluster.nodes:
         node.kill()
     survivor.start()
     survivor.wait_ready()
@@ -201,9 +201,9 @@ def test_recover_asks_for_confirmation_and_creates_a_separate_cluster(cluster):
     assert status["leader"] == survivor.name
 
 
-def test_the_survivor_that_is_behind_is_refused(cluster):
-    (behind, ahead), leader = cluster.followers(), cluster.leader()
-    cluster.wait_applied_equal()
+def test_the_survivor_that_is_behind_is_refused(real_cluster):
+    (behind, ahead), leader = real_cluster.followers(), real_cluster.leader()
+    real_cluster.wait_applied_equal()
     assert behind.terminate() == 0
     with raftkv.Client(leader.client_endpoint) as kv:
         kv.put("missed", "by one")
@@ -220,20 +220,20 @@ def test_the_survivor_that_is_behind_is_refused(cluster):
     assert end in run_in_process("doctor", "--data-dir", str(ahead.data_directory), environment={}).stdout.decode()
 
 
-def test_a_cluster_that_lives_is_left_alone(cluster):
-    with raftkv.Client(cluster.endpoints) as kv:
+def test_a_cluster_that_lives_is_left_alone(real_cluster):
+    with raftkv.Client(real_cluster.endpoints) as kv:
         kv.put("x", "y")
-    running = recover(cluster.nodes[0].data_directory, "--yes")
+    running = recover(real_cluster.nodes[0].data_directory, "--yes")
     assert running.returncode == 1
     assert "is in use by process" in running.stderr
-    stopped = cluster.followers()[0]
+    stopped = real_cluster.followers()[0]
     assert stopped.terminate() == 0
     lives = recover(stopped.data_directory, "--yes")
     assert lives.returncode == 1
     assert "still running" in lives.stderr
     stopped.start()
     stopped.wait_ready()
-    cluster.wait_applied_equal()
+    real_cluster.wait_applied_equal()
 
 
 def test_recover_refuses_a_missing_data_directory_in_one_line(tmp_path):

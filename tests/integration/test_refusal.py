@@ -56,9 +56,9 @@ def test_directory_of_a_cluster_with_another_name(single):
     assert node.cluster_name in line, line
 
 
-def test_directory_of_another_member(cluster):
+def test_directory_of_another_member(real_cluster):
     """n2 started on n1's directory names both."""
-    first, second = cluster.nodes[:2]
+    first, second = real_cluster.nodes[:2]
     assert second.terminate() == 0
     assert first.terminate() == 0
     process = start_as(second, data_dir=str(first.data_directory))
@@ -70,25 +70,25 @@ def test_directory_of_another_member(cluster):
     assert "n2" in line, line
 
 
-def test_directory_of_another_cluster_with_the_same_name(cluster):
+def test_directory_of_another_cluster_with_the_same_name(real_cluster):
     """A volume of last week's cluster: names and addresses agree, the random cluster ids do not.
 
     It must not vote here.
     """
-    with cluster.leader().connect() as connection:
+    with real_cluster.leader().connect() as connection:
         connection.put(b"last-week", b"x")
-    cluster.wait_applied_equal()
-    for node in cluster.nodes:
+    real_cluster.wait_applied_equal()
+    for node in real_cluster.nodes:
         assert node.terminate() == 0
         node.data_directory.rename(node.data_directory.with_suffix(".last-week"))
-    cluster.start()
-    victim = cluster.followers()[0]
+    real_cluster.start()
+    victim = real_cluster.followers()[0]
     assert victim.terminate() == 0
     shutil.rmtree(victim.data_directory)
     victim.data_directory.with_suffix(".last-week").rename(victim.data_directory)
     line = last_words(victim.start())
     assert "both clusters are called" in line, line
-    with cluster.leader().connect() as connection:
+    with real_cluster.leader().connect() as connection:
         connection.put(b"this-week", b"x")
         assert connection.get(b"last-week") is None
 
@@ -104,15 +104,15 @@ def test_a_part_of_the_same_member_of_another_cluster(single, make_cluster, part
     assert f"{node.data_directory / part} belongs to another" in last_words(node.start())
 
 
-def test_wiped_directory_of_an_existing_member(cluster):
+def test_wiped_directory_of_an_existing_member(real_cluster):
     """A voter that forgot what it acknowledged could elect a leader that lacks it: its peers refuse the new
     incarnation.
     """
-    leader = cluster.leader()
-    victim = cluster.others(leader)[0]
+    leader = real_cluster.leader()
+    victim = real_cluster.others(leader)[0]
     with leader.connect() as connection:
         connection.put(b"key", b"value")
-    cluster.wait_applied_equal()
+    real_cluster.wait_applied_equal()
     victim.kill()
     shutil.rmtree(victim.data_directory)
     process = victim.start()
@@ -122,13 +122,13 @@ def test_wiped_directory_of_an_existing_member(cluster):
         assert connection.get(b"key") == b"value"
 
 
-def test_wiped_majority(cluster):
+def test_wiped_majority(real_cluster):
     """Together they could elect a leader without any data. The member that has the data keeps it, and goes on."""
-    survivor = cluster.leader()
+    survivor = real_cluster.leader()
     with survivor.connect() as connection:
         connection.put(b"key", b"value")
-    cluster.wait_applied_equal()
-    wiped = cluster.others(survivor)
+    real_cluster.wait_applied_equal()
+    wiped = real_cluster.others(survivor)
     for victim in wiped:
         victim.kill()
         shutil.rmtree(victim.data_directory)

@@ -27,7 +27,7 @@ FLAGS_AT = 10  # in the header of a page
 
 
 @pytest.fixture
-def cluster(make_cluster):
+def real_cluster(make_cluster):
     """The logs do not go back to the beginning."""
     return make_cluster(environment=SMALL_LOG).start()
 
@@ -109,11 +109,11 @@ def test_a_recovered_member_remembers_a_store_that_cannot_be_checked(make_cluste
 
 
 @pytest.mark.parametrize("how", ["stopped", "killed"])
-def test_a_member_with_a_damaged_store_gets_a_snapshot(cluster, how):
+def test_a_member_with_a_damaged_store_gets_a_snapshot(real_cluster, how):
     """Term, vote and log are whole: it stays a voter, and the others need not do anything."""
-    fill(cluster)
-    leader = cluster.leader()
-    victim, third = cluster.others(leader)
+    fill(real_cluster)
+    leader = real_cluster.leader()
+    victim, third = real_cluster.others(leader)
     victim.terminate() if how == "stopped" else victim.kill()
     damage(store_of(victim), MAGIC_AT)
     with leader.connect() as connection:
@@ -122,10 +122,10 @@ def test_a_member_with_a_damaged_store_gets_a_snapshot(cluster, how):
     victim.wait_ready()
     victim.daemon.wait_logged("store.lmdb is damaged")
     assert (victim.data_directory / "damaged" / "store.lmdb").exists()
-    cluster.wait_applied_equal()
+    real_cluster.wait_applied_equal()
     assert victim.own_dump() == leader.own_dump()
     third.kill()  # now it has to vote and to count
-    with cluster.leader([leader, victim]).connect() as connection:
+    with real_cluster.leader([leader, victim]).connect() as connection:
         connection.put(b"after", b"2")
     victim.kill()
     victim.start()
@@ -133,10 +133,10 @@ def test_a_member_with_a_damaged_store_gets_a_snapshot(cluster, how):
     assert "damaged" not in victim.daemon.log_text()
 
 
-def test_without_self_repair_a_damaged_member_stops(cluster):
+def test_without_self_repair_a_damaged_member_stops(real_cluster):
     """For those who want to look first: nothing has changed, and the line says what to do."""
-    fill(cluster)
-    victim = cluster.followers()[0]
+    fill(real_cluster)
+    victim = real_cluster.followers()[0]
     victim.kill()
     damage(store_of(victim), MAGIC_AT)
     damaged = store_of(victim).read_bytes()
@@ -150,12 +150,12 @@ def test_without_self_repair_a_damaged_member_stops(cluster):
 
 
 @pytest.mark.parametrize("role", ["follower", "leader"])
-def test_a_store_is_damaged_while_the_member_runs(cluster, role):
+def test_a_store_is_damaged_while_the_member_runs(real_cluster, role):
     """The first read that meets the damage ends the member's part, and no client gets a wrong answer."""
-    fill(cluster)
-    cluster.wait_applied_equal()
-    leader = cluster.leader()
-    victim = leader if role == "leader" else cluster.others(leader)[0]
+    fill(real_cluster)
+    real_cluster.wait_applied_equal()
+    leader = real_cluster.leader()
+    victim = leader if role == "leader" else real_cluster.others(leader)[0]
     process = victim.daemon
     with store_of(victim).open("r+b") as file:
         pages = os.path.getsize(file.name) // PAGE_BYTES
@@ -170,24 +170,24 @@ def test_a_store_is_damaged_while_the_member_runs(cluster, role):
     assert "replace this member" not in process.log_text(), "an operator would follow that advice"
     victim.wait_ready()
     assert process.exit_code is None, "for a supervisor it never ended"
-    cluster.wait_applied_equal()
-    assert victim.own_dump() == cluster.others(victim)[0].own_dump()
+    real_cluster.wait_applied_equal()
+    assert victim.own_dump() == real_cluster.others(victim)[0].own_dump()
 
 
-def test_a_flipped_bit_in_the_log_is_flipped_back(cluster):
+def test_a_flipped_bit_in_the_log_is_flipped_back(real_cluster):
     """In the middle, and in the last record: without help from the others."""
-    with cluster.leader().connect() as connection:
+    with real_cluster.leader().connect() as connection:
         for number in range(20):
             connection.put(b"needle/%d" % number, b"needle-%d-" % number * 20)
-    cluster.wait_applied_equal()
-    victim = cluster.followers()[0]
+    real_cluster.wait_applied_equal()
+    victim = real_cluster.followers()[0]
     for needle in (b"needle-10-", b"needle-19-"):
         victim.kill()
         flip_bit(*find_in_log(victim.data_directory, needle))
         victim.start()
         victim.wait_ready()
         victim.daemon.wait_logged("flipped a bit of the log back, in 1 records")
-    cluster.wait_applied_equal()
+    real_cluster.wait_applied_equal()
 
 
 @pytest.mark.parametrize("needle", [b"needle-10-", b"needle-19-"], ids=["the middle", "the last record"])
@@ -244,30 +244,30 @@ def test_an_acknowledged_write_in_a_damaged_last_record(make_cluster):
     cluster.wait_applied_equal()
 
 
-def test_every_member_is_damaged_in_another_place(cluster):
+def test_every_member_is_damaged_in_another_place(real_cluster):
     """Two have whole logs and no store, one has a whole store and not all of its log: together they have everything."""
-    fill(cluster)
-    with cluster.leader().connect() as connection:
+    fill(real_cluster)
+    with real_cluster.leader().connect() as connection:
         connection.put(b"last", b"needle-last-" * 20)
-    cluster.wait_applied_equal()
-    for node in cluster.nodes:
+    real_cluster.wait_applied_equal()
+    for node in real_cluster.nodes:
         node.kill()
-    first, second, third = cluster.nodes
+    first, second, third = real_cluster.nodes
     damage(store_of(first), MAGIC_AT)
     damage(*find_in_log(second.data_directory, b"needle-last-"))
     damage(store_of(third), MAGIC_AT)
-    cluster.start()
-    cluster.wait_applied_equal()
-    with cluster.leader().connect() as connection:
+    real_cluster.start()
+    real_cluster.wait_applied_equal()
+    with real_cluster.leader().connect() as connection:
         assert connection.get(b"last") == b"needle-last-" * 20
         assert connection.get(b"key/99") == b"value-299-" * 50
 
 
-def test_damaged_stores_stay_until_a_member_with_an_intact_one_is_back(cluster):
-    fill(cluster)
-    for node in cluster.nodes:
+def test_damaged_stores_stay_until_a_member_with_an_intact_one_is_back(real_cluster):
+    fill(real_cluster)
+    for node in real_cluster.nodes:
         assert node.terminate() == 0
-    *damaged, intact = cluster.nodes
+    *damaged, intact = real_cluster.nodes
     for node in damaged:
         damage(store_of(node), MAGIC_AT)
     before = [store_of(node).read_bytes() for node in damaged]
@@ -277,8 +277,8 @@ def test_damaged_stores_stay_until_a_member_with_an_intact_one_is_back(cluster):
         wait_until(lambda node=node: (node.status() or {}).get("lacks") == "store", "its start", seen=node.status)
     assert [store_of(node).read_bytes() for node in damaged] == before
     intact.start()
-    cluster.wait_ready()
-    cluster.wait_applied_equal()
+    real_cluster.wait_ready()
+    real_cluster.wait_applied_equal()
     assert [(node.data_directory / "damaged" / "store.lmdb").read_bytes() for node in damaged] == before
     assert damaged[0].own_dump() == intact.own_dump()
 
@@ -300,11 +300,11 @@ def test_old_damage_in_the_logs_of_all_members_costs_nothing(make_cluster):
         assert connection.get(b"needle/19") == b"needle-19-" * 20
 
 
-def test_the_last_member_of_a_shrunk_cluster_keeps_its_damaged_store(cluster):
-    fill(cluster)
-    last = cluster.leader()
+def test_the_last_member_of_a_shrunk_cluster_keeps_its_damaged_store(real_cluster):
+    fill(real_cluster)
+    last = real_cluster.leader()
     with raftkv.Client(last.client_endpoint) as kv:
-        for node in cluster.others(last):
+        for node in real_cluster.others(last):
             kv.member_remove(node.name)
     assert last.terminate() == 0
     damage(store_of(last), MAGIC_AT)
@@ -314,16 +314,16 @@ def test_the_last_member_of_a_shrunk_cluster_keeps_its_damaged_store(cluster):
     assert data_of(last) == before
 
 
-def test_a_bit_flips_in_each_store(cluster):
+def test_a_bit_flips_in_each_store(real_cluster):
     """No member has a whole one. The bits are flipped back."""
-    fill(cluster)
+    fill(real_cluster)
     draw = random.Random(1)
-    for node in cluster.nodes:
+    for node in real_cluster.nodes:
         node.kill()
         flip_bit(store_of(node), place_in_store(draw, store_of(node)))
-    cluster.start()
-    cluster.wait_applied_equal()
-    with cluster.leader().connect() as connection:
+    real_cluster.start()
+    real_cluster.wait_applied_equal()
+    with real_cluster.leader().connect() as connection:
         assert connection.get(b"key/99") == b"value-299-" * 50
 
 

@@ -27,12 +27,6 @@ LOG_LEVEL_LINE = re.compile(r"log level\W+(?:is |now |set to )*(\w+)", re.IGNORE
 
 
 @pytest.fixture
-def cluster(healthy):
-    """One for the whole file: whoever ends comes back."""
-    return healthy
-
-
-@pytest.fixture
 def exit_s(is_timed):
     """How long a member may take to exit."""
     return EXIT_MAX_S if is_timed else EXIT_DEADLINE_S
@@ -69,26 +63,26 @@ def test_sigterm_of_a_follower_costs_nothing(stable, is_timed, exit_s):
     check_everywhere(stable, ledger)
 
 
-def test_all_members_end_cleanly_and_come_back(cluster, exit_s):
+def test_all_members_end_cleanly_and_come_back(healthy, exit_s):
     """The last one has nobody to hand over to, and still ends within the grace period with exit code 0.
 
     Ctrl-C does the same as SIGTERM.
     """
-    with cluster.leader().connect() as connection:
+    with healthy.leader().connect() as connection:
         connection.put(b"kept", b"1")
-    for node, number in zip(cluster.nodes, (signal.SIGTERM, signal.SIGINT, signal.SIGTERM), strict=True):
+    for node, number in zip(healthy.nodes, (signal.SIGTERM, signal.SIGINT, signal.SIGTERM), strict=True):
         node.daemon.send(number)
-    assert [node.daemon.wait_exit(exit_s + 1) for node in cluster.nodes] == [0, 0, 0]
-    cluster.start()
-    with cluster.leader().connect() as connection:
+    assert [node.daemon.wait_exit(exit_s + 1) for node in healthy.nodes] == [0, 0, 0]
+    healthy.start()
+    with healthy.leader().connect() as connection:
         assert connection.get(b"kept") == b"1"
 
 
-def test_second_sigterm_ends_at_once(cluster):
+def test_second_sigterm_ends_at_once(healthy):
     """With both followers paused the first one waits for a successor that cannot come."""
-    leader = cluster.leader()
+    leader = healthy.leader()
     with leader.connect() as connection:
-        for follower in cluster.others(leader):
+        for follower in healthy.others(leader):
             follower.pause()
         connection.send([commands.PUT, 0, b"pending", b"x", 0, 0])
         leader.daemon.send(signal.SIGTERM)
@@ -136,9 +130,9 @@ def test_sigterm_right_after_the_start(make_cluster, exit_s):
     assert node.terminate(exit_s) == 0
 
 
-def test_requests_in_flight_are_answered_before_the_end(cluster, exit_s):
+def test_requests_in_flight_are_answered_before_the_end(healthy, exit_s):
     """What was taken before SIGTERM is finished or refused, never dropped silently while others are served."""
-    leader = cluster.leader()
+    leader = healthy.leader()
     with leader.connect() as connection:
         ids = connection.send(*[[commands.PUT, 0, b"flight/%d" % number, b"x", 0, 0] for number in range(500)])
         leader.daemon.send(signal.SIGTERM)
@@ -151,13 +145,13 @@ def test_requests_in_flight_are_answered_before_the_end(cluster, exit_s):
     assert leader.daemon.wait_exit(exit_s) == 0
     assert len(answers) == len(ids), f"{len(ids) - len(answers)} requests were dropped"
     acknowledged = [number for number, answer in enumerate(answers) if answer[0] == 0]
-    with cluster.leader(cluster.others(leader)).connect() as connection:
+    with healthy.leader(healthy.others(leader)).connect() as connection:
         assert all(connection.get(b"flight/%d" % number) == b"x" for number in acknowledged)
 
 
-def test_sigusr2_changes_the_log_level(cluster):
+def test_sigusr2_changes_the_log_level(healthy):
     """It says the new level, and goes on serving."""
-    node = cluster.nodes[0]
+    node = healthy.nodes[0]
     assert len({asked_log_level(node) for _ in range(3)}) >= 2
     assert node.http_get("/readyz")[0] == 200
 

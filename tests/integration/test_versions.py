@@ -45,15 +45,15 @@ def said_versions(node: Node) -> set[str]:
 
 
 @pytest.mark.long
-def test_a_rolling_upgrade_and_a_member_that_goes_back(cluster: Cluster) -> None:
-    write(cluster.leader(), PUT, b"old")
-    first, second, third = (*cluster.followers(), cluster.leader())
+def test_a_rolling_upgrade_and_a_member_that_goes_back(real_cluster: Cluster) -> None:
+    write(real_cluster.leader(), PUT, b"old")
+    first, second, third = (*real_cluster.followers(), real_cluster.leader())
     with pytest.raises(Unsupported, match="not known here"):
         write(third, versions.NEXT_PUT, b"too early")
     for node in (first, second):
         restart_as(node, NEXT)
     assert third.terminate() == 0  # the leader is one of the new ones from here on
-    leader = cluster.leader(among=[first, second])
+    leader = real_cluster.leader(among=[first, second])
     wait_until(lambda: said_versions(leader) == {NOW, NEXT}, "what the new ones say of themselves")
     with pytest.raises(
         Unsupported, match=f"operation {versions.NEXT_PUT} needs version {NEXT} on every member, {third.name} has {NOW}"
@@ -63,14 +63,14 @@ def test_a_rolling_upgrade_and_a_member_that_goes_back(cluster: Cluster) -> None
     become(third, NEXT)
     third.start()
     third.wait_ready()
-    wait_until(lambda: said_versions(cluster.leader()) == {NEXT}, "the last one to say what it is")
-    write(cluster.leader(), versions.NEXT_PUT, b"new")
+    wait_until(lambda: said_versions(real_cluster.leader()) == {NEXT}, "the last one to say what it is")
+    write(real_cluster.leader(), versions.NEXT_PUT, b"new")
 
     # Back to the old version, past what it does not know: it stops, and the others go on.
-    behind = cluster.followers()[0]
+    behind = real_cluster.followers()[0]
     behind.kill()
-    others = cluster.others(behind)
-    write(cluster.leader(among=others), versions.NEXT_PUT, b"newer")
+    others = real_cluster.others(behind)
+    write(real_cluster.leader(among=others), versions.NEXT_PUT, b"newer")
     become(behind, NOW)
     daemon = behind.start()
     assert daemon.wait_exit(30) == 1
@@ -79,9 +79,9 @@ def test_a_rolling_upgrade_and_a_member_that_goes_back(cluster: Cluster) -> None
         "upgrade this member; its data is intact"
     )
     assert told in daemon.log_text()
-    write(cluster.leader(among=others), PUT, b"without it")
+    write(real_cluster.leader(among=others), PUT, b"without it")
     become(behind, NEXT)
     behind.start()
     behind.wait_ready()
-    cluster.wait_applied_equal()
-    assert len({(s["applied_index"], s["digest"]) for s in cluster.statuses().values()}) == 1
+    real_cluster.wait_applied_equal()
+    assert len({(s["applied_index"], s["digest"]) for s in real_cluster.statuses().values()}) == 1

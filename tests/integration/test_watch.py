@@ -27,7 +27,7 @@ INTERRUPTED = 130
 
 
 @pytest.fixture
-def cluster(healthy):
+def real_cluster(healthy):
     """The file's cluster, empty and all members up: one that is killed is started again for the next test."""
     for node in healthy.nodes:
         if node.paused:  # by a test that failed
@@ -67,28 +67,28 @@ def change_leader(cluster: Cluster, how: str) -> None:
     leader.wait_ready()
 
 
-def test_changes_of_the_leader_under_a_watch_leave_no_gap_and_no_duplicate(cluster, watchers):
-    begin = put(cluster.endpoints, "begin")
-    watchers += [Watcher(cluster.endpoints), Watcher(cluster.followers()[0].client_endpoint)]
-    with LibraryWorkload(cluster.endpoints, pause_s=0.01) as workload:
+def test_changes_of_the_leader_under_a_watch_leave_no_gap_and_no_duplicate(real_cluster, watchers):
+    begin = put(real_cluster.endpoints, "begin")
+    watchers += [Watcher(real_cluster.endpoints), Watcher(real_cluster.followers()[0].client_endpoint)]
+    with LibraryWorkload(real_cluster.endpoints, pause_s=0.01) as workload:
         for how in CHANGES:
             workload.wait_acknowledged(80)
-            change_leader(cluster, how)
+            change_leader(real_cluster, how)
         workload.wait_acknowledged(50)
         workload.stop()
-    put(cluster.endpoints, "end")
-    expected = history(cluster.endpoints, begin + 1, b"end")
+    put(real_cluster.endpoints, "end")
+    expected = history(real_cluster.endpoints, begin + 1, b"end")
     assert len(expected) > 80 * len(CHANGES)
     for watcher in watchers:
         watcher.wait_for(b"end")
         assert watcher.heard == expected
 
 
-def test_a_member_that_shuts_down_sends_its_watches_on(cluster, watchers):
-    leader = cluster.leader()
-    watchers.append(Watcher(cluster.endpoints))
+def test_a_member_that_shuts_down_sends_its_watches_on(real_cluster, watchers):
+    leader = real_cluster.leader()
+    watchers.append(Watcher(real_cluster.endpoints))
     leader.terminate()
-    put(cluster.others(leader)[0].client_endpoint, "after")
+    put(real_cluster.others(leader)[0].client_endpoint, "after")
     watchers[0].wait_for(b"after")
     assert len(watchers[0].heard) == 1
 
@@ -108,12 +108,12 @@ def test_a_watch_on_a_member_that_is_cut_off_moves_on(network, separated, watche
     network.heal()
 
 
-def test_a_watch_on_a_member_that_stands_still_moves_on(cluster, watchers):
+def test_a_watch_on_a_member_that_stands_still_moves_on(real_cluster, watchers):
     """Not a byte comes any more, also no reset: only the missing signs of life tell."""
-    leader = cluster.leader()
-    watchers.append(Watcher(cluster.endpoints))
+    leader = real_cluster.leader()
+    watchers.append(Watcher(real_cluster.endpoints))
     leader.pause()
-    put(",".join(node.client_endpoint for node in cluster.others(leader)), "after")
+    put(",".join(node.client_endpoint for node in real_cluster.others(leader)), "after")
     watchers[0].wait_for(b"after")
     leader.resume()
 
@@ -205,11 +205,11 @@ def test_a_thousand_watches_and_a_thousand_waits(healthy):
     asyncio.run(main())
 
 
-def test_a_member_that_missed_a_compaction_reports_it_to_a_watch(cluster):
-    away = cluster.followers()[0]
-    old = put(cluster.endpoints, "k", "1")
+def test_a_member_that_missed_a_compaction_reports_it_to_a_watch(real_cluster):
+    away = real_cluster.followers()[0]
+    old = put(real_cluster.endpoints, "k", "1")
     away.kill()
-    with raftkv.Client(cluster.endpoints, timeout=20.0) as kv:
+    with raftkv.Client(real_cluster.endpoints, timeout=20.0) as kv:
         for number in range(5):
             newest = kv.put("k", str(number)).revision
         kv.compact(newest)
@@ -223,21 +223,21 @@ def test_a_member_that_missed_a_compaction_reports_it_to_a_watch(cluster):
             assert next(watch).value == b"4"
 
 
-def test_the_command_line_goes_on_across_a_leader_change_and_ends_with_ctrl_c(cluster, tmp_path):
+def test_the_command_line_goes_on_across_a_leader_change_and_ends_with_ctrl_c(real_cluster, tmp_path):
     output = tmp_path / "watch.out"
-    first = put(cluster.endpoints, "job/1", "a")
+    first = put(real_cluster.endpoints, "job/1", "a")
     watching = Process(
         [*RAFTKV, "watch", "job/", "--prefix", "--rev", str(first)],
         tmp_path / "watch.log",
-        environment=raftkv_environment({"RAFTKV_ENDPOINTS": cluster.endpoints}),
+        environment=raftkv_environment({"RAFTKV_ENDPOINTS": real_cluster.endpoints}),
         stdout_path=output,
     )
     try:
         wait_until(lambda: output.read_bytes() == b"PUT\njob/1\na\n", "the first change, written out at once")
-        leader = cluster.leader()
+        leader = real_cluster.leader()
         leader.kill()
-        put(cluster.endpoints, "job/2", "b")
-        with raftkv.Client(cluster.endpoints, timeout=20.0) as kv:
+        put(real_cluster.endpoints, "job/2", "b")
+        with raftkv.Client(real_cluster.endpoints, timeout=20.0) as kv:
             kv.delete("job/1")
         expected = b"PUT\njob/1\na\nPUT\njob/2\nb\nDELETE\njob/1\n"
         wait_until(lambda: output.read_bytes() == expected, "the others", seen=output.read_bytes)

@@ -134,9 +134,9 @@ def attempts_of(job):
     ]
 
 
-def test_a_week(cluster, tmp_path):
-    chance, platform = random.Random(7), Platform(cluster, tmp_path)
-    with raftkv.Client(cluster.endpoints, timeout=30) as kv:
+def test_a_week(real_cluster, tmp_path):
+    chance, platform = random.Random(7), Platform(real_cluster, tmp_path)
+    with raftkv.Client(real_cluster.endpoints, timeout=30) as kv:
         queues, pool = {name: kv.jobs(name) for name in QUEUES}, kv.pool("gpus")
         quotas = {team: {"gpu": gpus} for team, gpus in QUOTAS.items()}
         pool.create(

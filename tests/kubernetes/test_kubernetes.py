@@ -40,7 +40,7 @@ def test_lists_come_from_the_watch_cache_and_are_current(kubernetes: ControlPlan
 
 
 def test_watches_and_writes_go_on_when_the_leader_is_killed(
-    kubernetes: ControlPlane, cluster: Cluster, tmp_path: Path
+    kubernetes: ControlPlane, real_cluster: Cluster, tmp_path: Path
 ) -> None:
     objects = tmp_path / "objects.json"
     objects.write_text(config_maps("failover", OBJECTS_COUNT))
@@ -48,7 +48,7 @@ def test_watches_and_writes_go_on_when_the_leader_is_killed(
     watching = kubernetes.start_kubectl("get", "configmaps", "--watch", "-o", "name")
     creating = kubernetes.start_kubectl("create", "-f", str(objects))
     wait_until(lambda: "failover9\n" in watching.log_text(), "the first events", deadline_s=WAIT_SECONDS)
-    leader = cluster.leader()
+    leader = real_cluster.leader()
     leader.kill()
     creating.wait_exit(WAIT_SECONDS)
 
@@ -65,7 +65,7 @@ def test_watches_and_writes_go_on_when_the_leader_is_killed(
     )
     watching.kill()
     leader.start()
-    cluster.wait_ready()
+    real_cluster.wait_ready()
 
 
 def test_the_api_server_compacts_and_expires(kubernetes: ControlPlane) -> None:

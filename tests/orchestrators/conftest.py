@@ -17,14 +17,14 @@ from .programs import Airflow, Dagster, Prefect
 
 
 @pytest.fixture(scope="session")
-def cluster():
+def real_cluster():
     with Cluster() as cluster:
         yield cluster.start()
 
 
 @pytest.fixture
-def kv(cluster):
-    with raftkv.Client(cluster.endpoints, timeout=30) as client:
+def kv(real_cluster):
+    with raftkv.Client(real_cluster.endpoints, timeout=30) as client:
         yield client
 
 
@@ -49,15 +49,15 @@ def running(kind, cluster, tmp_path_factory):
 
 
 @pytest.fixture(scope="session")
-def airflow(cluster, tmp_path_factory):
-    yield from running(Airflow, cluster, tmp_path_factory)
+def airflow(real_cluster, tmp_path_factory):
+    yield from running(Airflow, real_cluster, tmp_path_factory)
 
 
 @pytest.fixture(scope="session")
-def prefect(cluster, tmp_path_factory):
-    yield from running(Prefect, cluster, tmp_path_factory)
+def prefect(real_cluster, tmp_path_factory):
+    yield from running(Prefect, real_cluster, tmp_path_factory)
 
 
 @pytest.fixture(scope="session")
-def dagster(cluster, tmp_path_factory):
-    yield from running(Dagster, cluster, tmp_path_factory)
+def dagster(real_cluster, tmp_path_factory):
+    yield from running(Dagster, real_cluster, tmp_path_factory)

@@ -31,7 +31,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 @pytest.fixture
-def cluster():
+def real_cluster():
     """Three members, ready, for a test that kills some."""
     with Cluster(ClusterOptions()) as made:
         made.start()

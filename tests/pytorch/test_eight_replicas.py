@@ -20,8 +20,8 @@ FROZEN_S = 10
 
 @pytest.mark.long
 @pytest.mark.parametrize("version", ["torchft", "torchft-nightly"])
-def test_eight_replicas_while_something_fails_again_and_again(cluster, start, tmp_path, version):
-    job = Job(start, cluster, tmp_path, hosts=8, version=version, step_s=0.5)
+def test_eight_replicas_while_something_fails_again_and_again(real_cluster, start, tmp_path, version):
+    job = Job(start, real_cluster, tmp_path, hosts=8, version=version, step_s=0.5)
     job.wait_for_all()
     draw = random.Random(version)
     for number in range(KILLS):
@@ -45,10 +45,10 @@ def test_eight_replicas_while_something_fails_again_and_again(cluster, start, tm
     job.wait_for_all()
 
     hosts = list(job.hosts)
-    for member in cluster.nodes[:2]:
+    for member in real_cluster.nodes[:2]:
         member.kill()
     job.run_for(60)
-    for member in cluster.nodes[:2]:
+    for member in real_cluster.nodes[:2]:
         member.start()
     job.wait_for_steps("after a minute without a majority")
     assert job.hosts == hosts, "no replica has ended meanwhile"

@@ -109,13 +109,15 @@ def test_under_job_work_a_script_with_a_loader_saves(start, shared_cluster, tmp_
     assert "saved after signals: 1" in said() and "DataLoader worker" not in said()
 
 
-def test_a_rank_of_the_init_method_waits_for_the_cluster_and_is_shown_while_it_runs(cluster):
+def test_a_rank_of_the_init_method_waits_for_the_cluster_and_is_shown_while_it_runs(real_cluster):
     from concurrent.futures import ThreadPoolExecutor, wait
 
     from raftkv.torch import rendezvous
 
     def join(rank):
-        store, _, _ = next(rendezvous(f"raftkv://{cluster.endpoints}/shown?rank={rank}&world_size=2&client_timeout=1"))
+        store, _, _ = next(
+            rendezvous(f"raftkv://{real_cluster.endpoints}/shown?rank={rank}&world_size=2&client_timeout=1")
+        )
         store.set("here", "")
         return store
 
@@ -123,12 +125,12 @@ def test_a_rank_of_the_init_method_waits_for_the_cluster_and_is_shown_while_it_r
         (found,) = run(show_run(blocking(kv), "shown"))
         return [found.state, *(one.state for one in found.participants)]
 
-    for node in cluster.nodes:
+    for node in real_cluster.nodes:
         node.kill()
-    with ThreadPoolExecutor(2) as pool, raftkv.Client(cluster.endpoints, timeout=30) as kv:
+    with ThreadPoolExecutor(2) as pool, raftkv.Client(real_cluster.endpoints, timeout=30) as kv:
         joining = [pool.submit(join, rank) for rank in (0, 1)]
         assert not wait(joining, timeout=2.5).done
-        cluster.start()
+        real_cluster.start()
         stores = [each.result(60) for each in joining]
         wait_until(lambda: shown() == ["running", "present", "present"], "both ranks", seen=shown)
         stores[1].close()

@@ -9,11 +9,11 @@ from .conftest import finish, script
 from .torchft_job import Job, torchft_environment
 
 
-def test_a_job_survives_the_loss_of_a_host_and_of_the_leader(cluster, start, tmp_path):
+def test_a_job_survives_the_loss_of_a_host_and_of_the_leader(real_cluster, start, tmp_path):
     """The host has the elected lighthouse and a replica. A member of the cluster is lost with it: its leader."""
-    job = Job(start, cluster, tmp_path, hosts=3, version="torchft", step_s=0.1)
+    job = Job(start, real_cluster, tmp_path, hosts=3, version="torchft", step_s=0.1)
     job.wait_for_all()
-    lost, leader = job.leader(), cluster.leader()
+    lost, leader = job.leader(), real_cluster.leader()
     replica = job.replica(lost)
     job.hosts[lost].kill()
     os.kill(replica, signal.SIGKILL)
@@ -23,5 +23,5 @@ def test_a_job_survives_the_loss_of_a_host_and_of_the_leader(cluster, start, tmp
     job.check()
 
 
-def test_torchfts_own_tests_of_its_lighthouse(cluster, start):
-    finish(start(*script("lighthouse_tests.py", cluster.endpoints), **torchft_environment()))
+def test_torchfts_own_tests_of_its_lighthouse(real_cluster, start):
+    finish(start(*script("lighthouse_tests.py", real_cluster.endpoints), **torchft_environment()))

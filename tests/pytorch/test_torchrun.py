@@ -138,12 +138,12 @@ def test_a_node_that_has_finished_starts_again_when_workers_of_another_fail(shel
 
 
 @pytest.mark.long
-def test_with_stop_when_cut_off_workers_get_no_time_to_end(shell, cluster):
+def test_with_stop_when_cut_off_workers_get_no_time_to_end(shell, real_cluster):
     line = "trap 'echo asked to end' TERM; echo worker $$$$; while :; do sleep 0.1; done"  # torch halves them
-    node = shell("fenced", line, 1, "stop_when_cut_off=1,keep_alive_interval=2", cluster.endpoints)
+    node = shell("fenced", line, 1, "stop_when_cut_off=1,keep_alive_interval=2", real_cluster.endpoints)
     wait_for(node, "\nworker ")
     pid = int(re.findall(r"^worker (\d+)", output_of(node), re.MULTILINE)[-1])
-    for member in cluster.nodes:
+    for member in real_cluster.nodes:
         member.kill()
     wait_until(lambda: not os.path.exists(f"/proc/{pid}"), "the worker to end", deadline_s=60)
     assert "the workers are killed" in output_of(node) and "asked to end" not in output_of(node)
@@ -197,10 +197,10 @@ def test_a_command_that_starts_while_the_last_run_ends_runs(agent, end, shared_c
 
 
 @pytest.mark.long
-def test_an_interrupt_ends_the_agent_without_the_cluster(agent, end, cluster):
-    one = agent("alone", end, endpoints=cluster.endpoints, conf="client_timeout=3600")
+def test_an_interrupt_ends_the_agent_without_the_cluster(agent, end, real_cluster):
+    one = agent("alone", end, endpoints=real_cluster.endpoints, conf="client_timeout=3600")
     wait_for(one, "rank 0 of 1")
-    for member in cluster.nodes:
+    for member in real_cluster.nodes:
         member.kill()
     os.kill(one.pid, signal.SIGINT)
     assert one.wait(90) != 0

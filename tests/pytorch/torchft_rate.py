@@ -13,8 +13,8 @@ ROUNDS, KINDS_OF_FAILURE, INTERVAL_S = 4, 3, 30
 
 @pytest.mark.long
 @pytest.mark.parametrize("version", ["torchft", "torchft-nightly"])
-def test_eight_replicas_keep_nine_tenths_of_their_rate(cluster, start, tmp_path, version):
-    job, draw = Job(start, cluster, tmp_path, hosts=8, version=version, step_s=0.5), random.Random(version)
+def test_eight_replicas_keep_nine_tenths_of_their_rate(real_cluster, start, tmp_path, version):
+    job, draw = Job(start, real_cluster, tmp_path, hosts=8, version=version, step_s=0.5), random.Random(version)
     undisturbed = disturbed = 0
     for _ in range(ROUNDS):
         job.wait_for_all()

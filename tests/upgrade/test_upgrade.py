@@ -97,7 +97,7 @@ def wait_agreed(cluster):
 
 
 @pytest.fixture
-def cluster(make_cluster, old):
+def old_cluster(make_cluster, old):
     """Three members of the old version, with authentication enabled."""
     cluster = make_cluster(environment={"RAFTKV_ALLOW_INSECURE_PEERS": "true"})
     old.start(*cluster.nodes)
@@ -113,9 +113,9 @@ def cluster(make_cluster, old):
 
 
 @pytest.fixture
-def loads(cluster, old, new):
+def loads(old_cluster, old, new):
     """Clients of both versions at work on the old cluster."""
-    loads = Loads(cluster, old, new)
+    loads = Loads(old_cluster, old, new)
     try:
         loads.wait_progress("on the old cluster")
         yield loads
@@ -123,35 +123,35 @@ def loads(cluster, old, new):
         loads.close()
 
 
-def test_members_are_upgraded_one_by_one_under_load(cluster, loads, old, new):
+def test_members_are_upgraded_one_by_one_under_load(old_cluster, loads, old, new):
     """Old and new members lead in turn, and one member goes back to the old version. No write is lost or applied twice,
     and no client waits for an election timeout.
     """
     granted_s = time.monotonic()
-    with connect(cluster) as kv:
+    with connect(old_cluster) as kv:
         unattended = kv.lease_grant(UNATTENDED_TTL_S)
         kv.put("unattended", "here", lease=unattended.id)
-    last = cluster.leader()
-    for count, node in enumerate(cluster.others(last), 1):
+    last = old_cluster.leader()
+    for count, node in enumerate(old_cluster.others(last), 1):
         new.replace(node)
         loads.wait_progress(f"with {count} new members and an old leader")
-        wait_agreed(cluster)
-        move_leader(cluster, node)
+        wait_agreed(old_cluster)
+        move_leader(old_cluster, node)
         loads.wait_progress(f"with {count} new members and a new leader")
-        wait_agreed(cluster)
-        move_leader(cluster, last)
+        wait_agreed(old_cluster)
+        move_leader(old_cluster, last)
     new.replace(last)
     loads.wait_progress("on the new cluster")
     old.replace(last)
     loads.wait_progress("with a member that went back to the old version")
-    wait_agreed(cluster)
+    wait_agreed(old_cluster)
     seen = loads.finish()
 
-    wait_equal(cluster)
+    wait_equal(old_cluster)
     assert Path(seen["old"]["library"]).is_relative_to(old.packages)
     assert not Path(seen["new"]["library"]).is_relative_to(old.packages)
     counted = {name: summary["counted"] for name, summary in seen.items()}
-    with connect(cluster) as kv:
+    with connect(old_cluster) as kv:
         for name, summary in seen.items():
             assert kv.get(f"count/{name}") == b"%d" % summary["counted"], name
             assert summary["watched"] == counted, name
@@ -214,10 +214,10 @@ def test_a_member_that_was_removed_while_it_was_down_is_told_by_the_other_versio
     assert "this member was removed from the cluster" in gone.daemon.log_text()
 
 
-def test_the_console_shows_members_of_both_versions(cluster, new):
+def test_the_console_shows_members_of_both_versions(old_cluster, new):
     """Members of version 0.1 refuse the question for their figures, and nothing happens to them."""
-    leader = cluster.leader()
-    upgraded = cluster.others(leader)[0]
+    leader = old_cluster.leader()
+    upgraded = old_cluster.others(leader)[0]
     new.replace(upgraded)
     login = {"Authorization": "Basic " + b64encode(":".join(ROOT).encode()).decode()}
 
@@ -229,12 +229,12 @@ def test_the_console_shows_members_of_both_versions(cluster, new):
     def roles():
         return {member["name"]: member["role"] for member in ask("cluster")["members"]}
 
-    expected = {node.name: "leader" if node is leader else "follower" for node in cluster.nodes}
+    expected = {node.name: "leader" if node is leader else "follower" for node in old_cluster.nodes}
     wait_until(lambda: roles() == expected, "all members to be shown", deadline_s=DEADLINE_S, seen=roles)
-    with connect(cluster) as kv:
+    with connect(old_cluster) as kv:
         kv.put("after", "the question")
         with kv.lock("merge", owner="ci-7"):
             wait_until(lambda: [row["name"] for row in ask("locks?search=merge")["items"]] == ["merge"], "the lock")
     for route in ("keys", "queues", "pools", "runs", "charts"):
         assert ask(route)["stale"] is False, route
-    wait_equal(cluster)
+    wait_equal(old_cluster)

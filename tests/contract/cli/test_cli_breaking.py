@@ -3,8 +3,8 @@
 import pytest
 
 
-def test_a_late_break_does_not_hit_a_later_hold_on_the_same_lease(cli, cluster):
-    kv = cluster.kv
+def test_a_late_break_does_not_hit_a_later_hold_on_the_same_lease(cli, recording_cluster):
+    kv = recording_cluster.kv
     with kv.lease(3600) as lease:
         with kv.lock("report", lease=lease) as report:
             shown = str(report.token)
@@ -15,16 +15,16 @@ def test_a_late_break_does_not_hit_a_later_hold_on_the_same_lease(cli, cluster):
 
 
 @pytest.mark.parametrize(("verb", "place"), [("lock", ""), ("elect", ""), ("semaphore", "h/"), ("lock", "m/")])
-def test_only_one_of_several_holders_loses_it(cli, cluster, verb, place):
-    kv = cluster.kv
+def test_only_one_of_several_holders_loses_it(cli, recording_cluster, verb, place):
+    kv = recording_cluster.kv
     lease = kv.lease_grant(3600).id
     first, second = (kv.put(f"x/{place}{lease:x}-{each}-r", "", lease=lease).revision for each in (1, 2))
     assert cli(verb, "x", "--break", str(second)) == (0, b"OK\n", "")
     assert [entry.create_revision for entry in kv.range(prefix="x/").kvs] == [first]
 
 
-def test_other_keys_below_the_name_are_not_deleted(cli, cluster):
-    kv = cluster.kv
+def test_other_keys_below_the_name_are_not_deleted(cli, recording_cluster):
+    kv = recording_cluster.kv
     with kv.lock("x/inner") as inner:
         for token in (kv.put("x/data", "").revision, inner.token):
             assert cli("lock", "x", "--break", str(token)).code == 3

@@ -10,9 +10,9 @@ PEM = "-----BEGIN KEY-----\nSECRET==\n-----END KEY-----"
 
 @pytest.mark.parametrize("value", [PEM, "---\na: 1", "- a\n- b", "--lr 0.1", "-5", "@daily"])
 @pytest.mark.parametrize("verb", ["put", "kv put"])
-def test_text_is_stored_as_given(cli, cluster, verb, value):
+def test_text_is_stored_as_given(cli, recording_cluster, verb, value):
     assert cli(*verb.split(), "k", value) == (0, b"OK\n", "")
-    assert cluster.kv.get("k") == value.encode()
+    assert recording_cluster.kv.get("k") == value.encode()
 
 
 @pytest.mark.parametrize(
@@ -42,7 +42,7 @@ def test_a_value_that_looks_like_an_option_needs_two_dashes(cli, bad_usage, verb
         ("import", '{"key": "k", "value_b64": "SECRET!"}'),
     ],
 )
-def test_no_error_prints_a_value(cli, cluster, line, stdin):
+def test_no_error_prints_a_value(cli, recording_cluster, line, stdin):
     code, _, error = cli(*shlex.split(line), stdin=stdin.encode())
     assert code in (1, 2) and "SECRET" not in error and "internal" not in error
 
@@ -51,9 +51,9 @@ def test_no_error_prints_a_value(cli, cluster, line, stdin):
     "word", ['"{"lr": 0.1}"', '"["a b"]"', '"[""]"', '""a""', '"say "hi""', '"dir="/a""', "'{'a': 1}'", "'b'a''"]
 )
 @pytest.mark.parametrize("start", ["\nput k ", "value(k) = "])
-def test_txn_refuses_a_value_that_would_lose_quotes(cli, cluster, start, word):
+def test_txn_refuses_a_value_that_would_lose_quotes(cli, recording_cluster, start, word):
     code, _, error = cli("txn", stdin=(start + word).encode())
-    assert (code, cluster.kv.get("k")) == (1, None) and "would be lost" in error
+    assert (code, recording_cluster.kv.get("k")) == (1, None) and "would be lost" in error
 
 
 @pytest.mark.parametrize(
@@ -70,26 +70,26 @@ def test_txn_refuses_a_value_that_would_lose_quotes(cli, cluster, start, word):
         """'{"a": '5'}'""",
     ],
 )
-def test_txn_joins_pieces_as_a_shell_does(cli, cluster, word):
+def test_txn_joins_pieces_as_a_shell_does(cli, recording_cluster, word):
     assert cli("txn", stdin=f"\nput k {word}".encode()).code == 0
-    assert [cluster.kv.get("k").decode()] == shlex.split(word)
+    assert [recording_cluster.kv.get("k").decode()] == shlex.split(word)
 
 
 @pytest.mark.parametrize("start", ["# title\n\nmod(k) = 0", "# title\n\n# more\n\n\nmod(k) = 0", "# nothing"])
-def test_txn_can_begin_with_a_comment(cli, cluster, start):
+def test_txn_can_begin_with_a_comment(cli, recording_cluster, start):
     assert cli("txn", stdin=f"{start}\n\nput k v".encode()).stdout == b"SUCCESS\nOK\n"
 
 
-def test_the_name_of_a_file_is_not_stored_in_silence(cli, cluster, bad_usage, tmp_path, monkeypatch):
+def test_the_name_of_a_file_is_not_stored_in_silence(cli, recording_cluster, bad_usage, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "config").touch()
     assert "put KEY - < FILE" in bad_usage("kv", "put", "k", "@config")
     assert "put KEY - < FILE" in cli("put", "k", "@config").stderr
-    assert cluster.kv.get("k") == b"@config"
+    assert recording_cluster.kv.get("k") == b"@config"
 
 
 @pytest.mark.parametrize("text", [b"[\n", b'{"key": "k", "flags": 0, "value": "MQ=="}'])
-def test_import_says_how_to_convert_an_export_of_consul(cli, cluster, text):
+def test_import_says_how_to_convert_an_export_of_consul(cli, recording_cluster, text):
     code, _, error = cli("import", stdin=text)
     assert code == 1 and "{key, value_b64: .value}" in error
 

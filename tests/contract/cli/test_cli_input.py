@@ -18,11 +18,11 @@ CLEAN = "größe = 1\nname = 'a'\n"
         b"\xfe\xff" + CLEAN.replace("\n", "\r\n").encode("utf-16-be"),
     ],
 )
-def test_the_same_text(cli, cluster, data):
+def test_the_same_text(cli, recording_cluster, data):
     assert cli("job", "submit", "--id", "a", "-", stdin=data).code == 0
-    assert cluster.kv.jobs("jobs").show("a").payload == CLEAN.rstrip()
+    assert recording_cluster.kv.jobs("jobs").show("a").payload == CLEAN.rstrip()
     assert cli("put", "k", "-", stdin=data).code == 0
-    assert cluster.kv.get("k") == data, "a value is not text"
+    assert recording_cluster.kv.get("k") == data, "a value is not text"
 
 
 @pytest.mark.parametrize(
@@ -34,18 +34,20 @@ def test_the_same_text(cli, cluster, data):
         (b"a\n\0", ["line 2", "NUL"]),
     ],
 )
-def test_other_encodings_are_named(cli, cluster, data, facts):
+def test_other_encodings_are_named(cli, recording_cluster, data, facts):
     code, _, stderr = cli("txn", stdin=data)
     assert code == 1 and mentions(stderr, "UTF-8", *facts)
     assert "b = " not in stderr
 
 
 @pytest.mark.parametrize(("text", "name"), [(" prod \r\n", "prod"), ("\ufeffprod", "prod"), ('"', '"')])
-def test_a_variable_loses_what_surrounds_it_but_a_password_keeps_its_blanks(cli, cluster, monkeypatch, text, name):
+def test_a_variable_loses_what_surrounds_it_but_a_password_keeps_its_blanks(
+    cli, recording_cluster, monkeypatch, text, name
+):
     monkeypatch.setenv("RAFTKV_CLUSTER_NAME", text)
     monkeypatch.setenv("RAFTKV_PASSWORD", " pass word \r\n")
     cli("get", "k", "--user", "ann")
-    assert cluster.options("cluster_name", "password") == [(name, " pass word ")]
+    assert recording_cluster.options("cluster_name", "password") == [(name, " pass word ")]
 
 
 @pytest.mark.parametrize("text", ['"SECRET"', "'SECRET' ", "“SECRET”"])
@@ -56,7 +58,7 @@ def test_a_variable_in_quotes_is_refused_without_its_value(bad_usage, monkeypatc
 
 
 @pytest.mark.parametrize("value", ["@", "@org/team", "@missing.yaml", "ann@example.org"])
-def test_put_stores_a_value_with_an_at_sign(cli, cluster, tmp_path, monkeypatch, value):
+def test_put_stores_a_value_with_an_at_sign(cli, recording_cluster, tmp_path, monkeypatch, value):
     monkeypatch.chdir(tmp_path)
     assert cli("put", "k", value) == (0, b"OK\n", "")
-    assert cluster.kv.get("k") == value.encode()
+    assert recording_cluster.kv.get("k") == value.encode()

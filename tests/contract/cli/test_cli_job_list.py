@@ -16,7 +16,7 @@ def rows_of(stdout):
     return [dict(zip(head.lower().split(), row, strict=True)) for row in cells]
 
 
-def test_the_active_jobs_of_all_queues_are_listed_with_their_reasons(cli, cluster, monkeypatch):
+def test_the_active_jobs_of_all_queues_are_listed_with_their_reasons(cli, recording_cluster, monkeypatch):
     monkeypatch.setenv("LOGNAME", "ann")
     for line in (
         "train --id runs --resources gpu=1 --queue a",
@@ -30,8 +30,8 @@ def test_the_active_jobs_of_all_queues_are_listed_with_their_reasons(cli, cluste
         cli("job", "submit", *line.split())
     cli("job", "cancel", "ended", "--queue", "b")
     cli("job", "pause", "--queue", "c")
-    cluster.kv.queue("items").put("not a job")
-    with cluster.kv.jobs("a", worker="m1:7", resources={"gpu": 8}) as jobs, jobs.claim(0):
+    recording_cluster.kv.queue("items").put("not a job")
+    with recording_cluster.kv.jobs("a", worker="m1:7", resources={"gpu": 8}) as jobs, jobs.claim(0):
         rows = rows_of(cli("job", "list", "--active").stdout)
         documents = cli("job", "list", "--active", "--queue", "a", "--limit", "2", "-o", "json").document
     for owner, ids in {"ann": ["large", "later"], "vision": ["next"], "bob": []}.items():
@@ -56,7 +56,7 @@ def test_the_active_jobs_of_all_queues_are_listed_with_their_reasons(cli, cluste
     ]
 
 
-def test_several_jobs_are_changed_although_one_cannot_be(cli, cluster):
+def test_several_jobs_are_changed_although_one_cannot_be(cli, recording_cluster):
     for job_id in "abc":
         cli("job", "submit", "x", "--id", job_id)
     code, stdout, stderr = cli("job", "cancel", "a", "none", "b", "a")
@@ -67,22 +67,22 @@ def test_several_jobs_are_changed_although_one_cannot_be(cli, cluster):
 
 
 @pytest.mark.parametrize("which", [["a"], ["--label", "run=7"]])
-def test_a_wait_can_have_a_limit(cli, cluster, which):
+def test_a_wait_can_have_a_limit(cli, recording_cluster, which):
     cli("job", "submit", "x", "--id", "a", "--label", "run=7")
     assert cli("job", "wait", *which, "--wait", "0.05", "-E", "9").code == 9
     code, _, stderr = cli("job", "wait", *which, "--wait", "0")
     assert (code, "queued after 0 s" in stderr) == (4, True)
-    with cluster.kv.jobs("jobs") as jobs, jobs.claim(0):
+    with recording_cluster.kv.jobs("jobs") as jobs, jobs.claim(0):
         pass
     assert cli("job", "wait", *which, "--wait", "0").code == 0
     assert cli("job", "wait", *which, "--queue", "other", "--wait", "0").code == 3
 
 
-def test_a_variable_names_the_queue_and_a_job_reports_to_its_own(cli, cluster, monkeypatch):
+def test_a_variable_names_the_queue_and_a_job_reports_to_its_own(cli, recording_cluster, monkeypatch):
     monkeypatch.setenv("RAFTKV_QUEUE", "default")
     cli("job", "submit", "x", "--id", "a")
     cli("job", "submit", "x", "--id", "b", "--queue", "own")
-    with cluster.kv.jobs("default") as first, cluster.kv.jobs("own") as second:
+    with recording_cluster.kv.jobs("default") as first, recording_cluster.kv.jobs("own") as second:
         other, own = first.claim(0), second.claim(0)
         monkeypatch.setenv("RAFTKV_JOB_ID", "b")
         monkeypatch.setenv("RAFTKV_JOB_QUEUE", "own")

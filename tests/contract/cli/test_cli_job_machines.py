@@ -5,7 +5,7 @@ import pytest
 from tests.contract.messages import mentions
 
 
-def test_the_owner_is_shown_and_chooses_jobs(cli, cluster):
+def test_the_owner_is_shown_and_chooses_jobs(cli, recording_cluster):
     cli("job", "submit", "x", "--id", "a")
     assert b"owner" not in cli("job", "list", "-o", "table").stdout.lower()
     cli("job", "submit", "x", "--id", "b", "--tenant", "speech", "--class", "batch")
@@ -23,8 +23,8 @@ def test_invalid_job_arguments_are_usage_errors(bad_usage, words):
     assert bad_usage("job", *words)
 
 
-def test_drain_waits_for_the_jobs_of_all_its_queues(cli, cluster):
-    first, second = (cluster.kv.jobs(name, worker="gpu-1:7", ttl=300) for name in "AB")
+def test_drain_waits_for_the_jobs_of_all_its_queues(cli, recording_cluster):
+    first, second = (recording_cluster.kv.jobs(name, worker="gpu-1:7", ttl=300) for name in "AB")
     for jobs in (first, second):
         jobs.submit("x", job_id="a")
     first.claim(0).complete()
@@ -41,8 +41,8 @@ def test_drain_waits_for_the_jobs_of_all_its_queues(cli, cluster):
     assert first.drained() == second.drained() == []
 
 
-def test_a_machine_that_is_down_is_drained_and_listed(cli, cluster):
-    jobs = cluster.kv.jobs("a,b")
+def test_a_machine_that_is_down_is_drained_and_listed(cli, recording_cluster):
+    jobs = recording_cluster.kv.jobs("a,b")
     jobs.submit("x")
     drained = cli("job", "drain", "gpu-1", "--queue", "a,b", "--force")
     assert drained.code == 0 and mentions(drained.stderr, "'a,b'", "no worker", "'gpu-1'")
@@ -51,17 +51,19 @@ def test_a_machine_that_is_down_is_drained_and_listed(cli, cluster):
 
 
 @pytest.fixture
-def training(cluster):
+def training(recording_cluster):
     """gpu-1 runs a job of `train` and is idle in `team/eval`, which has never had a job. `other` has gpu-2."""
     for name, worker in (("train", "gpu-1:7"), ("other", "gpu-2:7")):
-        jobs = cluster.kv.jobs(name, worker=worker, ttl=300)
+        jobs = recording_cluster.kv.jobs(name, worker=worker, ttl=300)
         jobs.submit("x", job_id="a")
         jobs.claim(0)
-    cluster.kv.put(
-        "team/eval/v/w7", '{"name": "gpu-1:7", "resources": {}}', lease=cluster.kv.lease_grant(300, lease_id=7).id
+    recording_cluster.kv.put(
+        "team/eval/v/w7",
+        '{"name": "gpu-1:7", "resources": {}}',
+        lease=recording_cluster.kv.lease_grant(300, lease_id=7).id,
     )
     return lambda: [
-        name for name in ("jobs", "other", "team/eval", "train", "trian") if cluster.kv.jobs(name).drained()
+        name for name in ("jobs", "other", "team/eval", "train", "trian") if recording_cluster.kv.jobs(name).drained()
     ]
 
 

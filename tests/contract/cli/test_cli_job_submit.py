@@ -10,7 +10,9 @@ from tests.contract.cli.workers import with_workers  # noqa: F401
 from tests.contract.messages import mentions
 
 
-def test_here_copies_the_directory_the_path_and_the_environment_and_nothing_else(cli, cluster, tmp_path, monkeypatch):
+def test_here_copies_the_directory_the_path_and_the_environment_and_nothing_else(
+    cli, recording_cluster, tmp_path, monkeypatch
+):
     (tmp_path / "disk").mkdir()
     (tmp_path / "home").symlink_to("disk")
     monkeypatch.chdir(tmp_path / "home")
@@ -18,11 +20,11 @@ def test_here_copies_the_directory_the_path_and_the_environment_and_nothing_else
         os, "environ", {"PWD": str(tmp_path / "home"), "PATH": "/v/bin", "VIRTUAL_ENV": "/v", "KEY": "s"}
     )
     assert cli("job", "submit", "--here", "--id", "a", "--env", "SEED=7", "--", "python", "a b.py") == (0, b"a\n", "")
-    job = cluster.kv.jobs("jobs").show("a")
+    job = recording_cluster.kv.jobs("jobs").show("a")
     assert (job.directory, job.env) == (str(tmp_path / "home"), {"PATH": "/v/bin", "VIRTUAL_ENV": "/v", "SEED": "7"})
     os.environ["PWD"] = "/"  # as after a program has changed its directory
     cli("job", "submit", "x", "--here", "--id", "b", "--env", "PATH=/bin")
-    job = cluster.kv.jobs("jobs").show("b")
+    job = recording_cluster.kv.jobs("jobs").show("b")
     assert (job.directory, job.env["PATH"]) == (str(tmp_path / "disk"), "/bin")
     assert "exclude each other" in cli("job", "submit", "x", "--here", "--directory", "/").stderr
 
@@ -48,16 +50,16 @@ def as_user(cli, monkeypatch):
     return run
 
 
-def test_a_sweep_says_that_it_has_other_lines(as_user, cluster):
+def test_a_sweep_says_that_it_has_other_lines(as_user, recording_cluster):
     assert as_user("ann", "submit", "--sweep", "lr", stdin=b"a\ntpyo\n").stderr == ""
     assert as_user("ann", "submit", "--sweep", "lr.2", stdin=b"c\n").stderr == ""
     assert as_user("ann", "submit", "--sweep", "lr", stdin=b"a\ntpyo\nb\n").stderr == ""
     assert mentions(as_user("ann", "submit", "--sweep", "lr", stdin=b"a\ntypo\nb\n").stderr, "'lr'", "1", "line")
 
 
-def test_a_name_that_two_people_have_used_changes_only_the_jobs_of_one(as_user, cluster):
+def test_a_name_that_two_people_have_used_changes_only_the_jobs_of_one(as_user, recording_cluster):
     def states():
-        return {job.payload: job.state for job in cluster.kv.jobs("jobs").list()}
+        return {job.payload: job.state for job in recording_cluster.kv.jobs("jobs").list()}
 
     as_user("ann", "submit", "--sweep", "lr", stdin=b"speech\n")
     assert mentions(as_user("bob", "submit", "--sweep", "lr", stdin=b"vision\n").stderr, "'lr'", "ann")
@@ -71,7 +73,7 @@ def test_a_name_that_two_people_have_used_changes_only_the_jobs_of_one(as_user, 
     assert states() == {"speech": "cancelled", "vision": "cancelled"}
 
 
-def test_the_sweep_of_one_colleague_is_changed_by_its_name(as_user, cluster):
+def test_the_sweep_of_one_colleague_is_changed_by_its_name(as_user, recording_cluster):
     as_user("ann", "submit", "--sweep", "lr", stdin=b"speech\n")
     assert mentions(as_user("bob", "submit", "--sweep", "lr", stdin=b"speech\n").stderr, "'lr'", "ann")
     code, _, said = as_user("bob", "submit", "--sweep", "lr", "--here", stdin=b"speech\n")
@@ -83,12 +85,12 @@ def test_the_sweep_of_one_colleague_is_changed_by_its_name(as_user, cluster):
         ("bob", "remove", [], ["'lr'", "ann"]),
     ]:
         code, _, said = as_user(who, action, "--sweep", "lr")
-        assert (code, [job.state for job in cluster.kv.jobs("jobs").list()]) == (0, states)
+        assert (code, [job.state for job in recording_cluster.kv.jobs("jobs").list()]) == (0, states)
         assert mentions(said, *facts) if facts else said == ""
         assert action == "cancel" or "retry" not in said
 
 
-def test_the_id_of_a_colleague_and_the_options_of_sbatch_are_named(as_user, cluster):
+def test_the_id_of_a_colleague_and_the_options_of_sbatch_are_named(as_user, recording_cluster):
     assert [as_user("ann", "submit", "x", "--id", "a").stderr for _ in range(2)] == ["", ""]
     assert mentions(as_user("bob", "submit", "x", "--id", "a").stderr, "job a", "ann")
     assert "--resources gpu=1" in as_user("bob", "submit", "x", "--gpus", "1").stderr
@@ -107,10 +109,12 @@ def test_the_id_of_a_colleague_and_the_options_of_sbatch_are_named(as_user, clus
         ("runs.csv", b"lr\n0.1\n", "python train.py --lr 0.1"),
     ],
 )
-def test_a_table_is_refused_with_a_command_that_makes_lines_of_it(cli, cluster, tmp_path, name, content, command):
+def test_a_table_is_refused_with_a_command_that_makes_lines_of_it(
+    cli, recording_cluster, tmp_path, name, content, command
+):
     (tmp_path / name).write_bytes(content)
     code, _, said = cli("job", "submit", "--sweep", "lr", str(tmp_path / name))
-    assert (code, cluster.kv.jobs("jobs").list()) == (1, [])
+    assert (code, recording_cluster.kv.jobs("jobs").list()) == (1, [])
     advice = said.partition("as with: ")[2].rpartition("|")[0]
     assert subprocess.run(advice, shell=True, capture_output=True, text=True, check=True).stdout.strip() == command
 
@@ -118,13 +122,13 @@ def test_a_table_is_refused_with_a_command_that_makes_lines_of_it(cli, cluster, 
 @pytest.mark.parametrize(
     "content", ["python a.py x,y\npython a.py z,y\n", "train --rates 1,2\n", "./a.sh\n", "make all\n"]
 )
-def test_commands_may_be_in_a_csv_file(cli, cluster, tmp_path, content):
+def test_commands_may_be_in_a_csv_file(cli, recording_cluster, tmp_path, content):
     (tmp_path / "runs.csv").write_text(content)
     assert cli("job", "submit", "--sweep", "lr", str(tmp_path / "runs.csv")).code == 0
 
 
 @pytest.mark.parametrize("words", [("--sweep", "lr"), ("--id", "a", "-")])
-def test_a_repeat_from_another_shell_names_the_variable_and_not_its_value(cli, cluster, monkeypatch, words):
+def test_a_repeat_from_another_shell_names_the_variable_and_not_its_value(cli, recording_cluster, monkeypatch, words):
     for path, code in (("/secret/one", 0), ("/secret/one", 0), ("/secret/two", 1)):
         monkeypatch.setenv("PATH", path)
         said = cli("job", "submit", "--here", *words, stdin=b"train\n")
@@ -139,9 +143,9 @@ def test_a_repeat_from_another_shell_names_the_variable_and_not_its_value(cli, c
         *("--needs b", "--follows-label a=b", "--label a=b", "--env KEY=secret", "--resources gpu=1", "--run-limit 5"),
     ],
 )
-def test_a_refused_repeat_names_only_the_option_that_differs(cli, cluster, option):
+def test_a_refused_repeat_names_only_the_option_that_differs(cli, recording_cluster, option):
     cli("job", "submit", "x", "--id", "a")
-    cluster.kv.jobs("jobs").prioritize("a", 9)
+    recording_cluster.kv.jobs("jobs").prioritize("a", 9)
     name, value = option.split()
     named = option.partition("=")[0] if name in ("--label", "--env", "--resources") else name
     assert f"({named})" in cli("job", "submit", "x", "--id", "a", name, value).stderr

@@ -102,7 +102,7 @@ def test_bad_usage_is_one_line_and_sends_no_request(bad_usage, words, facts):
     assert mentions(bad_usage(*words), *facts)
 
 
-def test_a_bad_variable_is_named(cli, cluster, monkeypatch):
+def test_a_bad_variable_is_named(cli, recording_cluster, monkeypatch):
     monkeypatch.setenv("RAFTKV_ENDPOINTS", "here and there")
     code, _, stderr = cli("get", "k")
     assert code == 2
@@ -134,8 +134,8 @@ ENDINGS = [
     ENDINGS,
     ids=[f"{error.code}-{error.may_have_happened}" for error, _, _ in ENDINGS],
 )
-def test_errors_become_exit_codes(cli, cluster, error, code_of_write, code_of_read):
-    cluster.error = error
+def test_errors_become_exit_codes(cli, recording_cluster, error, code_of_write, code_of_read):
+    recording_cluster.error = error
     for words, expected in [
         (["put", "k", "v"], code_of_write),
         (["del", "k"], code_of_write),
@@ -151,13 +151,13 @@ def test_errors_become_exit_codes(cli, cluster, error, code_of_write, code_of_re
         assert ("may have happened" in stderr) == (expected == 5 or error.code == "outcome_unknown")
 
 
-def test_control_characters_in_a_message_are_escaped(cli, cluster):
-    cluster.error = errors.InvalidRequest("two\nlines and \x1b[31mred")
+def test_control_characters_in_a_message_are_escaped(cli, recording_cluster):
+    recording_cluster.error = errors.InvalidRequest("two\nlines and \x1b[31mred")
     assert cli("get", "k").stderr == "raftkv get: invalid_request: two lines and \\x1b[31mred\n"
 
 
-def test_an_internal_error_is_one_line(cli, cluster, monkeypatch):
-    cluster.instead["status"] = lambda: None  # what a bug looks like
+def test_an_internal_error_is_one_line(cli, recording_cluster, monkeypatch):
+    recording_cluster.instead["status"] = lambda: None  # what a bug looks like
     code, _, stderr = cli("status")
     assert code == 1
     assert stderr.startswith("raftkv status: internal: TypeError")
@@ -167,8 +167,8 @@ def test_an_internal_error_is_one_line(cli, cluster, monkeypatch):
         cli("status")
 
 
-def test_interrupt_is_quiet(cli, cluster):
-    cluster.error = KeyboardInterrupt()  # raised where an error is
+def test_interrupt_is_quiet(cli, recording_cluster):
+    recording_cluster.error = KeyboardInterrupt()  # raised where an error is
     assert cli("put", "k", "v") == (130, b"", "")
 
 
@@ -182,15 +182,15 @@ def test_interrupt_is_quiet(cli, cluster):
         (b'\n\nput k "unclosed\n', "line 3"),
     ],
 )
-def test_a_bad_transaction_names_its_line(cli, cluster, script, complaint):
+def test_a_bad_transaction_names_its_line(cli, recording_cluster, script, complaint):
     code, stdout, stderr = cli("txn", stdin=script)
     assert (code, stdout) == (1, b"")
     assert stderr.startswith("raftkv txn: standard input: ")
     assert complaint in stderr
-    assert cluster.asked == []
+    assert recording_cluster.asked == []
 
 
-def test_a_missing_file_is_named(cli, cluster):
+def test_a_missing_file_is_named(cli, recording_cluster):
     code, _, stderr = cli("txn", "/no/such/file")
     assert code == 1
     assert mentions(stderr, "raftkv txn:", "/no/such/file", os.strerror(errno.ENOENT))
@@ -256,17 +256,17 @@ def test_missing_packages_of_a_member_are_named(cli, monkeypatch, new_closed_add
     assert mentions(err, "uvloop", "lmdb", "pip install '.[server]'")
 
 
-def test_without_a_cluster_the_way_to_one_is_named(cli, cluster):
+def test_without_a_cluster_the_way_to_one_is_named(cli, recording_cluster):
     """Only for the default endpoint: a user who named another one has a cluster."""
-    cluster.error = errors.Unreachable("no answer")
+    recording_cluster.error = errors.Unreachable("no answer")
     assert "`raftkv dev`" in cli("get", "k").stderr
     assert "`raftkv dev`" not in cli("get", "k", "--endpoints", "a:1").stderr
 
 
-def test_a_cluster_that_starts_is_worth_a_second_try(cli, cluster):
-    cluster.error = errors.NoQuorum()
+def test_a_cluster_that_starts_is_worth_a_second_try(cli, recording_cluster):
+    recording_cluster.error = errors.NoQuorum()
     assert mentions(cli("put", "k", "v").stderr, "try again", "--timeout")
-    cluster.error = errors.NoQuorum(may_have_happened=True)
+    recording_cluster.error = errors.NoQuorum(may_have_happened=True)
     assert "try again" not in cli("put", "k", "v").stderr
 
 

@@ -15,9 +15,9 @@ from tests.contract.messages import mentions
         ("get --limit=2 --limit=3 --output=json --prefix a", 3),
     ],
 )
-def test_spellings_of_options(cli, cluster, line, count):
+def test_spellings_of_options(cli, recording_cluster, line, count):
     for key in ("a1", "a2", "a3", "a4", "b"):
-        cluster.kv.put(key, "v")
+        recording_cluster.kv.put(key, "v")
     assert len(cli(*line.split()).document) == count
 
 
@@ -32,14 +32,14 @@ def test_spellings_of_options(cli, cluster, line, count):
         (["k", ""], "k", b""),
     ],
 )
-def test_spellings_of_arguments(cli, cluster, words, key, value):
+def test_spellings_of_arguments(cli, recording_cluster, words, key, value):
     assert cli("put", *words, stdin=b"input").code == 0
-    assert cluster.kv.get(key) == value
+    assert recording_cluster.kv.get(key) == value
 
 
-def test_the_value_of_an_option_can_look_like_an_option(cli, cluster):
+def test_the_value_of_an_option_can_look_like_an_option(cli, recording_cluster):
     cli("get", "k", "--cluster-name", "--prefix")
-    assert cluster.options("cluster_name") == [("--prefix",)]
+    assert recording_cluster.options("cluster_name") == [("--prefix",)]
 
 
 @pytest.mark.parametrize(
@@ -74,10 +74,10 @@ def test_mistakes_name_the_word(bad_usage, words, facts):
         ("etcds://a:1,b", ("etcds://a:1", "etcds://b:2379")),
     ],
 )
-def test_endpoints(cli, cluster, monkeypatch, text, endpoints):
+def test_endpoints(cli, recording_cluster, monkeypatch, text, endpoints):
     monkeypatch.setenv("GRPC_ENABLE_FORK_SUPPORT", "0")  # Otherwise the verb sets it for all later tests.
     cli("get", "k", "--endpoints", text)
-    assert cluster.options("endpoints") == [(",".join(endpoints),)]
+    assert recording_cluster.options("endpoints") == [(",".join(endpoints),)]
 
 
 @pytest.mark.parametrize(
@@ -109,7 +109,7 @@ def test_bad_endpoints_are_named(bad_usage, monkeypatch, text):
         assert mentions(bad_usage("get", "k"), "RAFTKV_ENDPOINTS")
 
 
-def test_options_win_over_the_environment_and_empty_variables_are_unset(cli, cluster, monkeypatch):
+def test_options_win_over_the_environment_and_empty_variables_are_unset(cli, recording_cluster, monkeypatch):
     monkeypatch.setenv("RAFTKV_ENDPOINTS", "e:1")
     monkeypatch.setenv("RAFTKV_CLUSTER_NAME", "prod")
     cli("get", "k")
@@ -118,7 +118,7 @@ def test_options_win_over_the_environment_and_empty_variables_are_unset(cli, clu
     monkeypatch.setenv("RAFTKV_CLUSTER_NAME", "")
     cli("get", "k")
     expected = [("e:1", "prod", 5), ("o:1", "x", 1.5), ("127.0.0.1:2379", None, 5)]
-    assert cluster.options("endpoints", "cluster_name", "timeout") == expected
+    assert recording_cluster.options("endpoints", "cluster_name", "timeout") == expected
 
 
 def test_the_option_of_flock_for_waiting_gets_advice(bad_usage):

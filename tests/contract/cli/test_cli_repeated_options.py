@@ -5,11 +5,11 @@ import pytest
 from tests.contract.messages import mentions
 
 
-def test_of_a_single_value_and_of_the_endpoints_the_last_one_counts(cli, cluster):
+def test_of_a_single_value_and_of_the_endpoints_the_last_one_counts(cli, recording_cluster):
     options = [f"{name}={value}" for value in "ab" for name in ("--queue", "--id", "--class", "--endpoints")]
     assert cli("job", "submit", "x", *options).code == 0
-    assert cluster.kv.jobs("b").show("b").priority_class == "b"
-    assert cluster.options("endpoints") == [("b:2379",)]
+    assert recording_cluster.kv.jobs("b").show("b").priority_class == "b"
+    assert recording_cluster.options("endpoints") == [("b:2379",)]
 
 
 @pytest.mark.parametrize(
@@ -26,25 +26,25 @@ def test_two_values_for_one_name_are_refused(bad_usage, line, facts):
     assert mentions(bad_usage(*line.split()), *facts)
 
 
-def test_jobs_are_chosen_by_all_labels_and_need_all_that_was_named(cli, cluster):
+def test_jobs_are_chosen_by_all_labels_and_need_all_that_was_named(cli, recording_cluster):
     for team in ("ann", "bob"):
         cli("job", "submit", "x", "--id", team, "--label", f"team={team}", "--label", "run=7")
     needs, resources = ("--needs", "ann", "--needs", "bob,ann"), ("--resources", "gpu=1", "--resources", "cpu=2")
     cli("job", "submit", "x", "--id", "c", *needs, *resources)
-    job = cluster.kv.jobs("jobs").show("c")
+    job = recording_cluster.kv.jobs("jobs").show("c")
     assert (job.needs, job.resources) == (["ann", "bob"], {"gpu": 1, "cpu": 2})
     assert cli("job", "cancel", "--label", "team=ann", "--label", "run=7").stdout == b"ann\n"
 
 
-def test_the_quotas_of_one_tenant_are_merged(cli, cluster):
+def test_the_quotas_of_one_tenant_are_merged(cli, recording_cluster):
     quotas = ("--quota", "ann:gpu=1", "--quota", "ann:cpu=2", "--quota", "bob:gpu=3")
     assert cli("pool", "create", "p", "gpu=8,cpu=8", *quotas).code == 0
-    assert cluster.kv.pool("p").info().settings["quotas"] == {"ann": {"gpu": 1, "cpu": 2}, "bob": {"gpu": 3}}
+    assert recording_cluster.kv.pool("p").info().settings["quotas"] == {"ann": {"gpu": 1, "cpu": 2}, "bob": {"gpu": 3}}
 
 
 @pytest.mark.parametrize("write", ["put key new", "del key"])
-def test_all_guards_have_to_hold(cli, cluster, write):
-    kv = cluster.kv
+def test_all_guards_have_to_hold(cli, recording_cluster, write):
+    kv = recording_cluster.kv
     first, second = (f"--guard={name}:{kv.put(name, '').revision}" for name in ("first", "second"))
     kv.put("key", "old")
     for guards in (("--guard=lost:1", first), (first, "--guard=lost:1")):

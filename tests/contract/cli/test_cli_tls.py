@@ -22,12 +22,12 @@ from tests.contract.messages import mentions
         ([], {"INSECURE_SKIP_TLS_VERIFY": "true"}, Tls(verify=False)),
     ],
 )
-def test_options_and_variables_give_the_tls_settings(cli, cluster, monkeypatch, words, variables, tls):
+def test_options_and_variables_give_the_tls_settings(cli, recording_cluster, monkeypatch, words, variables, tls):
     for name, value in variables.items():
         monkeypatch.setenv(f"RAFTKV_{name}", value)
     assert cli(*words, "put", "k", "v").code == 0
-    assert cluster.options("tls") == [(tls,)]
-    assert "://" not in cluster.opened[0]["endpoints"]
+    assert recording_cluster.options("tls") == [(tls,)]
+    assert "://" not in recording_cluster.opened[0]["endpoints"]
 
 
 @pytest.mark.parametrize(
@@ -38,6 +38,6 @@ def test_options_and_variables_give_the_tls_settings(cli, cluster, monkeypatch, 
         (["--endpoints", "ftp://a:1"], ["https://HOST:PORT"]),
     ],
 )
-def test_contradictions_are_refused(bad_usage, cluster, words, facts):
+def test_contradictions_are_refused(bad_usage, recording_cluster, words, facts):
     assert mentions(bad_usage(*words, "get", "k"), *facts)
-    assert not cluster.opened
+    assert not recording_cluster.opened

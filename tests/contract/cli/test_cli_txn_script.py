@@ -21,7 +21,7 @@ get state
 
 
 @pytest.fixture
-def txn(cli, cluster):
+def txn(cli, recording_cluster):
     return lambda script: cli("txn", stdin=script.encode())
 
 
@@ -29,12 +29,12 @@ def stored(kv):
     return {each.key: each.value for each in kv.range(prefix="").kvs}
 
 
-def test_a_full_script(txn, cluster):
+def test_a_full_script(txn, recording_cluster):
     for key in ("a)b", "b", "k", "job/state"):
-        cluster.kv.put(key, "v")
-    script = FULL.format(revision=cluster.kv.put("job/1", "v").revision)
+        recording_cluster.kv.put(key, "v")
+    script = FULL.format(revision=recording_cluster.kv.put("job/1", "v").revision)
     assert txn(script) == (0, b"SUCCESS\nOK\n2\n1\nk\nv\n", "")
-    assert stored(cluster.kv) == {b"b": b"v", b"k": b"v", b"state": b"running now"}
+    assert stored(recording_cluster.kv) == {b"b": b"v", b"k": b"v", b"state": b"running now"}
     assert txn(script) == (0, b"FAILURE\nstate\nrunning now\n", "")
 
 
@@ -45,20 +45,20 @@ def test_a_full_script(txn, cluster):
         *(("create", "create_revision"), ("c", "create_revision"), ("mod", "mod_revision"), ("m", "mod_revision")),
     ],
 )
-def test_each_operator_compares_the_named_field(txn, cluster, target, field):
-    lease = cluster.kv.lease_grant(600).id
+def test_each_operator_compares_the_named_field(txn, recording_cluster, target, field):
+    lease = recording_cluster.kv.lease_grant(600).id
     for key in ("other", "other", "a)b", "a)b"):  # The fields then differ from each other.
-        cluster.kv.put(key, "v", lease=lease)
-    actual = getattr(cluster.kv.get_kv("a)b"), field)
+        recording_cluster.kv.put(key, "v", lease=lease)
+    actual = getattr(recording_cluster.kv.get_kv("a)b"), field)
     for operator, codes in {"=": [1, 0, 1], "!=": [0, 1, 0], ">": [0, 1, 1], "<": [1, 1, 0]}.items():
         assert [txn(f' {target} ( "a)b" ){operator}{actual + step}').code for step in (-1, 0, 1)] == codes, operator
 
 
-def test_parts_may_be_empty(txn, cluster):
+def test_parts_may_be_empty(txn, recording_cluster):
     assert txn("version(k) = 0\n") == (0, b"SUCCESS\n", "")
     assert txn("\nput k v\n\n\n") == (0, b"SUCCESS\nOK\n", "")
     assert txn("version(k) = 0\n\n# nothing\n\nput k w\n") == (0, b"FAILURE\nOK\n", "")
-    assert stored(cluster.kv) == {b"k": b"w"}
+    assert stored(recording_cluster.kv) == {b"k": b"w"}
 
 
 @pytest.mark.parametrize(
@@ -73,18 +73,18 @@ def test_parts_may_be_empty(txn, cluster):
         (r'"a\x00\xff\"\\" "\n\t\r\0"', b'a\x00\xff"\\', b"\n\t\r\0"),
     ],
 )
-def test_words_are_quoted_as_in_a_shell(txn, cluster, words, key, value):
+def test_words_are_quoted_as_in_a_shell(txn, recording_cluster, words, key, value):
     assert txn(f"\nput {words}").code == 0
-    assert stored(cluster.kv) == {key: value}
+    assert stored(recording_cluster.kv) == {key: value}
 
 
-def test_comparisons_and_ranges_have_quoted_words(txn, cluster):
+def test_comparisons_and_ranges_have_quoted_words(txn, recording_cluster):
     for key in ("a", "a b", "a bc", "z"):
-        cluster.kv.put(key, "cd e")
+        recording_cluster.kv.put(key, "cd e")
     assert txn("val('a b') != c'd e'")[:2] == (1, b"FAILURE\n")
     assert txn("val('a b') = c'd e'\n\ndel a\" b\"").stdout == b"SUCCESS\n1\n"
     assert txn("\ndel 'a b' --from-key").stdout == b"SUCCESS\n2\n"
-    assert [*stored(cluster.kv)] == [b"a"]
+    assert [*stored(recording_cluster.kv)] == [b"a"]
 
 
 @pytest.mark.parametrize(
@@ -129,7 +129,7 @@ def test_comparisons_and_ranges_have_quoted_words(txn, cluster):
         ("mod(k) = 1\n\nget a\n\nget b\n\nput k v", ["line 7", "column 1", "fourth"]),
     ],
 )
-def test_a_wrong_or_ambiguous_script_is_refused_with_the_position(txn, cluster, script, facts):
+def test_a_wrong_or_ambiguous_script_is_refused_with_the_position(txn, recording_cluster, script, facts):
     code, stdout, stderr = txn(script)
-    assert (code, stdout, cluster.asked) == (1, b"", [])
+    assert (code, stdout, recording_cluster.asked) == (1, b"", [])
     assert mentions(stderr, *facts)

@@ -13,7 +13,7 @@ from tests.contract.support import RecordingCluster as Cluster
 TARGET = ("endpoints", "cluster_name", "timeout")
 
 
-def test_put_get_del(cli, cluster):
+def test_put_get_del(cli, recording_cluster):
     assert cli("put", "k", "v") == (OK, b"OK\n", "")
     assert cli("get", "k") == (OK, b"v\n", "")
     assert cli("del", "k") == (OK, b"1\n", "")
@@ -21,23 +21,23 @@ def test_put_get_del(cli, cluster):
     assert cli("del", "k") == (NOT_FOUND, b"0\n", "")
 
 
-def test_put_reads_standard_input_as_it_is(cli, cluster):
+def test_put_reads_standard_input_as_it_is(cli, recording_cluster):
     data = bytes(range(256)) + b"\n\n"
     assert cli("put", "k", "-", stdin=data).code == OK
-    assert cluster.kv.get(b"k") == data
+    assert recording_cluster.kv.get(b"k") == data
     assert cli("get", "k").stdout == data + b"\n"
 
 
-def test_bytes_of_the_shell_are_kept(cli, cluster):
+def test_bytes_of_the_shell_are_kept(cli, recording_cluster):
     assert cli("put", os.fsdecode(b"k\xff"), os.fsdecode(b"v\xfe")).code == OK
-    assert cluster.kv.get(b"k\xff") == b"v\xfe"
+    assert recording_cluster.kv.get(b"k\xff") == b"v\xfe"
     document = cli("get", os.fsdecode(b"k\xff"), "-o", "json").document
     assert (document["key_b64"], document["value_b64"]) == ("a/8=", "dv4=")
     assert "key" not in document
     assert "value" not in document
 
 
-def test_json_of_put_get_del(cli, cluster):
+def test_json_of_put_get_del(cli, recording_cluster):
     assert cli("put", "größe", "1", "-o", "json").document == {"revision": 2}
     cli("put", "größe", "2")
     assert cli("get", "größe", "-o", "json").document == {
@@ -52,7 +52,7 @@ def test_json_of_put_get_del(cli, cluster):
     assert cli("get", "größe", "-o", "json") == (NOT_FOUND, b"", "")
 
 
-def test_tables(cli, cluster):
+def test_tables(cli, recording_cluster):
     assert cli("put", "k", "v\x1b[31m", "-o", "table").stdout == b"RESULT  REVISION\nOK      2\n"
     lines = cli("get", "k", "-o", "table").stdout.decode().splitlines()
     assert lines[0].split() == ["KEY", "VALUE", "CREATE", "MOD", "VERSION", "LEASE"]
@@ -61,10 +61,10 @@ def test_tables(cli, cluster):
 
 
 @pytest.fixture
-def three(cli, cluster):
+def three(cli, recording_cluster):
     for name in ("a/2", "a/1", "b"):
-        cluster.kv.put(name.encode(), name.upper().encode())
-    return cluster
+        recording_cluster.kv.put(name.encode(), name.upper().encode())
+    return recording_cluster
 
 
 def test_ranges(cli, three):
@@ -135,7 +135,7 @@ def test_a_key_out_of_a_file_of_windows_is_named(cli, three, key):
 TAKE = b'version("lock") = 0\n\nput lock me\n'
 
 
-def test_txn(cli, cluster):
+def test_txn(cli, recording_cluster):
     assert cli("txn", stdin=TAKE) == (OK, b"SUCCESS\nOK\n", "")
     assert cli("txn", stdin=TAKE) == (FAILED, b"FAILURE\n", "")
     assert cli("txn", "-", stdin=TAKE + b"\nget lock\ndel l --prefix\n") == (OK, b"FAILURE\nlock\nme\n1\n", "")
@@ -159,7 +159,7 @@ def test_txn_shows_ranges_whole_or_says_that_they_are_not(cli, monkeypatch):
     assert (len(answer["kvs"]), answer["count"], answer["more"]) == (2, 5, True)
 
 
-def test_txn_json_table_and_file(cli, cluster, tmp_path):
+def test_txn_json_table_and_file(cli, recording_cluster, tmp_path):
     script = tmp_path / "take.txn"
     script.write_bytes(TAKE + b"\nget lock\n")
     assert cli("txn", str(script), "-o", "json").document == {
@@ -175,23 +175,23 @@ def test_txn_json_table_and_file(cli, cluster, tmp_path):
     assert [line.split() for line in table[1:]] == [["all", "txn", "FAILURE"], ["1", "get", "1", "of", "1", "keys"]]
 
 
-def test_txn_typed_in_prompts_for_three_parts(cli, cluster):
+def test_txn_typed_in_prompts_for_three_parts(cli, recording_cluster):
     result = cli("txn", "--interactive", stdin=TAKE)
     assert result.code == OK
     assert [line.split()[0] for line in result.stderr.splitlines()] == ["compares:", "success", "failure"]
-    assert cluster.kv.get(b"lock") == b"me"
+    assert recording_cluster.kv.get(b"lock") == b"me"
 
 
 def member(name: str, role: str, **more: Any) -> dict[str, Any]:
     return {"name": name, "id": 1, "endpoint": f"{name}:2379", "role": role, "errors": [], **more}
 
 
-def test_status(cli, cluster):
+def test_status(cli, recording_cluster):
     leader = member(
         "n1", "leader", term=3, leader="n1", commit_index=9, applied_index=9, revision=7, db_size_bytes=4096
     )
     gone = {"endpoint": "n2:2379", "role": "unreachable", "errors": ["refused"]}
-    cluster.instead["status"] = lambda: [{**leader, "version": "0.1.0", "digest": 17}, gone]
+    recording_cluster.instead["status"] = lambda: [{**leader, "version": "0.1.0", "digest": 17}, gone]
     documents = cli("status", "-o", "json").document
     assert documents[0]["commit_index"] == 9
     assert documents[0]["digest"] == 17
@@ -202,18 +202,21 @@ def test_status(cli, cluster):
     assert lines[1].split() == ["n1", "n1:2379", "leader", "3", "n1", "9", "9", "7", "4.0", "KiB", "0.1.0"]
     assert lines[2].split() == ["-", "n2:2379", "unreachable", *["-"] * 7, "refused"]
     assert cli("status", "-o", "value").stdout == b"n1 n1:2379 leader\n- n2:2379 unreachable\n"
-    cluster.instead["status"] = lambda: [{**leader, "version": "0.2.0", "build": "compiled, optimized Python"}, gone]
+    recording_cluster.instead["status"] = lambda: [
+        {**leader, "version": "0.2.0", "build": "compiled, optimized Python"},
+        gone,
+    ]
     assert cli("status").stdout.decode().splitlines()[1].endswith("0.2.0    compiled, optimized Python")
-    cluster.instead["status"] = lambda: [gone]
+    recording_cluster.instead["status"] = lambda: [gone]
     assert cli("status").code == NOT_DONE
 
 
-def test_move_leader(cli, cluster):
-    cluster.instead["move_leader"] = lambda name: {"id": 2, "name": name or "n2", "address": "127.0.0.1:2381"}
+def test_move_leader(cli, recording_cluster):
+    recording_cluster.instead["move_leader"] = lambda name: {"id": 2, "name": name or "n2", "address": "127.0.0.1:2381"}
     assert cli("move-leader", "n3") == (OK, b"n3\n", "")
-    assert cluster.asked[-1] == ("move_leader", {"name": "n3"})
+    assert recording_cluster.asked[-1] == ("move_leader", {"name": "n3"})
     assert cli("move-leader").code == OK
-    assert cluster.asked[-1] == ("move_leader", {"name": ""})
+    assert recording_cluster.asked[-1] == ("move_leader", {"name": ""})
     assert cli("move-leader", "-o", "json").document == {
         "leader": "n2",
         "id": 2,
@@ -222,7 +225,7 @@ def test_move_leader(cli, cluster):
     }
 
 
-def test_defrag(cli, cluster):
+def test_defrag(cli, recording_cluster):
     """The named members, or all of them. If one fails, the others are still defragmented."""
     full: set[str] = set()
 
@@ -231,14 +234,16 @@ def test_defrag(cli, cluster):
             raise NoSpace(f"{address} is full")
         return {"before_bytes": 8192, "after_bytes": 4096, "seconds": 0.25}
 
-    cluster.instead["defragment"] = defragment
+    recording_cluster.instead["defragment"] = defragment
     assert cli("defrag", "--endpoints", "a:1,b:2", "-o", "value") == (
         OK,
         b"a:1 8192 4096 0.25\nb:2 8192 4096 0.25\n",
         "",
     )
-    assert cluster.asked == [("defragment", {"address": "a:1"}), ("defragment", {"address": "b:2"})]
-    cluster.instead["status"] = lambda: [{"name": f"n{number}", "endpoint": f"n{number}:2379"} for number in (1, 2, 3)]
+    assert recording_cluster.asked == [("defragment", {"address": "a:1"}), ("defragment", {"address": "b:2"})]
+    recording_cluster.instead["status"] = lambda: [
+        {"name": f"n{number}", "endpoint": f"n{number}:2379"} for number in (1, 2, 3)
+    ]
     rows = cli("defrag", "--all", "-o", "json").document
     assert [row["endpoint"] for row in rows] == ["n1:2379", "n2:2379", "n3:2379"]
     assert rows[0] == {"endpoint": "n1:2379", "before_bytes": 8192, "after_bytes": 4096, "seconds": 0.25, "error": ""}
@@ -261,25 +266,25 @@ def test_version(cli):
     assert set(cli("version", "-o", "json").document) == {"raftkv", "python"}
 
 
-def test_global_options_on_both_sides_and_from_the_environment(cli, cluster, monkeypatch):
+def test_global_options_on_both_sides_and_from_the_environment(cli, recording_cluster, monkeypatch):
     options = ("--endpoints", "a:1,b:2", "--cluster-name=prod", "--timeout", "1.5")
     cli(*options, "put", "k", "v")
     cli("put", *options, "k", "v")
     cli("put", "k", "v", *options)
     cli("--endpoints", "z:1", "put", "k", "v", *options)
-    assert cluster.options(*TARGET) == [("a:1,b:2", "prod", 1.5)] * 4
+    assert recording_cluster.options(*TARGET) == [("a:1,b:2", "prod", 1.5)] * 4
     monkeypatch.setenv("RAFTKV_ENDPOINTS", "e:1")
     monkeypatch.setenv("RAFTKV_CLUSTER_NAME", "dev")
     cli("put", "k", "v")
-    assert cluster.options(*TARGET)[-1] == ("e:1", "dev", 5.0)
+    assert recording_cluster.options(*TARGET)[-1] == ("e:1", "dev", 5.0)
     cli("put", "k", "v", "--endpoints", "o:1")
-    assert cluster.options(*TARGET)[-1] == ("o:1", "dev", 5.0)
+    assert recording_cluster.options(*TARGET)[-1] == ("o:1", "dev", 5.0)
 
 
-def test_compact(cli, cluster):
+def test_compact(cli, recording_cluster):
     cli("put", "k", "v")
     assert cli("compact", "2") == (OK, b"2\n", "")
-    assert cluster.asked[-1] == ("compact", {"revision": 2})
+    assert recording_cluster.asked[-1] == ("compact", {"revision": 2})
     cli("put", "k", "w")
     assert cli("compact", "3", "-o", "json").document == {"compacted": 3, "revision": 3}
     for bad in ("0", "x", "99999999999999999999"):

@@ -14,7 +14,7 @@ OK, INTERRUPTED = 0, 130
 
 
 @pytest.fixture
-def busy(cluster):
+def busy(recording_cluster):
     old, new = KeyValue(b"a", 2, 2, 1, 0, b"1"), KeyValue(b"a", 2, 3, 2, 0, b"2")
     gone = Event("delete", KeyValue(b"\xff", 0, 4, 0, 0, b""), None)
     batches = [
@@ -27,8 +27,8 @@ def busy(cluster):
         yield from batches
         raise KeyboardInterrupt
 
-    cluster.instead["watch"] = lambda *_, **options: nullcontext(SimpleNamespace(batches=until_ctrl_c))
-    return cluster
+    recording_cluster.instead["watch"] = lambda *_, **options: nullcontext(SimpleNamespace(batches=until_ctrl_c))
+    return recording_cluster
 
 
 def test_lines(cli, busy):

@@ -54,20 +54,20 @@ async def test_range_prefix_count_and_order(kv):
     assert [item.key for item in (await kv.range("a")).kvs] == [b"a"]
 
 
-async def test_a_range_of_several_answers_is_read_at_one_revision(kv, cluster):
+async def test_a_range_of_several_answers_is_read_at_one_revision(kv, fake_cluster):
     names = [f"k{number:02}".encode() for number in range(10)]
     for name in names:
         await kv.put(name, b"")
-    cluster.store.page_keys = 3
+    fake_cluster.store.page_keys = 3
     assert [item.key for item in await kv.get_prefix("k")] == names
     result = await kv.range(prefix="k", limit=7)
     assert [item.key for item in result.kvs] == names[:7]
     assert (result.more, result.count) == (True, 10)
-    assert {command[5] for command in cluster.members[0].requests[-3:]} == {0, 11}, "later pages name the revision"
+    assert {command[5] for command in fake_cluster.members[0].requests[-3:]} == {0, 11}, "later pages name the revision"
 
 
-async def test_a_scan_does_not_see_what_happens_during_it(cluster):
-    async with raftkv.connect(cluster.endpoints) as kv:
+async def test_a_scan_does_not_see_what_happens_during_it(fake_cluster):
+    async with raftkv.connect(fake_cluster.endpoints) as kv:
         for number in range(7):
             await kv.put(f"k{number}", b"old")
         seen = []
@@ -77,7 +77,7 @@ async def test_a_scan_does_not_see_what_happens_during_it(cluster):
     assert seen == [(f"k{number}".encode(), b"old") for number in range(7)]
 
 
-async def test_scan_reads_everything_in_pages(kv, cluster):
+async def test_scan_reads_everything_in_pages(kv, fake_cluster):
     for number in range(5):
         await kv.put(f"k{number}", b"")
     assert [item.key async for item in kv.scan("k", page_keys=2)] == [f"k{n}".encode() for n in range(5)]
@@ -161,27 +161,27 @@ async def test_numbers_and_appends(kv):
     assert raised.value.may_have_happened is False
 
 
-async def test_the_verbs_of_the_cluster(kv, cluster):
+async def test_the_verbs_of_the_cluster(kv, fake_cluster):
     assert [type(member) for member in await kv.members()] == [Member] * 3
     assert [member.name for member in await kv.members()] == ["n1", "n2", "n3"]
     assert (await kv.move_leader("n3"))["name"] == "n3"
     await kv.put("k", "v")
-    assert cluster.members[2].requests[-1][2] == b"k", "the write found the new leader"
+    assert fake_cluster.members[2].requests[-1][2] == b"k", "the write found the new leader"
     assert 0 < await kv.ping() < 3
-    assert await kv.move_leader("n1") == cluster.members[0].hint, "asked where the leader is now"
+    assert await kv.move_leader("n1") == fake_cluster.members[0].hint, "asked where the leader is now"
 
 
 @pytest.mark.slow
-async def test_a_defragmentation_may_take_long_at_one_member(kv, cluster, closed_address):
+async def test_a_defragmentation_may_take_long_at_one_member(kv, fake_cluster, closed_address):
     """Long after the time of an attempt, while the member shows that it lives; asked of the one that was named, which
     does not lead.
     """
-    member = cluster.members[1]
+    member = fake_cluster.members[1]
     member.script.append("slow")
     threading.Timer(2.5, member.release).start()
     assert (await kv.defragment(member.address, timeout=20))["after_bytes"] == 4096
     assert member.pings > 1
-    assert [command[0] for command in cluster.members[0].requests] == []
+    assert [command[0] for command in fake_cluster.members[0].requests] == []
     member.script.append(NoSpace("no room", details={"free_bytes": 5}))
     with pytest.raises(NoSpace, match="no room") as refused:
         await kv.defragment(member.address)
@@ -190,28 +190,28 @@ async def test_a_defragmentation_may_take_long_at_one_member(kv, cluster, closed
         await kv.defragment(closed_address, timeout=2)
 
 
-async def test_status_asks_every_member(kv, cluster):
+async def test_status_asks_every_member(kv, fake_cluster):
     rows = await kv.status()
     assert [(row["name"], row["endpoint"], row["role"]) for row in rows] == [
-        (member.name, member.address, "leader") for member in cluster.members
+        (member.name, member.address, "leader") for member in fake_cluster.members
     ]
-    cluster.members[1].stop()
+    fake_cluster.members[1].stop()
     rows = await kv.status()
     assert [row["role"] for row in rows] == ["leader", "unreachable", "leader"]
     assert "refused" in rows[1]["errors"][0]
     assert set(rows[0]) == set(rows[1])
 
 
-async def test_status_finds_members_that_the_endpoints_do_not_name(cluster, open_client):
-    kv = open_client(cluster.members[1].address)
+async def test_status_finds_members_that_the_endpoints_do_not_name(fake_cluster, open_client):
+    kv = open_client(fake_cluster.members[1].address)
     assert [row["name"] for row in await kv.status()] == ["n1", "n2", "n3"]
 
 
-async def test_status_without_members_has_one_row_per_endpoint(cluster, open_client):
-    cluster.stop()
-    kv = open_client(cluster.endpoints, timeout=0.5)
+async def test_status_without_members_has_one_row_per_endpoint(fake_cluster, open_client):
+    fake_cluster.stop()
+    kv = open_client(fake_cluster.endpoints, timeout=0.5)
     assert [(row["endpoint"], row["role"]) for row in await kv.status()] == [
-        (member.address, "unreachable") for member in cluster.members
+        (member.address, "unreachable") for member in fake_cluster.members
     ]
 
 

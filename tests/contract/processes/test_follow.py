@@ -27,10 +27,10 @@ sys.exit(os.wait()[1])
 """
 
 
-def test_follow_stays_current_when_the_leader_fails(cluster):
-    with raftkv.Client(cluster.endpoints, timeout=30) as kv, kv.follow("config/") as config:
+def test_follow_stays_current_when_the_leader_fails(real_cluster):
+    with raftkv.Client(real_cluster.endpoints, timeout=30) as kv, kv.follow("config/") as config:
         kv.put("config/rate", "1")
-        cluster.leader().kill()
+        real_cluster.leader().kill()
         kv.put("config/rate", "2")
         wait_until(lambda: config.get("config/rate") == b"2", "the new value", deadline_s=60)
 

@@ -15,15 +15,15 @@ HANGS, FAILS, ENDS_LATE = 9, 11, 34
 """Models whose first merge goes wrong in this way."""
 
 
-def test_each_model_is_merged_once_though_a_scheduler_a_machine_and_a_member_fail(cluster, tmp_path):
+def test_each_model_is_merged_once_though_a_scheduler_a_machine_and_a_member_fail(real_cluster, tmp_path):
     machines = {f"m{number}": 256 for number in range(3)}
     models = {f"model-{number:02}": 96 for number in (1, 2, 3, HANGS, FAILS, ENDS_LATE)}
     times = {"every_s": 10**9, "too_long_s": 4, "look_s": 0.2}
-    with MergePlatform(cluster, tmp_path, (0.5, 2), machines=machines, models=models, **times) as platform:
+    with MergePlatform(real_cluster, tmp_path, (0.5, 2), machines=machines, models=models, **times) as platform:
         platform.wait_for(3, "start", "merges on all machines", deadline_s=60)
         platform.schedulers[0].kill()
         platform.power_off("m0")
-        leader = cluster.leader()
+        leader = real_cluster.leader()
         leader.kill()
         platform.wait_for(len(models), "merged", "all models to be merged", deadline_s=90)
         platform.check()
@@ -50,7 +50,7 @@ HOURS = 26
 
 
 @pytest.mark.long
-def test_26_hours_with_failures_all_the_time(cluster, tmp_path):
+def test_26_hours_with_failures_all_the_time(real_cluster, tmp_path):
     """The 40 models of the example on 18 machines, with hours of 20 seconds."""
     example = tomllib.loads((EXAMPLE / "platform.toml").read_text())
     every_s = example["every_s"] * HOUR_S / 3600
@@ -58,10 +58,10 @@ def test_26_hours_with_failures_all_the_time(cluster, tmp_path):
     chance = random.Random(26)
     machines = {f"m{number:02}": 256 if number % 3 else 512 for number in range(1, 19)}
     sizes = {"machines": machines, "models": example["models"]}
-    with MergePlatform(cluster, tmp_path, (0.15 * HOUR_S, 0.5 * HOUR_S), **sizes, **times) as platform:
+    with MergePlatform(real_cluster, tmp_path, (0.15 * HOUR_S, 0.5 * HOUR_S), **sizes, **times) as platform:
         began = time.time()
         for hour in range(HOURS):
-            down = chance.choice(cluster.nodes) if hour % 3 == 1 else None
+            down = chance.choice(real_cluster.nodes) if hour % 3 == 1 else None
             if down is not None:
                 down.kill()
             if hour % 5 == 2:

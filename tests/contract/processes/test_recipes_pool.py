@@ -67,22 +67,22 @@ def test_a_run_that_is_too_long_is_told_and_then_cut_off(kv):
 
 
 @pytest.mark.long
-def test_pools_survive_the_restart_of_everybody(cluster):
-    with raftkv.Client(cluster.endpoints, timeout=20) as kv:
+def test_pools_survive_the_restart_of_everybody(real_cluster):
+    with raftkv.Client(real_cluster.endpoints, timeout=20) as kv:
         pool = kv.pool("kept")
         pool.create({"gpu": 2}, grace=1)
         with kv.lease(60) as lease:
             grant = pool.acquire({"gpu": 2}, lease=lease, request_id="one")
             before = pool.queue()[0]
-            for node in cluster.nodes:
+            for node in real_cluster.nodes:
                 node.kill()
-            cluster.start()
+            real_cluster.start()
             after = pool.queue()[0]
             assert (after.id, after.token, after.demand) == (before.id, before.token, before.demand)
             grant.guard().put("kept/model", "x")
             grant.release()
         assert pool.queue() == []
-    cluster.wait_applied_equal()
+    real_cluster.wait_applied_equal()
 
 
 def test_the_command_line(healthy, kv, start):

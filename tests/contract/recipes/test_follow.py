@@ -15,8 +15,8 @@ from tests.contract.support import until, wait_until
 
 
 @pytest.mark.parametrize("seed", range(5))
-async def test_the_mapping_equals_the_cluster_after_outages_and_compactions(cluster, kv, seed):
-    chance, writer, told = Random(seed), cluster.connect(), {}
+async def test_the_mapping_equals_the_cluster_after_outages_and_compactions(memory_cluster, kv, seed):
+    chance, writer, told = Random(seed), memory_cluster.connect(), {}
 
     async def consume():
         async for keys in followed.changes():
@@ -28,14 +28,14 @@ async def test_the_mapping_equals_the_cluster_after_outages_and_compactions(clus
         consumer = asyncio.create_task(consume())
         for _ in range(10):
             if chance.random() < 0.6:
-                cluster.disconnect(kv)
+                memory_cluster.disconnect(kv)
             for _ in range(chance.randrange(1, 8)):
                 key = chance.choice(("c/0", "c/1", "c/2", "c/3", "c0"))
                 await (writer.delete(key) if chance.random() < 0.4 else writer.put(key, chance.choice(("", "a", "b"))))
             revision = (await writer.put("other", "")).revision
             if chance.random() < 0.6:
                 await writer.compact(revision)
-            cluster.reconnect(kv)
+            memory_cluster.reconnect(kv)
             wanted = {each.key: each.value for each in await writer.get_prefix("c/")}
             await until(
                 lambda wanted=wanted: {key: value for key, value in told.items() if value is not None} == wanted

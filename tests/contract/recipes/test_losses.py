@@ -44,18 +44,18 @@ TAKE_AWAY = {
 @pytest.mark.parametrize("is_waiting", [True, False])
 @pytest.mark.parametrize("how", TAKE_AWAY)
 @pytest.mark.parametrize("recipe", TAKE)
-async def test_the_holder_is_told_and_only_the_next_one_writes(cluster, kv, recipe, how, is_waiting):
-    old = await TAKE[recipe](cluster.connect())
+async def test_the_holder_is_told_and_only_the_next_one_writes(memory_cluster, kv, recipe, how, is_waiting):
+    old = await TAKE[recipe](memory_cluster.connect())
     lost, guard = old.lost, old.guard()
 
     async def take_and_write():
-        new = await TAKE[recipe](cluster.connect())
+        new = await TAKE[recipe](memory_cluster.connect())
         await new.guard().put("data", "new")
         return new
 
     if is_waiting:
-        taking, end = asyncio.create_task(take_and_write()), cluster.now_s + 0.1
-        await until(lambda: cluster.now_s > end)
+        taking, end = asyncio.create_task(take_and_write()), memory_cluster.now_s + 0.1
+        await until(lambda: memory_cluster.now_s > end)
     assert not lost.is_set()
     await TAKE_AWAY[how](kv, old)
     await (taking if is_waiting else take_and_write())
@@ -83,14 +83,14 @@ async def test_data_whose_name_looks_like_an_entry_is_left_alone(kv):
         assert await kv.count("x/") == 3
 
 
-async def test_a_new_value_of_the_holder_is_no_loss(cluster, kv):
+async def test_a_new_value_of_the_holder_is_no_loss(memory_cluster, kv):
     leader, group = await leading(kv.election("x")), kv.group("g")
     name = await group.join()
     events = [leader.lost, group.lost]
     await leader.proclaim("other")
     await group.update("other")
-    end = cluster.now_s + 0.1
-    await until(lambda: cluster.now_s > end)
+    end = memory_cluster.now_s + 0.1
+    await until(lambda: memory_cluster.now_s > end)
     assert not any(event.is_set() for event in events)
     await kv.delete(b"g/" + name)
     await until(group.lost.is_set)
@@ -187,8 +187,8 @@ async def test_a_dropped_item_is_free_and_the_other_claims_stay(kv):
 
 @pytest.mark.parametrize("error", [None, ValueError("its own")])
 @pytest.mark.parametrize("recipe", ["lock", "pool", "queue"])
-async def test_an_outage_that_outlasts_the_lease_changes_no_outcome_of_a_block(cluster, recipe, error):
-    kv = cluster.connect(timeout=0.3)
+async def test_an_outage_that_outlasts_the_lease_changes_no_outcome_of_a_block(memory_cluster, recipe, error):
+    kv = memory_cluster.connect(timeout=0.3)
     await kv.pool("p").create({"gpu": 1})
     await kv.queue("q").put("x")
     blocks = {
@@ -199,37 +199,37 @@ async def test_an_outage_that_outlasts_the_lease_changes_no_outcome_of_a_block(c
 
     async def work():
         async with blocks[recipe]():
-            cluster.disconnect()
+            memory_cluster.disconnect()
             if error:
                 raise error
 
     assert await asyncio.gather(work(), return_exceptions=True) == [error]
 
 
-async def test_waiting_through_an_outage_gets_one_line_and_ends_at_the_timeout(cluster, caplog):
-    kv = cluster.connect(timeout=0.3)
-    cluster.disconnect()
+async def test_waiting_through_an_outage_gets_one_line_and_ends_at_the_timeout(memory_cluster, caplog):
+    kv = memory_cluster.connect(timeout=0.3)
+    memory_cluster.disconnect()
     with caplog.at_level(logging.WARNING), pytest.raises(Unreachable):
         await kv.lock("x").acquire(4)
-    assert 4 <= cluster.now_s < 5
+    assert 4 <= memory_cluster.now_s < 5
     (message,) = caplog.messages
     assert mentions(message, "waiting", "lock 'x'")
 
 
-async def test_observers_go_on_after_an_outage_and_a_compaction(cluster, kv):
-    election, observer = await leading(kv.election("x")), cluster.connect(timeout=0.3)
+async def test_observers_go_on_after_an_outage_and_a_compaction(memory_cluster, kv):
+    election, observer = await leading(kv.election("x")), memory_cluster.connect(timeout=0.3)
     leaders, members = observer.election("x").observe(), observer.group("g").changes()
     assert (await anext(leaders)).token == election.token
     assert await anext(members) == []
-    cluster.disconnect(observer)
+    memory_cluster.disconnect(observer)
     await election.resign()
     await election.campaign()
     name = await kv.group("g").join()
     await kv.compact((await kv.put("other", "")).revision)
-    seen, end = asyncio.gather(anext(leaders), anext(members)), cluster.now_s + 2
-    while cluster.now_s < end and not seen.done():
+    seen, end = asyncio.gather(anext(leaders), anext(members)), memory_cluster.now_s + 2
+    while memory_cluster.now_s < end and not seen.done():
         await asyncio.sleep(0)
-    cluster.reconnect(observer)
+    memory_cluster.reconnect(observer)
     leader, (member,) = await seen
     assert (leader.token, member.name) == (election.token, name)
     await leaders.aclose()

@@ -14,7 +14,7 @@ LARGE = "v" * 300
 
 
 @pytest.fixture
-def cluster(monkeypatch):
+def memory_cluster(monkeypatch):
     return new_cluster(monkeypatch, Random(1), range_reply_bytes_max=4096)
 
 

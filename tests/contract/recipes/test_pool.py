@@ -111,9 +111,9 @@ async def test_machines(kv):
     assert (await third).machine == "m3"
 
 
-async def test_another_client_takes_over_a_grant_and_a_request(cluster, kv):
+async def test_another_client_takes_over_a_grant_and_a_request(memory_cluster, kv):
     """As a scheduler does after the one before it has failed: both keep a lease alive, under one id."""
-    pool, failing = kv.pool("fleet"), cluster.connect()
+    pool, failing = kv.pool("fleet"), memory_cluster.connect()
     await pool.create(machines={"m1": GPU})
     async with kv.lease(10, shared_id=4711) as lease:
         theirs = await failing.lease(10, shared_id=4711).__aenter__()

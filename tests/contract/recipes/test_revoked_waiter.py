@@ -13,9 +13,9 @@ RECIPES = {
 
 
 @pytest.mark.parametrize("recipe", RECIPES.values(), ids=RECIPES)
-async def test_a_lease_that_was_revoked_during_the_wait_is_named(cluster, kv, recipe):
+async def test_a_lease_that_was_revoked_during_the_wait_is_named(memory_cluster, kv, recipe):
     await recipe(kv).acquire()
-    async with cluster.connect().lease(30) as lease:
+    async with memory_cluster.connect().lease(30) as lease:
         waiting = asyncio.ensure_future(recipe(kv, lease=lease).acquire(20))
         while not (await kv.lease_ttl(lease.id, keys=True)).keys:
             await asyncio.sleep(0)

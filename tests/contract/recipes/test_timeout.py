@@ -38,10 +38,10 @@ def test_leaving_a_double_barrier_waits_for_its_own_timeout(raftkv_cluster):
         stays.leave()
 
 
-async def test_none_means_no_limit(cluster, kv):
+async def test_none_means_no_limit(memory_cluster, kv):
     async with kv.lock("x") as holder:
         waiting = await queued(holder, kv.lock("x", timeout=SHORT_S).acquire(None))
-        ends_s = cluster.now_s + 5 * SHORT_S
-        while cluster.now_s < ends_s:
+        ends_s = memory_cluster.now_s + 5 * SHORT_S
+        while memory_cluster.now_s < ends_s:
             assert len(await holder.queue()) == 2
     assert await waiting

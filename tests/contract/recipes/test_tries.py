@@ -126,17 +126,17 @@ def test_a_try_that_does_not_fit_turns_away_none_that_does(monkeypatch, fits, do
     run(monkeypatch, 0, 4, poll)
 
 
-async def test_a_failed_waiter_does_not_keep_free_shares_from_others(cluster, kv):
+async def test_a_failed_waiter_does_not_keep_free_shares_from_others(memory_cluster, kv):
     lease = await kv.lease_grant(600)
     await kv.put(f"x/q/{lease.id:x}-0a1b2c3d", '{"weight": 1, "priority": 0, "owner": "failed"}', lease=lease.id)
-    began_s = cluster.now_s
+    began_s = memory_cluster.now_s
     await kv.semaphore("x", 2).acquire()
-    assert cluster.now_s - began_s < 1
+    assert memory_cluster.now_s - began_s < 1
     with pytest.raises(NotAcquired):
         await kv.semaphore("x", 2).acquire(0)  # the last share is the waiter's
 
 
-async def test_minus_one_is_no_limit_as_for_the_standard_library(cluster, kv):
+async def test_minus_one_is_no_limit_as_for_the_standard_library(memory_cluster, kv):
     async with kv.lock("x") as holder:
         waiting = asyncio.ensure_future(kv.lock("x").acquire(timeout=-1))
         while len(await holder.queue()) < 2:

@@ -34,7 +34,7 @@ def no_variables(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
+def recording_cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     """The store behind every client that the command line opens in this test."""
     made = Cluster()
     monkeypatch.setattr(raftkv, "Client", made.open, raising=False)
@@ -55,12 +55,12 @@ def cli(capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPat
 
 
 @pytest.fixture
-def bad_usage(cli: RunCli, cluster: Cluster) -> Callable[..., str]:
+def bad_usage(cli: RunCli, recording_cluster: Cluster) -> Callable[..., str]:
     """Runs a command line that has to be refused: exit code 2, one line, no request. Returns the line."""
 
     def run(*words: str) -> str:
         code, stdout, stderr = cli(*words)
-        assert (code, stdout, cluster.asked) == (2, b"", []), (words, stderr)
+        assert (code, stdout, recording_cluster.asked) == (2, b"", []), (words, stderr)
         assert stderr.startswith("raftkv") and len(stderr.splitlines()) == 1, stderr
         return stderr
 

@@ -28,14 +28,14 @@ OK, FAILED, USAGE = 0, 1, 2
         ([], {"RAFTKV_USER": "", "RAFTKV_PASSWORD": "left over"}, (None, "")),
     ],
 )
-def test_the_login_comes_from_options_and_variables(cli, cluster, monkeypatch, words, variables, login):
+def test_the_login_comes_from_options_and_variables(cli, recording_cluster, monkeypatch, words, variables, login):
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     assert cli(*words, "put", "k", "v").code == OK
-    assert cluster.options("user", "password") == [login]
+    assert recording_cluster.options("user", "password") == [login]
 
 
-def test_a_password_is_asked_for_on_the_terminal(cli, cluster, monkeypatch, tmp_path):
+def test_a_password_is_asked_for_on_the_terminal(cli, recording_cluster, monkeypatch, tmp_path):
     monkeypatch.setattr(secrets, "TERMINAL", str(tmp_path / "none"))
     result = cli("--user", "ann", "put", "k", "v")
     assert result.code == USAGE
@@ -44,7 +44,7 @@ def test_a_password_is_asked_for_on_the_terminal(cli, cluster, monkeypatch, tmp_
     monkeypatch.setattr(secrets, "TERMINAL", str(tmp_path / "tty"))
     monkeypatch.setattr("getpass.getpass", lambda prompt: f"answer to {prompt}")
     assert cli("--user", "ann", "put", "k", "v").code == OK
-    assert cluster.options("user", "password") == [("ann", "answer to Password of ann: ")]
+    assert recording_cluster.options("user", "password") == [("ann", "answer to Password of ann: ")]
 
 
 def test_the_list_of_all_locks_asks_for_the_password(cli, monkeypatch):
@@ -62,13 +62,13 @@ def test_the_list_of_all_locks_asks_for_the_password(cli, monkeypatch):
 
 
 @pytest.mark.parametrize("words", [["--password", "x"], ["--user", ":x"], ["--user", ""]])
-def test_a_user_has_a_name(cli, cluster, words):
+def test_a_user_has_a_name(cli, recording_cluster, words):
     assert cli(*words, "get", "k").code == USAGE
-    assert cluster.options("user", "password") == []
+    assert recording_cluster.options("user", "password") == []
 
 
-def test_a_refused_login_is_one_line(cli, cluster):
-    cluster.error = AuthFailed()
+def test_a_refused_login_is_one_line(cli, recording_cluster):
+    recording_cluster.error = AuthFailed()
     code, output, line = cli("--user", "ann:x", "put", "k", "v")
     assert (code, output) == (FAILED, b"")
     assert line.startswith("raftkv put: auth_failed: ")
@@ -94,11 +94,11 @@ def test_a_refused_login_is_one_line(cli, cluster):
         (["auth", "disable"], b"", ("auth_disable", {})),
     ],
 )
-def test_changes_of_users_and_roles(cli, cluster, words, stdin, asked):
-    cluster.instead[asked[0]] = lambda *_: None
+def test_changes_of_users_and_roles(cli, recording_cluster, words, stdin, asked):
+    recording_cluster.instead[asked[0]] = lambda *_: None
     assert cli(*words, stdin=stdin) == (OK, b"OK\n", "")
     before = [("status", {})] if asked[0] == "auth_enable" else []  # for its warnings about the peer ports
-    assert cluster.asked == [*before, asked]
+    assert recording_cluster.asked == [*before, asked]
     assert cli(*words, "-o", "json", stdin=stdin).document == {"ok": True}
 
 
@@ -113,30 +113,30 @@ def test_changes_of_users_and_roles(cli, cluster, words, stdin, asked):
         (["", "--from-key", "--all"], {"key": b"\0", "range_end": b"\0", "prefix": None}),
     ],
 )
-def test_permissions(cli, cluster, words, bounds):
-    cluster.kv.role_add("r")
+def test_permissions(cli, recording_cluster, words, bounds):
+    recording_cluster.kv.role_add("r")
     assert cli("role", "grant-permission", "r", "readwrite", *words).code == OK
     assert cli("role", "revoke-permission", "r", *words).code == OK
-    assert cluster.asked == [
+    assert recording_cluster.asked == [
         ("role_grant_permission", {"role": "r", "kind": "readwrite", **bounds}),
         ("role_revoke_permission", {"role": "r", **bounds}),
     ]
 
 
-def test_output_of_users_roles_and_status(cli, cluster):
+def test_output_of_users_roles_and_status(cli, recording_cluster):
     for user in ("ann", "zoe"):
-        cluster.kv.user_add(user, None)
+        recording_cluster.kv.user_add(user, None)
     for role in ("jobs", "r"):
-        cluster.kv.role_add(role)
-        cluster.kv.user_grant_role("ann", role)
-    cluster.instead["role_get"] = lambda role: [
+        recording_cluster.kv.role_add(role)
+        recording_cluster.kv.user_grant_role("ann", role)
+    recording_cluster.instead["role_get"] = lambda role: [
         Permission("read", b"k", b""),
         Permission("write", b"a/", b"a0"),
         Permission("read", b"a", b"c"),
         Permission("readwrite", b"m", b"\0"),
         Permission("readwrite", b"\0", b"\0"),
     ]
-    cluster.instead["auth_status"] = lambda: AuthStatus(True, 7)
+    recording_cluster.instead["auth_status"] = lambda: AuthStatus(True, 7)
     assert cli("user", "list") == (OK, b"ann\nzoe\n", "")
     assert cli("user", "get", "ann") == (OK, b"jobs\nr\n", "")
     assert cli("user", "get", "ann", "-o", "json").document == {"name": "ann", "roles": ["jobs", "r"]}
@@ -205,20 +205,20 @@ def test_bad_usage_sends_no_request(bad_usage, words):
         ("secret".encode("utf-16-le"), "UTF-16 without a byte-order mark"),
     ],
 )
-def test_a_password_file_that_is_ambiguous(cli, cluster, stdin, cause):
+def test_a_password_file_that_is_ambiguous(cli, recording_cluster, stdin, cause):
     for action in ("add", "passwd"):
         code, _, stderr = cli("user", action, "ann", stdin=stdin)
         assert code in (FAILED, USAGE)
         assert cause in stderr
         assert "secret" not in stderr
-    assert cluster.asked == []
+    assert recording_cluster.asked == []
 
 
-def test_a_stray_argument_is_not_repeated_as_it_can_be_a_password(cli, cluster):
+def test_a_stray_argument_is_not_repeated_as_it_can_be_a_password(cli, recording_cluster):
     assert "secret" not in cli("user", "add", "ann", "secret").stderr
 
 
-def test_a_new_password_is_typed_twice(cli, cluster, monkeypatch):
+def test_a_new_password_is_typed_twice(cli, recording_cluster, monkeypatch):
     answers = iter(["one", "one", "one", "two"])
     monkeypatch.setattr("getpass.getpass", lambda prompt: next(answers))
 
@@ -232,8 +232,8 @@ def test_a_new_password_is_typed_twice(cli, cluster, monkeypatch):
         secrets.new_password("ann")
 
 
-def test_a_password_that_is_not_text_is_one_line(cli, cluster):
-    cluster.instead["user_add"] = lambda name, password: password.encode()
+def test_a_password_that_is_not_text_is_one_line(cli, recording_cluster):
+    recording_cluster.instead["user_add"] = lambda name, password: password.encode()
     code, _, line = cli("user", "add", "ann:\udcc3")
     assert (code, line.count("\n")) == (USAGE, 1)
     assert "the encoding of the locale" in line

@@ -120,7 +120,7 @@ def test_an_action_refuses_what_it_does_not_use(bad_usage, verb):
             assert said.endswith(f"(raftkv {verb} {name} --help)\n")
 
 
-def test_released_spellings_keep_working(cli, cluster):
+def test_released_spellings_keep_working(cli, recording_cluster):
     """Options before the action, and those that every action has accepted."""
     assert cli("job", "--queue", "list", "--id", "a", "--hold", "submit", "x").stdout == b"a\n"
     assert cli("job", "release", "a", "--queue", "list").stdout == b"queued\n"

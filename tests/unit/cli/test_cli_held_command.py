@@ -121,7 +121,7 @@ def test_a_program_under_timeout_gets_sigterm_only_from_that(monkeypatch, is_los
 
 
 @pytest.mark.parametrize("words", [("job", "claim"), ("queue", "claim", "q")])
-def test_a_held_command_sends_no_request_without_a_temporary_directory(cli, cluster, monkeypatch, words):
+def test_a_held_command_sends_no_request_without_a_temporary_directory(cli, recording_cluster, monkeypatch, words):
     """In a read-only container, a worker would use up the attempts of all jobs."""
 
     def find_none() -> str:
@@ -131,7 +131,7 @@ def test_a_held_command_sends_no_request_without_a_temporary_directory(cli, clus
         patch.setattr(tempfile, "gettempdir", find_none)
         code, _, stderr = cli(*words, "--", "true")
     assert (code, "No usable temporary directory" in stderr) == (1, True)
-    assert cluster.asked == []
+    assert recording_cluster.asked == []
 
 
 @pytest.mark.parametrize(

@@ -71,9 +71,11 @@ def test_a_job_that_no_worker_can_run_is_submitted_with_a_warning(cli, with_work
         ("gpu=1 --class urgnet", "did you mean --class urgent?"),
     ],
 )
-def test_a_job_that_the_pool_will_refuse_is_submitted_with_a_warning(cli, cluster, with_workers, options, warning):
+def test_a_job_that_the_pool_will_refuse_is_submitted_with_a_warning(
+    cli, recording_cluster, with_workers, options, warning
+):
     with_workers(A100, T4)
-    kv, quotas = cluster.kv, {"speech": {"gpu": 4}, "large": {"gpu": 9}, "*": {"gpu": 2}}
+    kv, quotas = recording_cluster.kv, {"speech": {"gpu": 4}, "large": {"gpu": 9}, "*": {"gpu": 2}}
     kv.pool("gpus").create({"gpu": 7}, quotas=quotas, classes={"urgent": 5})
     lease = kv.lease_grant(60).id
     kv.put(FleetKeys(b"jobs/").machine(lease), pack(MachineRecord("m0:1", {}, {}, [], "gpus")), lease=lease)

@@ -14,22 +14,22 @@ ID = "000000000000007b"
 
 
 @pytest.fixture
-def cluster(cluster, monkeypatch):
+def recording_cluster(recording_cluster, monkeypatch):
     """A lease that is granted has the id ID, two keys, and 1.5 s less."""
     monkeypatch.setattr("raftkv.testing.cluster.STEP_S", 0.0)
 
     def grant(ttl: float) -> Any:
-        lease = cluster.kv.lease_grant(ttl, lease_id=0x7B)
+        lease = recording_cluster.kv.lease_grant(ttl, lease_id=0x7B)
         for key in (b"a", b"\xff"):
-            cluster.kv.put(key, "", lease=lease)
-        cluster.advance(1.5)
+            recording_cluster.kv.put(key, "", lease=lease)
+        recording_cluster.advance(1.5)
         return lease
 
-    cluster.instead["lease_grant"] = grant
-    return cluster
+    recording_cluster.instead["lease_grant"] = grant
+    return recording_cluster
 
 
-def test_a_lease_from_grant_to_revoke(cli, cluster):
+def test_a_lease_from_grant_to_revoke(cli, recording_cluster):
     assert cli("lease", "grant", "60") == (OK, f"{ID}\n".encode(), "")
     assert cli("lease", "list").stdout == f"{ID}\n".encode()
     assert cli("lease", "ttl", ID).stdout == b"58.5\n"
@@ -39,7 +39,7 @@ def test_a_lease_from_grant_to_revoke(cli, cluster):
     assert cli("lease", "list") == (OK, b"", "")
 
 
-def test_json(cli, cluster):
+def test_json(cli, recording_cluster):
     named = {"id": ID, "lease": 123}
     assert cli("lease", "grant", "60", "-o", "json").document == {**named, "ttl": 60.0}
     assert cli("lease", "list", "-o", "json").document == [named]
@@ -49,7 +49,7 @@ def test_json(cli, cluster):
     assert cli("lease", "revoke", ID, "-o", "json").document == {**named, "deleted": 2}
 
 
-def test_tables(cli, cluster):
+def test_tables(cli, recording_cluster):
     assert cli("lease", "grant", "60", "-o", "table").stdout.split() == [b"ID", b"TTL", ID.encode(), b"60"]
     assert cli("lease", "ttl", ID, "--keys", "-o", "table").stdout.splitlines()[1].split()[:3] == [
         ID.encode(),
@@ -61,7 +61,7 @@ def test_tables(cli, cluster):
 
 
 @pytest.mark.parametrize("action", ["revoke", "ttl", "keep-alive"])
-def test_a_lease_that_does_not_exist(cli, cluster, action):
+def test_a_lease_that_does_not_exist(cli, recording_cluster, action):
     result = cli("lease", action, "ff")
     assert result.code == NOT_FOUND
     assert result.stderr.startswith("raftkv lease: lease_not_found: ")
@@ -91,10 +91,10 @@ def test_bad_input_is_one_line_and_sends_no_request(bad_usage, words, text):
     assert text in bad_usage("lease", *words)
 
 
-def test_put_with_a_lease(cli, cluster):
+def test_put_with_a_lease(cli, recording_cluster):
     cli("lease", "grant", "9")
     assert cli("put", "k", "v", "--lease", ID).code == OK
-    assert cluster.kv.get_kv("k").lease == 0x7B
+    assert recording_cluster.kv.get_kv("k").lease == 0x7B
     assert cli("put", "k", "v", "--lease", "zz").code == USAGE
 
 
@@ -103,14 +103,14 @@ def test_ids_are_read_as_they_are_shown():
         assert parse_lease(lease_name(lease_id)) == lease_id
 
 
-def test_keep_alive_continues_until_the_lease_has_ended(cli, cluster, monkeypatch):
+def test_keep_alive_continues_until_the_lease_has_ended(cli, recording_cluster, monkeypatch):
     cli("lease", "grant", "9")
     pauses: list[float] = []
 
     def pause(seconds: float) -> None:
         pauses.append(seconds)
         if len(pauses) == 3:
-            cluster.end_lease(0x7B)
+            recording_cluster.end_lease(0x7B)
 
     monkeypatch.setattr(verb, "sleep", pause)
     result = cli("lease", "keep-alive", ID)
@@ -118,7 +118,7 @@ def test_keep_alive_continues_until_the_lease_has_ended(cli, cluster, monkeypatc
     assert pauses == [3.0, 3.0, 3.0]
 
 
-def test_keep_alive_survives_a_short_outage_and_ends_on_ctrl_c(cli, cluster, monkeypatch):
+def test_keep_alive_survives_a_short_outage_and_ends_on_ctrl_c(cli, recording_cluster, monkeypatch):
     calls: list[int] = []
 
     def renew(lease_id: int) -> float:
@@ -129,19 +129,19 @@ def test_keep_alive_survives_a_short_outage_and_ends_on_ctrl_c(cli, cluster, mon
             raise KeyboardInterrupt
         raise NoQuorum
 
-    cluster.instead["lease_keep_alive_once"] = renew
+    recording_cluster.instead["lease_keep_alive_once"] = renew
     monkeypatch.setattr(verb, "sleep", lambda seconds: None)
     assert cli("lease", "keep-alive", ID).code == INTERRUPTED
     assert len(calls) == 4
 
 
-def test_keep_alive_fails_when_the_lease_may_have_expired(cli, cluster, monkeypatch):
-    cluster.error = NoQuorum()
+def test_keep_alive_fails_when_the_lease_may_have_expired(cli, recording_cluster, monkeypatch):
+    recording_cluster.error = NoQuorum()
     assert cli("lease", "keep-alive", ID).code == NOT_DONE
 
 
 @pytest.mark.parametrize("lease", [0x4EB2279CB036AE4C, 0x10, 0x1234567890123456, 1234567890123456])
-def test_txn_reads_a_lease_id_as_it_is_printed_and_as_a_decimal_number(cli, cluster, lease):
-    cluster.kv.put("k", "v", lease=cluster.kv.lease_grant(60, lease_id=lease).id)
+def test_txn_reads_a_lease_id_as_it_is_printed_and_as_a_decimal_number(cli, recording_cluster, lease):
+    recording_cluster.kv.put("k", "v", lease=recording_cluster.kv.lease_grant(60, lease_id=lease).id)
     for text, code in ((cli("lease", "list").stdout.decode().strip(), 0), (lease, 0), (f"{lease + 1:016x}", 1)):
         assert cli("txn", stdin=f'lease("k") = "{text}"\n\nget k\n'.encode()).code == code

@@ -11,8 +11,10 @@ from raftkv.errors import PermissionDenied
 from tests.contract.cli.exit_codes import OK
 
 
-def test_status_points_people_to_the_doctor(cli, cluster, monkeypatch):
-    cluster.instead["status"] = lambda: [{"endpoint": "n2:2379", "role": "unreachable", "errors": ["refused"]}]
+def test_status_points_people_to_the_doctor(cli, recording_cluster, monkeypatch):
+    recording_cluster.instead["status"] = lambda: [
+        {"endpoint": "n2:2379", "role": "unreachable", "errors": ["refused"]}
+    ]
     assert cli("status").stderr == ""
     monkeypatch.setattr("raftkv_cli.commands.status.is_terminal", lambda: True)
     assert "raftkv doctor" in cli("status").stderr

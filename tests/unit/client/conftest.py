@@ -86,15 +86,15 @@ class Threaded:
 
 
 @pytest.fixture
-def cluster() -> Iterator[FakeCluster]:
+def fake_cluster() -> Iterator[FakeCluster]:
     with FakeCluster() as running:
         yield running
 
 
 @pytest.fixture
-def first(cluster: FakeCluster) -> FakeMember:
+def first(fake_cluster: FakeCluster) -> FakeMember:
     """The member that clients ask first. It leads until the test says otherwise."""
-    return cluster.members[0]
+    return fake_cluster.members[0]
 
 
 @pytest.fixture(params=["async", "blocking"])
@@ -117,8 +117,8 @@ async def open_client(request: pytest.FixtureRequest) -> AsyncIterator[Callable[
 
 
 @pytest.fixture
-def kv(cluster: FakeCluster, open_client: Callable[..., Any]) -> Any:
-    return open_client(cluster.endpoints, timeout=3.0)
+def kv(fake_cluster: FakeCluster, open_client: Callable[..., Any]) -> Any:
+    return open_client(fake_cluster.endpoints, timeout=3.0)
 
 
 @pytest.fixture

@@ -18,42 +18,42 @@ from tests.unit.client.conftest import HOUR_S
 
 
 @pytest.fixture
-async def connected(cluster):
+async def connected(fake_cluster):
     """Opens a client that has put the key k, and so has a connection and a session."""
     async with AsyncExitStack() as stack:
 
         async def connect(**options):
-            kv = await stack.enter_async_context(raftkv.connect(cluster.endpoints, **options))
+            kv = await stack.enter_async_context(raftkv.connect(fake_cluster.endpoints, **options))
             await kv.put("k", "v")
             return kv
 
         yield connect
 
 
-async def test_requests_of_one_loop_turn_are_sent_in_one_write(cluster):
-    async with raftkv.connect(cluster.endpoints) as kv:
+async def test_requests_of_one_loop_turn_are_sent_in_one_write(fake_cluster):
+    async with raftkv.connect(fake_cluster.endpoints) as kv:
         await kv.put("k", "v")
         await asyncio.gather(*(kv.put(f"k{number}", "v") for number in range(100)))
-    reads = [[message[2] for message in read] for read in cluster.members[0].reads]
+    reads = [[message[2] for message in read] for read in fake_cluster.members[0].reads]
     assert [command[0] for command in max(reads, key=len)].count(PUT) >= 99, "the first one does not wait for others"
-    one, two = (command[1] for command in cluster.store.applied[:2])
+    one, two = (command[1] for command in fake_cluster.store.applied[:2])
     acknowledgements = [command for read in reads for command in read if command[0] == ACK]
     assert acknowledgements == [[ACK, one, True], [ACK, two, False]]
 
 
-async def test_all_calls_share_one_connection(cluster):
-    async with raftkv.connect(cluster.endpoints, timeout=60.0, attempt_timeout=20.0) as kv:
+async def test_all_calls_share_one_connection(fake_cluster):
+    async with raftkv.connect(fake_cluster.endpoints, timeout=60.0, attempt_timeout=20.0) as kv:
         await asyncio.gather(*(kv.put(f"k{number}", "v") for number in range(500)))
         await asyncio.gather(*(kv.get(f"k{number}") for number in range(500)))
-        assert cluster.members[0].connections_seen == 1
+        assert fake_cluster.members[0].connections_seen == 1
 
 
-async def test_answers_may_arrive_in_any_order(connected, cluster, first):
+async def test_answers_may_arrive_in_any_order(connected, fake_cluster, first):
     kv = await connected()
     first.mode = "slow"
     reads = [asyncio.create_task(kv.get("k")) for _ in range(10)]
     await eventually(lambda: len(first.held) == 10)
-    cluster.call(first.held.reverse)
+    fake_cluster.call(first.held.reverse)
     first.release()
     assert await asyncio.gather(*reads) == [b"v"] * 10
 
@@ -75,8 +75,8 @@ async def test_a_cancelled_call_does_not_affect_others_and_its_sequence_is_finis
     assert first.notices[-1] == [ACK, first.requests[-1][1], False], "its sequence was acknowledged with the others"
 
 
-async def test_a_call_cancelled_before_it_was_sent_leaves_no_gap(cluster):
-    async with raftkv.connect(cluster.endpoints) as kv:
+async def test_a_call_cancelled_before_it_was_sent_leaves_no_gap(fake_cluster):
+    async with raftkv.connect(fake_cluster.endpoints) as kv:
         early = asyncio.create_task(kv.put("k", "early"))
         await asyncio.sleep(0)
         early.cancel()
@@ -84,11 +84,11 @@ async def test_a_call_cancelled_before_it_was_sent_leaves_no_gap(cluster):
             await early
         await kv.put("k", "1")
         await kv.put("k", "2")
-        assert [command[3] for command in cluster.store.applied] == [b"1", b"2"]
-        assert cluster.members[0].notices[-1][1] == cluster.store.applied[-1][1]
+        assert [command[3] for command in fake_cluster.store.applied] == [b"1", b"2"]
+        assert fake_cluster.members[0].notices[-1][1] == fake_cluster.store.applied[-1][1]
 
 
-async def test_a_cancelled_write_whose_connection_breaks_is_not_repeated(connected, cluster, first):
+async def test_a_cancelled_write_whose_connection_breaks_is_not_repeated(connected, fake_cluster, first):
     kv = await connected()
     first.script.append("hang")
     write = asyncio.create_task(kv.put("k", "x"))
@@ -97,7 +97,7 @@ async def test_a_cancelled_write_whose_connection_breaks_is_not_repeated(connect
     await asyncio.gather(write, return_exceptions=True)
     first.hang_up()
     await kv.put("k", "y")
-    assert [command[3] for command in cluster.store.applied] == [b"v", b"y"]
+    assert [command[3] for command in fake_cluster.store.applied] == [b"v", b"y"]
 
 
 @pytest.mark.slow
@@ -114,7 +114,7 @@ async def test_more_writes_than_the_window_wait_for_room(connected, first):
     assert sorted(await asyncio.gather(*writes)) == list(range(1, 3 * WINDOW + 1))
 
 
-async def test_a_write_that_waits_for_the_window_until_its_deadline_is_not_done(connected, cluster, first):
+async def test_a_write_that_waits_for_the_window_until_its_deadline_is_not_done(connected, fake_cluster, first):
     kv = await connected(timeout=20.0, attempt_timeout=6.0)
     first.mode = "slow"
     writes = [asyncio.create_task(kv.increment("n")) for _ in range(WINDOW)]
@@ -127,26 +127,26 @@ async def test_a_write_that_waits_for_the_window_until_its_deadline_is_not_done(
     first.release()
     await asyncio.gather(*writes)
     await waiting
-    assert b"late" not in cluster.store.items
+    assert b"late" not in fake_cluster.store.items
 
 
-async def test_deadlines_of_single_calls(connected, cluster):
+async def test_deadlines_of_single_calls(connected, fake_cluster):
     kv = await connected(timeout=HOUR_S, attempt_timeout=HOUR_S)
     started_at = monotonic()
-    cluster.set_mode("hang")
+    fake_cluster.set_mode("hang")
     with pytest.raises(DeadlineExceeded, match=r"within 0\.1 s"):
         await asyncio.wait_for(kv.get("k", timeout=0.1), 60)
     assert monotonic() - started_at > 0.09
 
 
-async def test_a_member_that_hangs_between_answers_is_left(connected, cluster, first):
+async def test_a_member_that_hangs_between_answers_is_left(connected, fake_cluster, first):
     kv = await connected(timeout=HOUR_S, attempt_timeout=0.4)
     first.script.extend(["serve"] * 50)
     first.mode = "hang"  # the first fifty answers come after all hundred requests were sent
-    cluster.leader = first
+    fake_cluster.leader = first
     writes = asyncio.gather(*(kv.increment("n") for _ in range(100)))
-    await eventually(lambda: len(cluster.store.applied) == 51)
-    cluster.leader = cluster.members[1]
+    await eventually(lambda: len(fake_cluster.store.applied) == 51)
+    fake_cluster.leader = fake_cluster.members[1]
     # If the answers to others were a sign of life for ever, the writes would stay for half of their timeout.
     assert sorted(await asyncio.wait_for(writes, 60)) == list(range(1, 101))
 
@@ -176,20 +176,20 @@ async def test_a_half_open_connection_is_detected_before_it_is_used(connected, f
     assert first.connections_seen == 2
 
 
-async def test_an_idle_connection_that_answers_is_kept(connected, cluster):
+async def test_an_idle_connection_that_answers_is_kept(connected, fake_cluster):
     kv = await connected(idle_check_after=0.05)
     await asyncio.sleep(0.06)
     assert await kv.get("k") == b"v"
-    assert (cluster.members[0].pings, cluster.members[0].connections_seen) == (1, 1)
+    assert (fake_cluster.members[0].pings, fake_cluster.members[0].connections_seen) == (1, 1)
 
 
-async def test_closing_ends_calls_in_flight(cluster):
-    kv = raftkv.connect(cluster.endpoints)
+async def test_closing_ends_calls_in_flight(fake_cluster):
+    kv = raftkv.connect(fake_cluster.endpoints)
     await kv.put("k", "v")
-    cluster.members[0].mode = "hang"
+    fake_cluster.members[0].mode = "hang"
     write = asyncio.create_task(kv.put("k", "w"))
     read = asyncio.create_task(kv.get("k"))
-    await eventually(lambda: len(cluster.members[0].requests) == 3)
+    await eventually(lambda: len(fake_cluster.members[0].requests) == 3)
     await kv.close()
     with pytest.raises(ClientClosed) as raised:
         await write
@@ -203,12 +203,12 @@ async def test_closing_ends_calls_in_flight(cluster):
     assert asyncio.all_tasks() == {asyncio.current_task()}
 
 
-async def test_closing_while_connecting(cluster):
-    for member in cluster.members:
+async def test_closing_while_connecting(fake_cluster):
+    for member in fake_cluster.members:
         member.refuses_greetings = True
-    kv = raftkv.connect(cluster.endpoints)
+    kv = raftkv.connect(fake_cluster.endpoints)
     write = asyncio.create_task(kv.put("k", "v"))
-    await eventually(lambda: cluster.members[0].connections_seen == 1)
+    await eventually(lambda: fake_cluster.members[0].connections_seen == 1)
     await kv.close()
     with pytest.raises(ClientClosed) as raised:
         await write
@@ -216,23 +216,23 @@ async def test_closing_while_connecting(cluster):
     assert asyncio.all_tasks() == {asyncio.current_task()}
 
 
-async def test_a_client_that_was_never_used_closes(cluster):
-    async with raftkv.connect(cluster.endpoints) as kv:
-        assert kv.endpoints == tuple(member.address for member in cluster.members)
+async def test_a_client_that_was_never_used_closes(fake_cluster):
+    async with raftkv.connect(fake_cluster.endpoints) as kv:
+        assert kv.endpoints == tuple(member.address for member in fake_cluster.members)
     with pytest.raises(ClientClosed):
         await kv.get("k")
 
 
-async def test_a_member_that_does_not_read_delays_only_its_own_calls(connected, cluster, first):
+async def test_a_member_that_does_not_read_delays_only_its_own_calls(connected, fake_cluster, first):
     kv = await connected(timeout=10.0)
-    cluster.call(lambda: [c.transport.pause_reading() for c in first.connections])
+    fake_cluster.call(lambda: [c.transport.pause_reading() for c in first.connections])
     value = b"x" * 60_000
     writes = [asyncio.create_task(kv.put(f"k{number}", value)) for number in range(300)]
     connection = kv._kv_engine._dispatcher._fast_connection
     assert connection is not None
     await eventually(lambda: not connection.usable)
     late = asyncio.create_task(kv.put("late", "v"))
-    cluster.call(lambda: [c.transport.resume_reading() for c in first.connections])
+    fake_cluster.call(lambda: [c.transport.resume_reading() for c in first.connections])
     await asyncio.gather(*writes, late)
-    assert len(cluster.store.items) == 302
+    assert len(fake_cluster.store.items) == 302
     assert first.connections_seen == 1

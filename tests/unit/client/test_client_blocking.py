@@ -16,26 +16,26 @@ from tests.support.forked import in_child, start
 from tests.support.waiting import eventually
 
 
-def test_threads_share_a_small_pool(cluster):
-    with raftkv.Client(cluster.endpoints, connections_max=3, timeout=20.0, attempt_timeout=20.0) as kv:
+def test_threads_share_a_small_pool(fake_cluster):
+    with raftkv.Client(fake_cluster.endpoints, connections_max=3, timeout=20.0, attempt_timeout=20.0) as kv:
         with ThreadPoolExecutor(16) as threads:
             results = list(threads.map(lambda _: kv.increment("n"), range(200)))
         assert sorted(results) == list(range(1, 201))
-        assert cluster.members[0].connections_seen <= 3
-    assert len(cluster.store.sessions) == 1
+        assert fake_cluster.members[0].connections_seen <= 3
+    assert len(fake_cluster.store.sessions) == 1
 
 
-def test_a_connection_is_kept_between_calls(cluster):
-    with raftkv.Client(cluster.endpoints) as kv:
+def test_a_connection_is_kept_between_calls(fake_cluster):
+    with raftkv.Client(fake_cluster.endpoints) as kv:
         for number in range(20):
             kv.put("k", str(number))
             kv.get("k")
-        assert cluster.members[0].connections_seen == 1
+        assert fake_cluster.members[0].connections_seen == 1
 
 
-def test_a_value_warns_of_a_comparison_with_text_in_dev_mode(cluster, monkeypatch):
+def test_a_value_warns_of_a_comparison_with_text_in_dev_mode(fake_cluster, monkeypatch):
     monkeypatch.setattr("raftkv.client.blocking.verbs.DEV_MODE", True)
-    with raftkv.Client(cluster.endpoints) as kv:
+    with raftkv.Client(fake_cluster.endpoints) as kv:
         kv.put("state", "ready")
         state = kv.get("state")
         assert state == b"ready" and state in {b"ready"}
@@ -45,12 +45,12 @@ def test_a_value_warns_of_a_comparison_with_text_in_dev_mode(cluster, monkeypatc
             assert "ready" != state  # noqa: SIM300
 
 
-async def test_closing_ends_the_calls_of_other_threads(cluster):
-    kv = raftkv.Client(cluster.endpoints)
+async def test_closing_ends_the_calls_of_other_threads(fake_cluster):
+    kv = raftkv.Client(fake_cluster.endpoints)
     kv.put("k", "v")
-    cluster.members[0].mode = "slow"
+    fake_cluster.members[0].mode = "slow"
     write = asyncio.create_task(asyncio.to_thread(kv.put, "k", "w"))
-    await eventually(lambda: len(cluster.members[0].held) == 1)
+    await eventually(lambda: len(fake_cluster.members[0].held) == 1)
     kv.close()
     with pytest.raises(ClientClosed) as raised:
         await write
@@ -62,8 +62,8 @@ async def test_closing_ends_the_calls_of_other_threads(cluster):
     kv.close()
 
 
-def test_started_calls_have_the_target_of_their_client(cluster, monkeypatch):
-    monkeypatch.setenv("RAFTKV_ENDPOINTS", cluster.endpoints)
+def test_started_calls_have_the_target_of_their_client(fake_cluster, monkeypatch):
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", fake_cluster.endpoints)
     with raftkv.Client(timeout=7) as kv:
         monkeypatch.setenv("RAFTKV_ENDPOINTS", "changed.invalid:1")
 
@@ -73,16 +73,16 @@ def test_started_calls_have_the_target_of_their_client(cluster, monkeypatch):
         assert kv.start(settings).result(20) == (kv.endpoints, 7, "raftkv-python-async")
 
 
-def test_a_started_function_that_uses_the_blocking_client_is_told_so(cluster):
-    with raftkv.Client(cluster.endpoints, timeout=20) as kv:
+def test_a_started_function_that_uses_the_blocking_client_is_told_so(fake_cluster):
+    with raftkv.Client(fake_cluster.endpoints, timeout=20) as kv:
         with pytest.raises(TypeError, match=r"returned a PutResult .* the asyncio client that it gets.* carried out"):
             kv.start(lambda _: kv.put("k", "v")).result(20)
         assert kv.get("k") == b"v"
 
 
-def test_a_closed_client_starts_no_wait_watch_or_lease(cluster):
+def test_a_closed_client_starts_no_wait_watch_or_lease(fake_cluster):
     """Waits, watches and leases have connections of their own, which nothing would close."""
-    kv = raftkv.Client(cluster.endpoints)
+    kv = raftkv.Client(fake_cluster.endpoints)
     kv.put("k", "v")
     kv.close()
     threads = set(threading.enumerate())
@@ -99,8 +99,8 @@ def test_a_closed_client_starts_no_wait_watch_or_lease(cluster):
     assert set(threading.enumerate()) <= threads
 
 
-def test_started_calls_run_side_by_side_and_can_be_cancelled(cluster):
-    kv = raftkv.Client(cluster.endpoints, connections_max=1)
+def test_started_calls_run_side_by_side_and_can_be_cancelled(fake_cluster):
+    kv = raftkv.Client(fake_cluster.endpoints, connections_max=1)
     waits = [kv.start(lambda kv: asyncio.sleep(60)) for _ in range(2)]
     puts = [kv.start(lambda kv, n=n: kv.put(f"k{n}", "v")) for n in range(100)]  # type: ignore[misc]
     assert len({put.result(20).revision for put in puts}) == 100
@@ -114,16 +114,16 @@ def test_started_calls_run_side_by_side_and_can_be_cancelled(cluster):
     assert closed.wait(20) and waits[1].cancelled()
 
 
-async def test_started_tasks(cluster):
-    async with raftkv.connect(cluster.endpoints) as kv:
+async def test_started_tasks(fake_cluster):
+    async with raftkv.connect(fake_cluster.endpoints) as kv:
         puts = [kv.start(lambda kv, n=n: kv.put(f"k{n}", "v")) for n in range(100)]  # type: ignore[misc]
         assert len({(await put).revision for put in puts}) == 100
 
 
-def test_a_forked_child_does_not_wait_for_a_lock_of_its_parent(cluster):
+def test_a_forked_child_does_not_wait_for_a_lock_of_its_parent(fake_cluster):
     """Whose owner is a thread that is not in the child."""
     held, over = threading.Event(), threading.Event()
-    with raftkv.Client(cluster.endpoints) as kv:
+    with raftkv.Client(fake_cluster.endpoints) as kv:
         kv.put("k", "v")
 
         def hold() -> None:
@@ -141,7 +141,7 @@ def test_a_forked_child_does_not_wait_for_a_lock_of_its_parent(cluster):
 
 
 @pytest.mark.parametrize("room", [0, 7])
-def test_a_request_for_which_the_socket_has_no_room_is_sent_whole(cluster, monkeypatch, room):
+def test_a_request_for_which_the_socket_has_no_room_is_sent_whole(fake_cluster, monkeypatch, room):
     real = socket.socket.send
 
     def send(sock: socket.socket, data: bytes) -> int:
@@ -153,33 +153,39 @@ def test_a_request_for_which_the_socket_has_no_room_is_sent_whole(cluster, monke
             raise BlockingIOError
         return real(sock, data[:room])
 
-    with raftkv.Client(cluster.endpoints, attempt_timeout=20.0, timeout=60.0) as kv, monkeypatch.context() as patch:
+    with (
+        raftkv.Client(fake_cluster.endpoints, attempt_timeout=20.0, timeout=60.0) as kv,
+        monkeypatch.context() as patch,
+    ):
         patch.setattr(socket.socket, "send", send)
         kv.put("k", "v")
         assert kv.get("k") == b"v"
-    assert cluster.members[0].connections_seen == 1
+    assert fake_cluster.members[0].connections_seen == 1
 
 
-def test_a_write_in_flight_is_not_acknowledged_by_later_ones(cluster, first):
-    with raftkv.Client(cluster.endpoints, attempt_timeout=20.0, timeout=60.0) as kv, ThreadPoolExecutor(1) as thread:
+def test_a_write_in_flight_is_not_acknowledged_by_later_ones(fake_cluster, first):
+    with (
+        raftkv.Client(fake_cluster.endpoints, attempt_timeout=20.0, timeout=60.0) as kv,
+        ThreadPoolExecutor(1) as thread,
+    ):
         kv.put("k", "1")
         first.script.append("slow")
         second = thread.submit(kv.put, "k", "2")
         wait_until(lambda: first.held, "the second write to arrive")
         for value in "34":
             kv.put("k", value)
-        (session,) = cluster.store.sessions.values()
+        (session,) = fake_cluster.store.sessions.values()
         assert session.ack_below == first.requests[1][1]
         first.release()
         second.result()
         kv.put("k", "5")
-        (session,) = cluster.store.sessions.values()
+        (session,) = fake_cluster.store.sessions.values()
         assert session.ack_below == first.requests[4][1]
 
 
-def test_writes_wait_for_a_full_window(cluster):
-    member = cluster.members[0]
-    with raftkv.Client(cluster.endpoints, timeout=30.0, attempt_timeout=30.0) as kv:
+def test_writes_wait_for_a_full_window(fake_cluster):
+    member = fake_cluster.members[0]
+    with raftkv.Client(fake_cluster.endpoints, timeout=30.0, attempt_timeout=30.0) as kv:
         kv._kv_engine._dispatcher._sessions.current.window = 1
         member.script.append("slow")
         with ThreadPoolExecutor() as threads:
@@ -194,8 +200,8 @@ def test_writes_wait_for_a_full_window(cluster):
             assert first.result().revision < second.result().revision
 
 
-def test_an_interrupted_call_finishes_its_sequence(cluster, monkeypatch):
-    with raftkv.Client(cluster.endpoints) as kv:
+def test_an_interrupted_call_finishes_its_sequence(fake_cluster, monkeypatch):
+    with raftkv.Client(fake_cluster.endpoints) as kv:
         kv.put("k", "v")
         interrupts = [KeyboardInterrupt()]
         receive = raftkv.client.threads.connection.BlockingConnection.receive
@@ -211,21 +217,24 @@ def test_an_interrupted_call_finishes_its_sequence(cluster, monkeypatch):
         assert kv.get("k") in (b"v", b"interrupted")
         kv.put("k", "w")
         kv.put("k", "x")
-        assert cluster.members[0].notices[-1][1] == cluster.store.applied[-1][1]
+        assert fake_cluster.members[0].notices[-1][1] == fake_cluster.store.applied[-1][1]
         assert kv.get("k") == b"x", "answers of the interrupted call are not taken for others"
 
 
-def test_a_forked_child_has_a_session_of_its_own(cluster):
-    with raftkv.Client(cluster.endpoints, timeout=10.0) as kv:
+def test_a_forked_child_has_a_session_of_its_own(fake_cluster):
+    with raftkv.Client(fake_cluster.endpoints, timeout=10.0) as kv:
         assert kv.increment("n") == 1
         assert in_child(lambda: (kv.increment("n"), kv.get("n"))) == (2, b"2")
         assert kv.increment("n") == 3, "the parent's connection and sequences are untouched"
         assert kv.increment("n") == 4
-    assert len(cluster.store.sessions) == 2
+    assert len(fake_cluster.store.sessions) == 2
 
 
-def test_a_child_that_closes_the_client_ends_no_call_of_its_parent(cluster, first):
-    with raftkv.Client(cluster.endpoints, timeout=20.0, attempt_timeout=20.0) as kv, ThreadPoolExecutor(3) as threads:
+def test_a_child_that_closes_the_client_ends_no_call_of_its_parent(fake_cluster, first):
+    with (
+        raftkv.Client(fake_cluster.endpoints, timeout=20.0, attempt_timeout=20.0) as kv,
+        ThreadPoolExecutor(3) as threads,
+    ):
         kv.put("n", "0")
         first.mode = "slow"
         calls = [threads.submit(kv.increment, "n") for _ in range(3)]
@@ -243,8 +252,8 @@ def test_connections_max_is_at_least_one():
         raftkv.Client(connections_max=0)
 
 
-def test_a_free_lock_takes_two_requests_with_its_release(cluster, first):
-    with raftkv.Client(cluster.endpoints, timeout=60.0, attempt_timeout=20.0) as kv:
+def test_a_free_lock_takes_two_requests_with_its_release(fake_cluster, first):
+    with raftkv.Client(fake_cluster.endpoints, timeout=60.0, attempt_timeout=20.0) as kv:
         for _ in range(3):
             before = len(first.requests)
             with kv.lock("x", ttl=60):

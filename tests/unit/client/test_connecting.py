@@ -46,8 +46,8 @@ def resolver(monkeypatch):
     made.ended.set()
 
 
-async def test_another_member_is_asked_while_the_resolver_is_silent(cluster, open_client, resolver):
-    kv = open_client(f"{SILENT},{cluster.members[0].address}", timeout=LATE_S, attempt_timeout=0.2)
+async def test_another_member_is_asked_while_the_resolver_is_silent(fake_cluster, open_client, resolver):
+    kv = open_client(f"{SILENT},{fake_cluster.members[0].address}", timeout=LATE_S, attempt_timeout=0.2)
     await kv.put("k", "v")
     assert await kv.get("k") == b"v"
     assert resolver.asked == ["silent.invalid"], "the address of the other member needs no lookup"
@@ -62,15 +62,15 @@ async def test_a_call_keeps_to_its_timeout(open_client, resolver):
     assert resolver.asked == ["silent.invalid"], "one lookup is under way, however often the client connects"
 
 
-async def test_a_watch_starts_at_another_member(cluster, open_client, resolver):
-    kv = open_client(f"{SILENT},{cluster.members[0].address}", timeout=LATE_S, attempt_timeout=0.2)
+async def test_a_watch_starts_at_another_member(fake_cluster, open_client, resolver):
+    kv = open_client(f"{SILENT},{fake_cluster.members[0].address}", timeout=LATE_S, attempt_timeout=0.2)
     async with kv.watch("k"):
         pass
 
 
 @needs_linux("loopback addresses besides 127.0.0.1")
-async def test_all_addresses_of_a_name_are_tried(cluster, open_client, resolver):
-    port = cluster.members[0].port
+async def test_all_addresses_of_a_name_are_tried(fake_cluster, open_client, resolver):
+    port = fake_cluster.members[0].port
     resolver.names["n1"] = ["127.0.0.2", "127.0.0.1"]  # the member listens on the second one
     with socket.socket() as refusing:
         refusing.bind(("127.0.0.2", port))
@@ -78,8 +78,8 @@ async def test_all_addresses_of_a_name_are_tried(cluster, open_client, resolver)
 
 
 @needs_linux("loopback addresses besides 127.0.0.1")
-async def test_an_address_that_swallows_packets_leaves_time_for_the_next(cluster, open_client, resolver):
-    port = cluster.members[0].port
+async def test_an_address_that_swallows_packets_leaves_time_for_the_next(fake_cluster, open_client, resolver):
+    port = fake_cluster.members[0].port
     resolver.names["n2"] = ["127.0.0.2", "127.0.0.1"]
     with socket.socket() as silent, ExitStack() as stack:
         silent.bind(("127.0.0.2", port))

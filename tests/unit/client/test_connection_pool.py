@@ -99,7 +99,7 @@ def test_a_closed_connection_is_detected_before_reuse(pool, first):
 
 
 @pytest.mark.slow
-def test_an_idle_connection_is_pinged_before_reuse(cluster, first):
+def test_an_idle_connection_is_pinged_before_reuse(fake_cluster, first):
     clock = Clock()
     pool = Pool(OPTIONS, new_wire, clock=clock)
     with borrow(pool, first) as loan:

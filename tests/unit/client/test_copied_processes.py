@@ -51,8 +51,8 @@ async def drop_connections(cluster, member):
 
 @pytest.mark.parametrize("make_copy", first_quick([unreported_fork, snapshot]))
 @pytest.mark.parametrize("first_call", first_quick(["get", "increment"]))
-def test_each_write_of_the_original_and_its_copies_is_applied_once(cluster, make_copy, first_call):
-    with raftkv.Client(cluster.endpoints, timeout=20.0) as kv:
+def test_each_write_of_the_original_and_its_copies_is_applied_once(fake_cluster, make_copy, first_call):
+    with raftkv.Client(fake_cluster.endpoints, timeout=20.0) as kv:
         getattr(kv, first_call)("other")
 
         def count():
@@ -63,8 +63,8 @@ def test_each_write_of_the_original_and_its_copies_is_applied_once(cluster, make
         assert sorted(answers) == list(range(1, 61)) and kv.get("n") == b"60"
 
 
-def test_threads_of_a_child_that_begin_together_get_their_own_answers(cluster):
-    with raftkv.Client(cluster.endpoints, timeout=20.0) as kv:
+def test_threads_of_a_child_that_begin_together_get_their_own_answers(fake_cluster):
+    with raftkv.Client(fake_cluster.endpoints, timeout=20.0) as kv:
         for number in range(8):
             kv.put(f"k{number}", str(number))
 
@@ -104,30 +104,34 @@ FIRST_USES = {
 
 
 @pytest.mark.parametrize("use", first_quick(FIRST_USES.values(), 2), ids=FIRST_USES)
-def test_whatever_a_child_uses_first_it_takes_nothing_from_its_parent(cluster, use):
-    with raftkv.Client(cluster.endpoints, timeout=20.0) as kv, kv.lock("x", ttl=60) as lock, kv.watch("k") as watch:
-        connections = {connection for member in cluster.members for connection in member.connections}
+def test_whatever_a_child_uses_first_it_takes_nothing_from_its_parent(fake_cluster, use):
+    with (
+        raftkv.Client(fake_cluster.endpoints, timeout=20.0) as kv,
+        kv.lock("x", ttl=60) as lock,
+        kv.watch("k") as watch,
+    ):
+        connections = {connection for member in fake_cluster.members for connection in member.connections}
 
         def in_the_child():
             use(kv, lock, watch)
 
         in_child(in_the_child, unreported_fork)
         lock.guard().put("k", "v")
-        for member in cluster.members:
+        for member in fake_cluster.members:
             member.push(told(100, b"k"))
         assert watch.poll(20).key == b"k"
         assert not any(connection.transport.is_closing() for connection in connections)
 
 
-def test_an_asyncio_client_refuses_calls_in_the_child_and_a_new_one_works(cluster):
+def test_an_asyncio_client_refuses_calls_in_the_child_and_a_new_one_works(fake_cluster):
     with asyncio.Runner() as runner:
-        kv = raftkv.connect(cluster.endpoints, timeout=20.0)
+        kv = raftkv.connect(fake_cluster.endpoints, timeout=20.0)
 
         async def increment(client):
             return await client.increment("n")
 
         async def with_a_new_client():
-            async with raftkv.connect(cluster.endpoints, timeout=20.0) as own:
+            async with raftkv.connect(fake_cluster.endpoints, timeout=20.0) as own:
                 return [await own.increment("n"), await own.increment("n")]
 
         def with_the_old_client():
@@ -142,10 +146,10 @@ def test_an_asyncio_client_refuses_calls_in_the_child_and_a_new_one_works(cluste
 
 
 @pytest.mark.parametrize("first_call", first_quick(["get", "increment"]))
-async def test_two_clients_with_one_state_lose_no_write_and_part(cluster, open_client, first_call):
-    original = open_client(cluster.endpoints, timeout=10.0)
+async def test_two_clients_with_one_state_lose_no_write_and_part(fake_cluster, open_client, first_call):
+    original = open_client(fake_cluster.endpoints, timeout=10.0)
     await getattr(original, first_call)("other")
-    restored = await restored_from(original, open_client, cluster)
+    restored = await restored_from(original, open_client, fake_cluster)
     answers = []
     for _ in range(40):
         answers += await asyncio.gather(*(kv.increment("n") for kv in (original, restored) for _ in range(2)))
@@ -154,11 +158,11 @@ async def test_two_clients_with_one_state_lose_no_write_and_part(cluster, open_c
 
 
 @pytest.mark.parametrize("skipped", [1, 2**31])
-async def test_a_repeated_write_never_gets_the_answer_of_a_copy(cluster, open_client, first, monkeypatch, skipped):
+async def test_a_repeated_write_never_gets_the_answer_of_a_copy(fake_cluster, open_client, first, monkeypatch, skipped):
     """Its first attempt went into a connection that did not survive the snapshot, so it looks like any other retry."""
-    original = open_client(cluster.endpoints, timeout=10.0)
+    original = open_client(fake_cluster.endpoints, timeout=10.0)
     await original.put("k", "v")
-    restored = await restored_from(original, open_client, cluster)
+    restored = await restored_from(original, open_client, fake_cluster)
     draws = iter([2**20, skipped])
     monkeypatch.setattr(sessions, "urandom", lambda size: next(draws, 7).to_bytes(size))
     assert await original.increment("n") == 1
@@ -172,9 +176,9 @@ async def test_a_repeated_write_never_gets_the_answer_of_a_copy(cluster, open_cl
         assert await restored.increment("n") == 2
 
 
-async def test_a_session_is_replaced_before_its_sequences_run_out(kv, cluster):
+async def test_a_session_is_replaced_before_its_sequences_run_out(kv, fake_cluster):
     await kv.put("k", "1")
     session = sessions_of(kv).current
     session.ack_below = session.next_sequence = sessions.SEQUENCE_MAX + 1
     await kv.put("k", "2")
-    assert len(cluster.store.sessions) == 2 and cluster.store.applied[-1][1] < 2**33
+    assert len(fake_cluster.store.sessions) == 2 and fake_cluster.store.applied[-1][1] < 2**33

@@ -48,13 +48,13 @@ def test_the_variables_mean_what_they_mean_for_the_command_line(environment, var
     assert (found.user, found.password, found.tls) == (user, password, settings.tls)
 
 
-async def test_both_clients_connect_without_arguments(cluster, environment, open_client):
-    environment(ENDPOINTS=cluster.endpoints)
+async def test_both_clients_connect_without_arguments(fake_cluster, environment, open_client):
+    environment(ENDPOINTS=fake_cluster.endpoints)
     await open_client(DEFAULT_ENDPOINTS).put("k", "v")
-    environment(ENDPOINTS=cluster.endpoints, CLUSTER_NAME="another")
+    environment(ENDPOINTS=fake_cluster.endpoints, CLUSTER_NAME="another")
     with pytest.raises(ClusterMismatch):
         await open_client(DEFAULT_ENDPOINTS).get("k")
-    assert await open_client(cluster.endpoints).get("k") == b"v", "with endpoints, only arguments count"
+    assert await open_client(fake_cluster.endpoints).get("k") == b"v", "with endpoints, only arguments count"
 
 
 def test_arguments_count_before_variables(environment):

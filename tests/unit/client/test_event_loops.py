@@ -42,21 +42,21 @@ def in_thread(call, kv):
 
 
 @pytest.mark.parametrize("name", CALLS)
-async def test_another_event_loop_is_refused_before_anything_is_sent(cluster, name):
-    async with raftkv.connect(cluster.endpoints) as kv:
+async def test_another_event_loop_is_refused_before_anything_is_sent(fake_cluster, name):
+    async with raftkv.connect(fake_cluster.endpoints) as kv:
         await kv.put("k", "v")
-        requests = [len(member.requests) for member in cluster.members]
+        requests = [len(member.requests) for member in fake_cluster.members]
         refusal = await in_thread(CALLS[name], kv)
         assert refusal.startswith("InvalidRequest") and "another event loop" in refusal and "raftkv.Client" in refusal
-        assert [len(member.requests) for member in cluster.members] == requests
+        assert [len(member.requests) for member in fake_cluster.members] == requests
         assert await kv.get("k") == b"v", "it works in its own loop, and was not closed"
     with pytest.raises(ClientClosed):
         await kv.get("k")
 
 
-async def test_another_event_loop_cannot_release_a_lock_or_a_lease(cluster):
+async def test_another_event_loop_cannot_release_a_lock_or_a_lease(fake_cluster):
     async with (
-        raftkv.connect(cluster.endpoints) as kv,
+        raftkv.connect(fake_cluster.endpoints) as kv,
         kv.lease(5) as lease,
         kv.lock("a") as lock,
         kv.lock("b", lease=lease) as other,
@@ -65,12 +65,12 @@ async def test_another_event_loop_cannot_release_a_lock_or_a_lease(cluster):
             assert "another event loop" in await in_thread(call, kv)
         assert await asyncio.to_thread(lambda: lock.token) == lock.token, "a thread may read it"
         assert lock.held and other.held and not lock.lost.is_set() and not lease.lost.is_set()
-        assert len(cluster.store.leases) == 2
-    assert not cluster.store.leases
+        assert len(fake_cluster.store.leases) == 2
+    assert not fake_cluster.store.leases
 
 
-async def test_a_started_watch_is_not_read_in_another_event_loop(cluster):
-    async with raftkv.connect(cluster.endpoints) as kv, kv.watch("k") as watch:
+async def test_a_started_watch_is_not_read_in_another_event_loop(fake_cluster):
+    async with raftkv.connect(fake_cluster.endpoints) as kv, kv.watch("k") as watch:
         for call in (lambda _: anext(watch), lambda _: watch.close()):
             assert "another event loop" in await in_thread(call, kv)
         assert await kv.get("k") is None
@@ -78,8 +78,8 @@ async def test_a_started_watch_is_not_read_in_another_event_loop(cluster):
 
 @pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")  # the first loop ends before its client
 @pytest.mark.parametrize("loop_factory", [asyncio.new_event_loop, uvloop.new_event_loop])
-def test_a_second_run_is_refused_and_can_close(cluster, loop_factory):
-    kv = raftkv.connect(cluster.endpoints)
+def test_a_second_run_is_refused_and_can_close(fake_cluster, loop_factory):
+    kv = raftkv.connect(fake_cluster.endpoints)
 
     def run(call):
         with asyncio.Runner(loop_factory=loop_factory) as runner:
@@ -92,8 +92,8 @@ def test_a_second_run_is_refused_and_can_close(cluster, loop_factory):
     gc.collect()  # closes the sockets of the first loop, with a warning
 
 
-def test_a_client_without_calls_belongs_to_no_loop(cluster):
-    kv = raftkv.connect(cluster.endpoints)
+def test_a_client_without_calls_belongs_to_no_loop(fake_cluster):
+    kv = raftkv.connect(fake_cluster.endpoints)
 
     async def story():
         async with kv:
@@ -104,7 +104,7 @@ def test_a_client_without_calls_belongs_to_no_loop(cluster):
 
 
 @pytest.mark.parametrize("loop_factory", [asyncio.new_event_loop, uvloop.new_event_loop])
-def test_a_forked_child_does_not_disturb_the_calls_of_its_parent(cluster, first, loop_factory):
+def test_a_forked_child_does_not_disturb_the_calls_of_its_parent(fake_cluster, first, loop_factory):
     """It awaits the parent's client, uses it in another loop, and leaves the blocks.
 
     It must not suspend: its copy of the running loop shares the parent's wake-ups.
@@ -124,7 +124,7 @@ def test_a_forked_child_does_not_disturb_the_calls_of_its_parent(cluster, first,
         child = None
         try:
             async with (
-                raftkv.connect(cluster.endpoints, timeout=20.0, attempt_timeout=20.0) as kv,
+                raftkv.connect(fake_cluster.endpoints, timeout=20.0, attempt_timeout=20.0) as kv,
                 kv.lease(5) as lease,
                 kv.watch("k"),
             ):
@@ -143,7 +143,7 @@ def test_a_forked_child_does_not_disturb_the_calls_of_its_parent(cluster, first,
                 assert sorted(await asyncio.gather(*pending)) == [1, 2, 3, 4, 5]
                 assert await kv.get("k") == b"v"
                 assert not lease.lost.is_set()
-                assert list(cluster.store.leases) == [lease.id]
+                assert list(fake_cluster.store.leases) == [lease.id]
                 assert first.connections_seen == connections, "no connection was lost"
         except BaseException as error:
             if child == 0:
@@ -154,23 +154,23 @@ def test_a_forked_child_does_not_disturb_the_calls_of_its_parent(cluster, first,
         runner.run(story())
 
 
-def test_the_loop_of_the_parent_is_refused_in_a_forked_child(cluster):
+def test_the_loop_of_the_parent_is_refused_in_a_forked_child(fake_cluster):
     """Also if the child runs it: its copy shares the parent's sockets."""
-    kv = raftkv.connect(cluster.endpoints)
+    kv = raftkv.connect(fake_cluster.endpoints)
     with asyncio.Runner() as runner:
         runner.run(kv.put("k", "v"))
         assert "parent process" in in_child(lambda: runner.run(outcome(CALLS["put"], kv)))
         assert in_child(lambda: runner.run(outcome(CALLS["close"], kv))) == "None"
         assert runner.run(kv.get("k")) == b"v"
-        assert cluster.members[0].connections_seen == 1
+        assert fake_cluster.members[0].connections_seen == 1
         runner.run(kv.close())
 
 
-def test_a_client_that_is_never_closed_leaves_no_task(cluster):
+def test_a_client_that_is_never_closed_leaves_no_task(fake_cluster):
     """As in notebooks and scripts: asyncio.run cancels what runs."""
 
     async def main():
-        kv = raftkv.connect(cluster.endpoints)
+        kv = raftkv.connect(fake_cluster.endpoints)
         await kv.put("k", "v")
         await kv.lease(10).__aenter__()
         await kv.watch("k").started()
@@ -180,12 +180,12 @@ def test_a_client_that_is_never_closed_leaves_no_task(cluster):
     assert in_child(lambda: len(asyncio.all_tasks(asyncio.run(main())))) == 0
 
 
-def test_a_watch_survives_that_all_tasks_are_cancelled(cluster):
+def test_a_watch_survives_that_all_tasks_are_cancelled(fake_cluster):
     async def main():
-        async with raftkv.connect(cluster.endpoints) as kv, kv.watch("k"):
+        async with raftkv.connect(fake_cluster.endpoints) as kv, kv.watch("k"):
             for task in asyncio.all_tasks() - {asyncio.current_task()}:
                 task.cancel()
-            await eventually(lambda: not any(member.watches for member in cluster.members))
-            await eventually(lambda: any(member.watches for member in cluster.members))
+            await eventually(lambda: not any(member.watches for member in fake_cluster.members))
+            await eventually(lambda: any(member.watches for member in fake_cluster.members))
 
     asyncio.run(main())

@@ -121,9 +121,9 @@ def open_client(cluster):
 
 
 @pytest.fixture(autouse=True)
-def logger(cluster):
+def logger(fake_cluster):
     """The first line for a logger takes a lock of `logging`, which stays locked when that is interrupted."""
-    with open_client(cluster) as kv:
+    with open_client(fake_cluster) as kv:
         kv.get("k")
 
 
@@ -133,12 +133,12 @@ KINDS = pytest.mark.parametrize("kind", [AtSignalChecks, pytest.param(AtLines, m
 @pytest.mark.slow
 @KINDS
 @pytest.mark.parametrize("state", ["connected", "connecting"])
-def test_an_interrupted_put_is_done_once_or_not_at_all(cluster, kind, state, kept):
-    kv = open_client(cluster)
+def test_an_interrupted_put_is_done_once_or_not_at_all(fake_cluster, kind, state, kept):
+    kv = open_client(fake_cluster)
     for place in itertools.count(1):
         if state == "connecting":
             kv.close()
-            kv = open_client(cluster)
+            kv = open_client(fake_cluster)
         else:
             kv.get("k")
         interrupted = interrupt(kind, place, partial(kv.put, f"k{place}", "v"), kept)
@@ -153,8 +153,8 @@ def test_an_interrupted_put_is_done_once_or_not_at_all(cluster, kind, state, kep
 
 
 @KINDS
-def test_a_client_serves_after_an_interrupted_get(cluster, kind, kept):
-    with open_client(cluster) as kv:
+def test_a_client_serves_after_an_interrupted_get(fake_cluster, kind, kept):
+    with open_client(fake_cluster) as kv:
         kv.put("k", "v")
         for place in itertools.count(1):
             interrupted = interrupt(kind, place, partial(kv.get, "k"), kept)
@@ -166,12 +166,12 @@ def test_a_client_serves_after_an_interrupted_get(cluster, kind, kept):
 
 
 @pytest.mark.slow
-def test_other_threads_have_leases_after_an_interrupted_one(cluster, kept):
+def test_other_threads_have_leases_after_an_interrupted_one(fake_cluster, kept):
     def hold():
         with kv.lease(10):
             pass
 
-    with raftkv.Client(cluster.endpoints, timeout=5.0) as kv, ThreadPoolExecutor(1) as other_thread:
+    with raftkv.Client(fake_cluster.endpoints, timeout=5.0) as kv, ThreadPoolExecutor(1) as other_thread:
         hold()
         for place in itertools.count(1):
             interrupted = interrupt(AtSignalChecks, place, hold, kept)
@@ -182,8 +182,8 @@ def test_other_threads_have_leases_after_an_interrupted_one(cluster, kept):
 
 
 @pytest.mark.slow
-def test_other_threads_take_after_an_interrupted_take(cluster, kept):
-    with raftkv.Client(cluster.endpoints, timeout=5.0) as kv, ThreadPoolExecutor(1) as other_thread:
+def test_other_threads_take_after_an_interrupted_take(fake_cluster, kept):
+    with raftkv.Client(fake_cluster.endpoints, timeout=5.0) as kv, ThreadPoolExecutor(1) as other_thread:
         kv.put("in/first", "v")
         kv.take("in/")
         for place in itertools.count(1):
@@ -216,10 +216,10 @@ LEASE_HOLDERS = {
         pytest.param("double barrier", 7, marks=pytest.mark.long),
     ],
 )
-def test_leases_of_an_interrupted_block_are_not_kept_alive(cluster, kept, holder, step):
+def test_leases_of_an_interrupted_block_are_not_kept_alive(fake_cluster, kept, holder, step):
     """It becomes free by itself, however long the program goes on with this client."""
     stays = set()
-    with raftkv.Client(cluster.endpoints, timeout=5.0) as kv:
+    with raftkv.Client(fake_cluster.endpoints, timeout=5.0) as kv:
         with kv.lease(10):
             pass  # starts the thread that renews
         for place in itertools.count(1, step):

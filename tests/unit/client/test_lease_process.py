@@ -109,11 +109,11 @@ def until(condition, what):
 
 
 @pytest.fixture
-def run(cluster):
+def run(fake_cluster):
     programs = []
 
     def start(code, **variables):
-        programs.append(Program(code, {"RAFTKV_ENDPOINTS": cluster.endpoints, **variables}))
+        programs.append(Program(code, {"RAFTKV_ENDPOINTS": fake_cluster.endpoints, **variables}))
         return programs[-1]
 
     yield start
@@ -138,25 +138,25 @@ WITH_GEVENT = pytest.mark.skipif(find_spec("gevent") is None, reason="the enviro
 @pytest.mark.parametrize(
     "code", [BLOCKING, ASYNCIO, pytest.param(GEVENT, marks=WITH_GEVENT)], ids=["blocking", "asyncio", "gevent"]
 )
-def test_a_lease_outlives_a_call_that_keeps_the_gil(cluster, run, code):
+def test_a_lease_outlives_a_call_that_keeps_the_gil(fake_cluster, run, code):
     program = blocked(run, code)
-    before, ends_at = renewals(cluster), time.monotonic() + TTL_S
-    until(lambda: time.monotonic() > ends_at and renewals(cluster) >= before + 2, "more than its TTL")
+    before, ends_at = renewals(fake_cluster), time.monotonic() + TTL_S
+    until(lambda: time.monotonic() > ends_at and renewals(fake_cluster) >= before + 2, "more than its TTL")
     program.go_on()
     assert program.line() == "held True"
     assert program.process.wait(DEADLINE_S) == 0
     assert program.process.stderr.read() == b""
-    assert cluster.store.leases == []
+    assert fake_cluster.store.leases == []
 
 
-def test_a_stopped_program_loses_its_lease_and_knows_it_at_once(cluster, run):
+def test_a_stopped_program_loses_its_lease_and_knows_it_at_once(fake_cluster, run):
     program = blocked(run, BLOCKING)
     program.process.send_signal(signal.SIGSTOP)
     seen = [-1, 0.0]
 
     def is_silent():
-        if renewals(cluster) != seen[0]:
-            seen[:] = renewals(cluster), time.monotonic()
+        if renewals(fake_cluster) != seen[0]:
+            seen[:] = renewals(fake_cluster), time.monotonic()
         return time.monotonic() > seen[1] + TTL_S
 
     until(is_silent, "a TTL without renewals")
@@ -174,22 +174,22 @@ def test_a_stopped_program_loses_its_lease_and_knows_it_at_once(cluster, run):
     ],
     ids=["child of C", "child of Python"],
 )
-def test_the_leases_of_a_killed_program_are_revoked_unless_they_are_shared(cluster, run, then):
+def test_the_leases_of_a_killed_program_are_revoked_unless_they_are_shared(fake_cluster, run, then):
     program = run(f"kv = raftkv.Client(timeout=30); kv.lease(300, shared_id=7).__enter__()\n{HOLD}{then}\nkeep_gil()")
     assert {program.line() for _ in range(1 + ("left" in then))} <= {"blocked", "left"}
-    assert len(cluster.store.leases) == 2
+    assert len(fake_cluster.store.leases) == 2
     program.process.kill()  # perhaps before the lease processes have read anything
-    until(lambda: len(cluster.store.leases) == 1 and not program.lease_processes(), "the revocation")
-    assert cluster.store.leases == [7]
+    until(lambda: len(fake_cluster.store.leases) == 1 and not program.lease_processes(), "the revocation")
+    assert fake_cluster.store.leases == [7]
 
 
-def test_the_leases_of_a_program_that_calls_exec_are_revoked(cluster, run):
+def test_the_leases_of_a_program_that_calls_exec_are_revoked(fake_cluster, run):
     program = run(HOLD + "if not os.fork(): time.sleep(600)\nos.execvp('sh', ['sh', '-c', 'echo replaced; read x'])")
     assert program.line() == "replaced"
-    until(lambda: not cluster.store.leases, "the revocation")
+    until(lambda: not fake_cluster.store.leases, "the revocation")
 
 
-def test_signals_for_all_processes_leave_it_running_and_it_is_no_child(cluster, run):
+def test_signals_for_all_processes_leave_it_running_and_it_is_no_child(fake_cluster, run):
     program = run(
         HOLD
         + "for number in (signal.SIGINT, signal.SIGTERM): signal.signal(number, lambda *_: None)\n"
@@ -201,20 +201,20 @@ def test_signals_for_all_processes_leave_it_running_and_it_is_no_child(cluster, 
         os.killpg(program.process.pid, number)
         os.kill(pid, number)  # as systemd does
     assert program.ready_lease_process() == pid
-    assert len(cluster.store.leases) == 1
+    assert len(fake_cluster.store.leases) == 1
     os.killpg(program.process.pid, signal.SIGKILL)
-    until(lambda: not cluster.store.leases, "the revocation")
+    until(lambda: not fake_cluster.store.leases, "the revocation")
 
 
-def test_a_killed_lease_process_is_replaced(cluster, run):
+def test_a_killed_lease_process_is_replaced(fake_cluster, run):
     program = run(HOLD + "time.sleep(600)")
     killed = program.ready_lease_process()
     os.kill(killed, signal.SIGKILL)
     assert "the lease process has ended" in program.line(program.process.stderr)
     until(lambda: program.ready_lease_process() != killed, "another one")
-    assert len(cluster.store.leases) == 1
+    assert len(fake_cluster.store.leases) == 1
     program.process.kill()
-    until(lambda: not cluster.store.leases, "the revocation")
+    until(lambda: not fake_cluster.store.leases, "the revocation")
 
 
 def test_the_lease_process_logs_in_with_tls_and_hides_the_password(run, forge, serve, lone):  # noqa: F811

@@ -33,15 +33,15 @@ def new_threads(before):
 @pytest.mark.slow
 @LOOPS
 @pytest.mark.usefixtures("often")
-def test_a_blocked_event_loop_keeps_its_lease_and_reads_the_truth(cluster, loop_factory):
+def test_a_blocked_event_loop_keeps_its_lease_and_reads_the_truth(fake_cluster, loop_factory):
     async def story():
-        async with raftkv.connect(cluster.endpoints) as kv, kv.lease(30) as lease:
+        async with raftkv.connect(fake_cluster.endpoints) as kv, kv.lease(30) as lease:
             waiting = asyncio.create_task(lease.lost.wait())
             await asyncio.sleep(0)
             ends_at = time.monotonic() + lease.valid_for
             block_until(lambda: time.monotonic() + lease.valid_for > ends_at + 0.5, "two renewals")
             assert not lease.at_risk.is_set() and not lease.lost.is_set()
-            cluster.call(cluster.store.end_leases)
+            fake_cluster.call(fake_cluster.store.end_leases)
             block_until(lease.lost.is_set, "the loss")
             assert lease.at_risk.is_set() and lease.valid_for == 0
             assert await asyncio.wait_for(waiting, DEADLINE_S)
@@ -52,20 +52,20 @@ def test_a_blocked_event_loop_keeps_its_lease_and_reads_the_truth(cluster, loop_
 
 
 @pytest.mark.slow
-async def test_at_risk_is_right_before_the_thread_has_run(cluster, suspend):
-    async with raftkv.connect(cluster.endpoints) as kv, kv.lease(100) as lease:
-        cluster.set_mode(NotLeader)
+async def test_at_risk_is_right_before_the_thread_has_run(fake_cluster, suspend):
+    async with raftkv.connect(fake_cluster.endpoints) as kv, kv.lease(100) as lease:
+        fake_cluster.set_mode(NotLeader)
         suspend(60)
         assert lease.at_risk.is_set() and not lease.lost.is_set()
-        cluster.set_mode("serve")
+        fake_cluster.set_mode("serve")
         await eventually(lambda: not lease.at_risk.is_set(), DEADLINE_S)
 
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")  # the loop ends before its client
 @pytest.mark.parametrize("end", ["closed", "stopped"])
-def test_the_leases_of_a_loop_that_does_not_run_expire(cluster, caplog, end):
-    before, loop, kv = threading.enumerate(), asyncio.new_event_loop(), raftkv.connect(cluster.endpoints)
+def test_the_leases_of_a_loop_that_does_not_run_expire(fake_cluster, caplog, end):
+    before, loop, kv = threading.enumerate(), asyncio.new_event_loop(), raftkv.connect(fake_cluster.endpoints)
     lease = loop.run_until_complete(kv.lease(2).__aenter__())
     if end == "closed":
         loop.close()
@@ -81,9 +81,9 @@ def test_the_leases_of_a_loop_that_does_not_run_expire(cluster, caplog, end):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("often")
-def test_a_loop_that_runs_for_moments_keeps_its_leases(cluster):
+def test_a_loop_that_runs_for_moments_keeps_its_leases(fake_cluster):
     with asyncio.Runner() as runner:
-        kv = raftkv.connect(cluster.endpoints)
+        kv = raftkv.connect(fake_cluster.endpoints)
         lease = runner.run(kv.lease(30).__aenter__())
         ends_at = time.monotonic() + lease.valid_for
         block_until(
@@ -94,10 +94,10 @@ def test_a_loop_that_runs_for_moments_keeps_its_leases(cluster):
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")
-def test_the_thread_ends_with_a_client_that_was_never_closed(cluster, monkeypatch):
+def test_the_thread_ends_with_a_client_that_was_never_closed(fake_cluster, monkeypatch):
     monkeypatch.setattr("raftkv.client.threads.lease_keepalive.IDLE_POLL_S", 0.05)
     before = threading.enumerate()
-    with raftkv.Client(cluster.endpoints).lease(10):
+    with raftkv.Client(fake_cluster.endpoints).lease(10):
         assert new_threads(before)
     wait_until(lambda: gc.collect() >= 0 and not new_threads(before), "its end", deadline_s=DEADLINE_S, interval_s=0.5)
 
@@ -112,25 +112,25 @@ async def leave(kv, lease):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("often")
-async def test_renewals_go_on_when_the_only_endpoint_has_failed(cluster, first, open_client):
+async def test_renewals_go_on_when_the_only_endpoint_has_failed(fake_cluster, first, open_client):
     kv = open_client(first.address)
     lease = await enter(kv, 30)
     first.stop()
-    cluster.leader = cluster.members[1]
-    before = renewals(cluster)
-    await eventually(lambda: renewals(cluster) > before + 1, DEADLINE_S)
+    fake_cluster.leader = fake_cluster.members[1]
+    before = renewals(fake_cluster)
+    await eventually(lambda: renewals(fake_cluster) > before + 1, DEADLINE_S)
     assert not lease.lost.is_set()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_lost", [False, True])
 async def test_a_lease_that_ends_in_an_outage_is_revoked_when_the_cluster_is_back(
-    cluster, open_client, suspend, is_lost
+    fake_cluster, open_client, suspend, is_lost
 ):
-    kv = open_client(cluster.endpoints, timeout=20)
+    kv = open_client(fake_cluster.endpoints, timeout=20)
     lease = await enter(kv, 300)
     client = kv.client if isinstance(kv, Threaded) else kv
-    cluster.stop()
+    fake_cluster.stop()
     if is_lost:
         suspend(301)
         await eventually(lambda: lease._renewal.lost, DEADLINE_S)
@@ -138,10 +138,10 @@ async def test_a_lease_that_ends_in_an_outage_is_revoked_when_the_cluster_is_bac
     client.lease_revoke = lambda lease_id, **_: revoke(lease_id, timeout=0.1)
     await leave(kv, lease)
     await eventually(lambda: renewer_of(client)._revokes_fail_since is not None, DEADLINE_S)
-    assert cluster.store.leases == [lease.id]
-    for member in cluster.members:
+    assert fake_cluster.store.leases == [lease.id]
+    for member in fake_cluster.members:
         member.start()
-    await eventually(lambda: not cluster.store.leases, DEADLINE_S)
+    await eventually(lambda: not fake_cluster.store.leases, DEADLINE_S)
 
 
 def renewer_of(client):
@@ -150,8 +150,8 @@ def renewer_of(client):
 
 
 @pytest.mark.slow
-async def test_closing_an_asyncio_client_revokes_its_leases_together(cluster, first):
-    kv = raftkv.connect(cluster.endpoints, timeout=20)
+async def test_closing_an_asyncio_client_revokes_its_leases_together(fake_cluster, first):
+    kv = raftkv.connect(fake_cluster.endpoints, timeout=20)
     for _ in range(20):
         await kv.lease(300).__aenter__()
     first.mode = "slow"
@@ -160,8 +160,8 @@ async def test_closing_an_asyncio_client_revokes_its_leases_together(cluster, fi
 
 
 @pytest.mark.slow
-async def test_a_loss_by_a_call_that_keeps_the_gil_is_logged_once_with_the_option(cluster, open_client, caplog):
-    kv = open_client(cluster.endpoints, timeout=20)
+async def test_a_loss_by_a_call_that_keeps_the_gil_is_logged_once_with_the_option(fake_cluster, open_client, caplog):
+    kv = open_client(fake_cluster.endpoints, timeout=20)
     leases = [await enter(kv, 2) for _ in range(3)]
     ctypes.PyDLL(None).usleep(2_100_000)
     for lease in leases:
@@ -172,8 +172,8 @@ async def test_a_loss_by_a_call_that_keeps_the_gil_is_logged_once_with_the_optio
     assert "could not run for" in line and "lease_process=True" in line and "RAFTKV_LEASE_PROCESS" in line
 
 
-async def test_a_slow_grant_is_not_blamed_on_the_program(cluster, caplog, suspend):
-    async with raftkv.connect(cluster.endpoints, timeout=20) as kv:
+async def test_a_slow_grant_is_not_blamed_on_the_program(fake_cluster, caplog, suspend):
+    async with raftkv.connect(fake_cluster.endpoints, timeout=20) as kv:
         grant = kv.lease_grant
 
         async def slow(*args, **options):
@@ -216,12 +216,14 @@ def restore(cluster, *members):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_idle", [False, True])
-def test_a_lease_is_lost_long_before_its_end_when_only_a_restored_cluster_answers(cluster, caplog, request, is_idle):
+def test_a_lease_is_lost_long_before_its_end_when_only_a_restored_cluster_answers(
+    fake_cluster, caplog, request, is_idle
+):
     if is_idle:
         request.getfixturevalue("often")  # so a renewal is the first call to meet the new cluster
-    with raftkv.Client(cluster.endpoints) as kv, kv.lease(3 * DEADLINE_S) as lease:
-        restore(cluster, cluster.members[0])
-        for member in cluster.members[1:]:
+    with raftkv.Client(fake_cluster.endpoints) as kv, kv.lease(3 * DEADLINE_S) as lease:
+        restore(fake_cluster, fake_cluster.members[0])
+        for member in fake_cluster.members[1:]:
             member.stop()
         if not is_idle:
             with pytest.raises(RaftKVError):
@@ -231,9 +233,9 @@ def test_a_lease_is_lost_long_before_its_end_when_only_a_restored_cluster_answer
 
 
 @pytest.mark.slow
-def test_a_lease_stays_while_its_cluster_answers_beside_another_one(cluster):
-    with raftkv.Client(cluster.endpoints) as kv, kv.lease(3 * DEADLINE_S) as lease:
-        restore(cluster, cluster.members[2])
+def test_a_lease_stays_while_its_cluster_answers_beside_another_one(fake_cluster):
+    with raftkv.Client(fake_cluster.endpoints) as kv, kv.lease(3 * DEADLINE_S) as lease:
+        restore(fake_cluster, fake_cluster.members[2])
         replacement = kv._kv_engine.cluster_view.replacement
         replacement.is_suspected = True
         block_until(lambda: not replacement.is_suspected, "the check")
@@ -241,12 +243,12 @@ def test_a_lease_stays_while_its_cluster_answers_beside_another_one(cluster):
 
 
 @pytest.mark.slow
-def test_a_wait_for_the_loss_of_a_lock_returns_after_a_restore(cluster):
-    with raftkv.Client(cluster.endpoints) as kv:
+def test_a_wait_for_the_loss_of_a_lock_returns_after_a_restore(fake_cluster):
+    with raftkv.Client(fake_cluster.endpoints) as kv:
         lock = kv.lock("x", ttl=3 * DEADLINE_S)
         lock.acquire()
         lost = lock.lost
-        cluster.members[1].stop()
-        cluster.members[2].stop()
-        restore(cluster, cluster.members[0])
+        fake_cluster.members[1].stop()
+        fake_cluster.members[2].stop()
+        restore(fake_cluster, fake_cluster.members[0])
         assert lost.wait(DEADLINE_S - 10)

@@ -29,9 +29,9 @@ ANN = {"user": "ann", "password": "secret"}
 
 
 @pytest.fixture
-def guarded(cluster):
-    cluster.passwords = {"ann": "secret"}
-    return cluster
+def guarded(fake_cluster):
+    fake_cluster.passwords = {"ann": "secret"}
+    return fake_cluster
 
 
 def logins(cluster: FakeCluster) -> int:
@@ -66,8 +66,8 @@ async def test_a_wrong_password_ends_the_call_at_once(guarded, open_client):
     assert guarded.store.revision == 1
 
 
-async def test_a_user_is_accepted_without_authentication(cluster, open_client):
-    kv = open_client(cluster.endpoints, **ANN)
+async def test_a_user_is_accepted_without_authentication(fake_cluster, open_client):
+    kv = open_client(fake_cluster.endpoints, **ANN)
     await kv.put("k", "v")
     assert await kv.get("k") == b"v"
 
@@ -82,16 +82,16 @@ async def test_an_invalid_login_is_repeated(guarded, open_client):
     assert logins(guarded) == 3
 
 
-async def test_authentication_enabled_while_a_client_runs(cluster, open_client):
-    kv = open_client(cluster.endpoints, **ANN)
+async def test_authentication_enabled_while_a_client_runs(fake_cluster, open_client):
+    kv = open_client(fake_cluster.endpoints, **ANN)
     await kv.increment("n")
-    cluster.passwords = {"ann": "secret"}
+    fake_cluster.passwords = {"ann": "secret"}
     assert await kv.increment("n") == 2
-    cluster.passwords = {"ann": "newer"}
-    cluster.auth_revision += 1
+    fake_cluster.passwords = {"ann": "newer"}
+    fake_cluster.auth_revision += 1
     with pytest.raises(AuthFailed):
         await kv.increment("n")
-    cluster.passwords = None
+    fake_cluster.passwords = None
     assert await kv.increment("n") == 3
 
 
@@ -205,10 +205,10 @@ def test_a_refused_or_malformed_login_answer_ends_the_connection(answer):
     assert not isinstance(wire.broken, Unreachable)
 
 
-async def test_the_verbs_of_users_and_roles(cluster, open_client):
-    kv = open_client(cluster.endpoints)
+async def test_the_verbs_of_users_and_roles(fake_cluster, open_client):
+    kv = open_client(fake_cluster.endpoints)
     sent: list[list[Any]] = []
-    cluster.store.write = lambda command, *_: (sent.append(command), [0, 1])[1]
+    fake_cluster.store.write = lambda command, *_: (sent.append(command), [0, 1])[1]
     await kv.user_add("ann", "secret")
     await kv.user_add("cert", None)
     await kv.user_change_password("ann", "newer")

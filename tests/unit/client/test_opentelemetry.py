@@ -23,15 +23,15 @@ def spans():
     RaftKVInstrumentor().uninstrument()
 
 
-async def test_a_call_has_one_span_with_its_retries(spans, cluster, open_client):
-    kv = open_client(cluster.endpoints, timeout=3.0)
-    first, second = cluster.members[:2]
+async def test_a_call_has_one_span_with_its_retries(spans, fake_cluster, open_client):
+    kv = open_client(fake_cluster.endpoints, timeout=3.0)
+    first, second = fake_cluster.members[:2]
     await kv.put("secret", "secret")
     await kv.get_text("secret")
     await kv.put_if_absent("secret", "secret")
     await kv.txn().then(raftkv.Get("secret")).commit()
     assert [span.name for span in spans()] == ["raftkv put", "raftkv get_text", "raftkv put_if_absent", "raftkv txn"]
-    cluster.leader = second
+    fake_cluster.leader = second
     await kv.put("secret", "secret")
     (event,) = spans()[-1].events
     assert event.name == "retry"
@@ -43,16 +43,16 @@ async def test_a_call_has_one_span_with_its_retries(spans, cluster, open_client)
     assert "secret" not in "".join(span.to_json() for span in spans())
 
 
-async def test_the_retry_of_a_transaction_is_in_its_span(spans, cluster, open_client):
-    kv = open_client(cluster.endpoints, timeout=3.0)
+async def test_the_retry_of_a_transaction_is_in_its_span(spans, fake_cluster, open_client):
+    kv = open_client(fake_cluster.endpoints, timeout=3.0)
     await kv.put("k", "v")
-    cluster.leader = cluster.members[1]
+    fake_cluster.leader = fake_cluster.members[1]
     await kv.txn().then(raftkv.Put("k", "w")).commit()
     assert [(span.name, len(span.events)) for span in spans()] == [("raftkv put", 0), ("raftkv txn", 1)]
 
 
-def test_the_watch_of_a_claim_has_no_spans(spans, cluster):
-    with raftkv.Client(cluster.endpoints) as kv, kv.queue("q") as queue:
+def test_the_watch_of_a_claim_has_no_spans(spans, fake_cluster):
+    with raftkv.Client(fake_cluster.endpoints) as kv, kv.queue("q") as queue:
         item = queue.put("x")
         claim = queue.claim(0)
         lost = claim.lost
@@ -73,11 +73,11 @@ def functions_of_a_put(kv):
     return called
 
 
-def test_off_it_costs_nothing(cluster):
+def test_off_it_costs_nothing(fake_cluster):
     """The program has the same functions as before, and no import."""
     classes = [*(cls for pair in CALLS for cls in pair), *(cls for cls, _ in WAITS), raftkv.AsyncJobClaim]
     before = [dict(vars(cls)) for cls in classes]
-    with raftkv.Client(cluster.endpoints, timeout=60.0, attempt_timeout=20.0) as kv:
+    with raftkv.Client(fake_cluster.endpoints, timeout=60.0, attempt_timeout=20.0) as kv:
         kv.put("k", "v")
         kv.put("k", "v")
         plain = functions_of_a_put(kv)

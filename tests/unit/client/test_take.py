@@ -19,10 +19,10 @@ MOVES = pytest.mark.parametrize("move_to", [None, b"out/"])
 
 
 @pytest.fixture
-def kv(cluster, open_client):
-    for member in cluster.members:
+def kv(fake_cluster, open_client):
+    for member in fake_cluster.members:
         member.greeting_changes = {"limits": {"request_bytes_max": 2 * MIB}}
-    return open_client(cluster.endpoints, timeout=30.0)
+    return open_client(fake_cluster.endpoints, timeout=30.0)
 
 
 def fill(cluster, sizes, prefix=b"in/"):
@@ -74,9 +74,9 @@ async def drain(kv, limit, move_to, tasks=1):
 @pytest.mark.slow
 @MOVES
 @pytest.mark.parametrize("has_take", [True, False], ids=["this version", "older members"])
-async def test_values_of_any_size_are_returned_once(cluster, kv, move_to, has_take):
-    values = fill(cluster, [MIB, *[50_000] * 30, MIB, MIB, 10, 300_000, MIB - 10, 10])
-    lost = lose_first_answers(cluster, has_take=has_take)
+async def test_values_of_any_size_are_returned_once(fake_cluster, kv, move_to, has_take):
+    values = fill(fake_cluster, [MIB, *[50_000] * 30, MIB, MIB, 10, 300_000, MIB - 10, 10])
+    lost = lose_first_answers(fake_cluster, has_take=has_take)
     assert await drain(kv, 50, move_to, tasks=6) == sorted(values.items())
     assert len(lost) > 10
 
@@ -94,43 +94,43 @@ def apply_unanswered(cluster, first):
     cluster.call(lambda: first.serve(connection, command))
 
 
-async def test_other_large_answers_and_a_new_leader_do_not_lose_it(cluster, first, kv):
-    values = fill(cluster, [100_000] * 3)
-    fill(cluster, [500_000] * 4, b"other/")
-    fill(cluster, [500_000] * 2 * LANES_MAX, b"more/")
-    taking = await hold_a_take(cluster, first, kv)
-    apply_unanswered(cluster, first)
+async def test_other_large_answers_and_a_new_leader_do_not_lose_it(fake_cluster, first, kv):
+    values = fill(fake_cluster, [100_000] * 3)
+    fill(fake_cluster, [500_000] * 4, b"other/")
+    fill(fake_cluster, [500_000] * 2 * LANES_MAX, b"more/")
+    taking = await hold_a_take(fake_cluster, first, kv)
+    apply_unanswered(fake_cluster, first)
     await asyncio.gather(*(kv.put(f"other/{number:04}", "", prev_kv=True) for number in range(4)))
     others = asyncio.gather(*(kv.take(f"more/{number:04}") for number in range(2 * LANES_MAX)))
-    cluster.leader = cluster.members[1]
+    fake_cluster.leader = fake_cluster.members[1]
     first.stop()
     assert [pair.value for pair in await taking] == [values[b"0000"], values[b"0001"]]
     assert all(await others)
 
 
-async def test_a_large_value_that_another_client_has_uncovered_is_returned(cluster, first, kv):
-    fill(cluster, [10, MIB])
-    taking = await hold_a_take(cluster, first, kv)
-    cluster.call(lambda: cluster.store.answer(requests.delete("in/0000")))
-    apply_unanswered(cluster, first)
+async def test_a_large_value_that_another_client_has_uncovered_is_returned(fake_cluster, first, kv):
+    fill(fake_cluster, [10, MIB])
+    taking = await hold_a_take(fake_cluster, first, kv)
+    fake_cluster.call(lambda: fake_cluster.store.answer(requests.delete("in/0000")))
+    apply_unanswered(fake_cluster, first)
     first.hang_up()
     assert [(pair.key, len(pair.value)) for pair in await taking] == [(b"in/0001", MIB)]
 
 
-async def test_take_takes_no_more_keys_when_an_older_member_refuses_the_retry(cluster, first, kv):
-    fill(cluster, [10] * 4)
+async def test_take_takes_no_more_keys_when_an_older_member_refuses_the_retry(fake_cluster, first, kv):
+    fill(fake_cluster, [10] * 4)
     first.script.extend(["serve", "lose"])
-    first.mode = cluster.members[1].mode = cluster.members[2].mode = Unsupported
+    first.mode = fake_cluster.members[1].mode = fake_cluster.members[2].mode = Unsupported
     with pytest.raises(Unsupported) as raised:
         await kv.take("in/", 2)
     assert raised.value.may_have_happened
-    assert [command[0] for member in cluster.members for command in member.requests].count(RANGE) == 1
-    assert len(cluster.store.items) == 2
+    assert [command[0] for member in fake_cluster.members for command in member.requests].count(RANGE) == 1
+    assert len(fake_cluster.store.items) == 2
 
 
-async def test_a_take_that_waits_for_its_lane_has_its_own_deadline(cluster, first, kv):
-    fill(cluster, [10] * 4)
-    taking = await hold_a_take(cluster, first, kv)
+async def test_a_take_that_waits_for_its_lane_has_its_own_deadline(fake_cluster, first, kv):
+    fill(fake_cluster, [10] * 4)
+    taking = await hold_a_take(fake_cluster, first, kv)
     with pytest.raises(DeadlineExceeded, match="earlier takes") as raised:
         await kv.take("in/", timeout=0.05)
     assert not raised.value.may_have_happened
@@ -138,8 +138,8 @@ async def test_a_take_that_waits_for_its_lane_has_its_own_deadline(cluster, firs
     assert len(await taking) == 2
 
 
-async def test_closing_ends_the_connections_of_lanes(cluster, first, kv):
-    fill(cluster, [10] * 3 * LANES_MAX)
+async def test_closing_ends_the_connections_of_lanes(fake_cluster, first, kv):
+    fill(fake_cluster, [10] * 3 * LANES_MAX)
     for number in range(3 * LANES_MAX):
         assert await kv.take(f"in/{number:04}")
     assert len(first.connections) == 1 + LANES_MAX
@@ -149,9 +149,9 @@ async def test_closing_ends_the_connections_of_lanes(cluster, first, kv):
         await kv.take("in/")
 
 
-def test_calls_that_were_started_in_the_background(cluster):
-    values = fill(cluster, [50_000] * 40)
-    lose_first_answers(cluster)
-    with raftkv.Client(cluster.endpoints, timeout=30.0) as kv:
+def test_calls_that_were_started_in_the_background(fake_cluster):
+    values = fill(fake_cluster, [50_000] * 40)
+    lose_first_answers(fake_cluster)
+    with raftkv.Client(fake_cluster.endpoints, timeout=30.0) as kv:
         started = [kv.start(lambda kv: kv.take("in/", 5)) for _ in range(8)]
         assert sorted(pair.value for call in started for pair in call.result()) == sorted(values.values())

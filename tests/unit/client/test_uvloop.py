@@ -11,23 +11,23 @@ import raftkv
 from raftkv.errors import ClientClosed, DeadlineExceeded, Unreachable
 
 
-def test_the_client_on_uvloop(cluster):
+def test_the_client_on_uvloop(fake_cluster):
     async def story() -> None:
-        async with raftkv.connect(cluster.endpoints, timeout=5.0, idle_check_after=0.01) as kv:
+        async with raftkv.connect(fake_cluster.endpoints, timeout=5.0, idle_check_after=0.01) as kv:
             assert await asyncio.gather(*(kv.increment("n") for _ in range(300)))
-            cluster.members[0].script.extend(["serve"] * 30 + ["lose"])
+            fake_cluster.members[0].script.extend(["serve"] * 30 + ["lose"])
             await asyncio.gather(*(kv.increment("n") for _ in range(100)))
             assert await kv.get("n") == b"400"
             await asyncio.sleep(0.02)
             assert await kv.get("n") == b"400"
-            cluster.members[0].stop()
-            cluster.leader = cluster.members[1]
+            fake_cluster.members[0].stop()
+            fake_cluster.leader = fake_cluster.members[1]
             assert await kv.increment("n") == 401
             async with raftkv.connect(
-                cluster.endpoints, timeout=5.0
+                fake_cluster.endpoints, timeout=5.0
             ) as patient:  # asks for no sign of life before it sends
                 assert await patient.get("n") == b"401"
-                cluster.set_mode("hang")
+                fake_cluster.set_mode("hang")
                 with pytest.raises(DeadlineExceeded):
                     await patient.get("n", timeout=0.1)
             pending = asyncio.ensure_future(kv.put("k", "v"))
@@ -41,11 +41,11 @@ def test_the_client_on_uvloop(cluster):
 
 
 @pytest.mark.slow
-def test_an_unreachable_member_on_uvloop(cluster):
-    cluster.stop()
+def test_an_unreachable_member_on_uvloop(fake_cluster):
+    fake_cluster.stop()
 
     async def story() -> None:
-        async with raftkv.connect(cluster.endpoints, timeout=1.2) as kv:
+        async with raftkv.connect(fake_cluster.endpoints, timeout=1.2) as kv:
             with pytest.raises(Unreachable, match="connection refused"):
                 await kv.get("k")
 

@@ -33,11 +33,11 @@ async def take(watch: Any, count: int) -> list[tuple[int, bytes]]:
     return found
 
 
-async def test_events_come_in_order_from_the_leader(kv, cluster):
+async def test_events_come_in_order_from_the_leader(kv, fake_cluster):
     await kv.put("k", "v")
     async with kv.watch("k", prev_kv=True) as watch:
-        member = await watched_by(cluster)
-        assert member is cluster.leader
+        member = await watched_by(fake_cluster)
+        assert member is fake_cluster.leader
         assert member.watches[0][2][:4] == [WATCH_CREATE, b"k", b"", 0]
         member.push(told(3, b"k"))
         member.push([0, WATCH_EVENTS, 4, False, [[1, [b"k", 0, 4, 0, 0, b""], [b"k", 3, 3, 1, 0, b"v3"]]]])
@@ -49,10 +49,10 @@ async def test_events_come_in_order_from_the_leader(kv, cluster):
     await eventually(lambda: not member.watches)
 
 
-async def test_events_that_are_received_but_not_read_are_not_skipped(kv, cluster):
+async def test_events_that_are_received_but_not_read_are_not_skipped(kv, fake_cluster):
     """Neither by a program that stores `next_revision`, nor by one that changes from single events to batches."""
     async with kv.watch(prefix="k/") as watch:
-        member = await watched_by(cluster)
+        member = await watched_by(fake_cluster)
         changes = [(b"k/1", 7), (b"k/2", 7), (b"k/3", 9)]
         member.push([0, WATCH_EVENTS, 9, False, [[0, [key, at, at, 1, 0, b"v"], None] for key, at in changes]])
         assert (await watch.poll(10)).key == b"k/1"
@@ -66,10 +66,10 @@ async def test_events_that_are_received_but_not_read_are_not_skipped(kv, cluster
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["hang_up", "stop", "silence", "shutting_down"])
-async def test_a_watch_continues_at_its_revision_when_its_member_fails(cluster, open_client, end):
-    kv = open_client(cluster.endpoints, timeout=10.0, attempt_timeout=0.4)
+async def test_a_watch_continues_at_its_revision_when_its_member_fails(fake_cluster, open_client, end):
+    kv = open_client(fake_cluster.endpoints, timeout=10.0, attempt_timeout=0.4)
     async with kv.watch(prefix="k/") as watch:
-        first = await watched_by(cluster)
+        first = await watched_by(fake_cluster)
         first.push(told(7, b"k/1"))
         first.push(told(9, b"k/1", more=True))
         assert await take(watch, 1) == [(7, b"k/1")]
@@ -80,23 +80,23 @@ async def test_a_watch_continues_at_its_revision_when_its_member_fails(cluster, 
         elif end == "silence":
             first.mode = "hang"
         else:
-            first.push(failure(ShuttingDown(details={"members": [member.hint for member in cluster.members]})))
+            first.push(failure(ShuttingDown(details={"members": [member.hint for member in fake_cluster.members]})))
         reader = asyncio.create_task(take(watch, 2))
 
         def moved() -> bool:
-            return any(command[3] == 8 for member in cluster.members for _, _, command in member.watches)
+            return any(command[3] == 8 for member in fake_cluster.members for _, _, command in member.watches)
 
         await eventually(moved)
-        second = next(m for m in cluster.members if any(command[3] == 8 for _, _, command in m.watches))
+        second = next(m for m in fake_cluster.members if any(command[3] == 8 for _, _, command in m.watches))
         second.push(told(9, b"k/1", b"k/2"))
         assert await reader == [(9, b"k/1"), (9, b"k/2")], "half a revision was not handed on, and none is doubled"
 
 
 @pytest.mark.slow
-async def test_a_silent_connection_is_kept_while_the_member_answers_pings(cluster, open_client):
-    kv = open_client(cluster.endpoints, timeout=10.0, attempt_timeout=0.4)
+async def test_a_silent_connection_is_kept_while_the_member_answers_pings(fake_cluster, open_client):
+    kv = open_client(fake_cluster.endpoints, timeout=10.0, attempt_timeout=0.4)
     async with kv.watch("k") as watch:
-        member = await watched_by(cluster)
+        member = await watched_by(fake_cluster)
         reader = asyncio.create_task(take(watch, 1))
         await eventually(lambda: member.pings >= 2)
         assert member.connections_seen == 1
@@ -105,37 +105,37 @@ async def test_a_silent_connection_is_kept_while_the_member_answers_pings(cluste
 
 
 @pytest.mark.slow
-async def test_short_polls_keep_a_member_that_answers_and_leave_a_silent_one(cluster, open_client):
-    kv = open_client(cluster.endpoints, timeout=10.0, attempt_timeout=0.4)
+async def test_short_polls_keep_a_member_that_answers_and_leave_a_silent_one(fake_cluster, open_client):
+    kv = open_client(fake_cluster.endpoints, timeout=10.0, attempt_timeout=0.4)
     async with kv.watch("k") as watch, asyncio.timeout(20):
-        member = await watched_by(cluster)
+        member = await watched_by(fake_cluster)
         while member.pings < 2:
             assert await watch.poll(0.01) is None
         assert member.connections_seen == 1
         member.mode = "hang"
-        while not (others := [other for other in cluster.members if other is not member and other.watches]):
+        while not (others := [other for other in fake_cluster.members if other is not member and other.watches]):
             assert await watch.poll(0) is None
         others[0].push(told(5, b"k"))
         assert (await watch.poll(10)).revision == 5
 
 
-async def test_a_compacted_revision_ends_the_watch(kv, cluster):
+async def test_a_compacted_revision_ends_the_watch(kv, fake_cluster):
     watch = kv.watch("k", start_revision=3)
-    assert cluster.leader is not None
-    cluster.leader.script.append(Compacted(details={"compact_revision": 40}))
+    assert fake_cluster.leader is not None
+    fake_cluster.leader.script.append(Compacted(details={"compact_revision": 40}))
     with pytest.raises(raftkv.WatchCompacted) as gone:
         await watch.started()
     assert gone.value.compact_revision == 40
     async with kv.watch("k") as later:
-        (await watched_by(cluster)).push(told(5, b"k"))
+        (await watched_by(fake_cluster)).push(told(5, b"k"))
         assert await take(later, 1) == [(5, b"k")]
-        (await watched_by(cluster)).push(failure(Compacted(details={"compact_revision": 60})))
+        (await watched_by(fake_cluster)).push(failure(Compacted(details={"compact_revision": 60})))
         with pytest.raises(raftkv.WatchCompacted):
             await take(later, 1)
-        await eventually(lambda: not any(member.connections for member in cluster.members))
+        await eventually(lambda: not any(member.connections for member in fake_cluster.members))
 
 
-async def test_bad_requests_are_refused_before_anything_is_sent(kv, cluster):
+async def test_bad_requests_are_refused_before_anything_is_sent(kv, fake_cluster):
     for bad in (
         lambda: kv.watch(),
         lambda: kv.watch("k", prefix="k"),
@@ -150,54 +150,54 @@ async def test_bad_requests_are_refused_before_anything_is_sent(kv, cluster):
             await kv.wait_for(keys)
     with pytest.raises(InvalidRequest):
         await kv.wait("k", until="never")
-    assert not any(member.requests for member in cluster.members)
+    assert not any(member.requests for member in fake_cluster.members)
 
 
-async def test_a_final_refusal_ends_the_watch(kv, cluster):
-    assert cluster.leader is not None
-    cluster.set_mode(InvalidRequest("no"))
+async def test_a_final_refusal_ends_the_watch(kv, fake_cluster):
+    assert fake_cluster.leader is not None
+    fake_cluster.set_mode(InvalidRequest("no"))
     with pytest.raises(InvalidRequest):
         await kv.watch("k").started()
 
 
 @pytest.mark.slow
-async def test_a_watch_that_no_member_serves_raises_the_reason(cluster, open_client):
-    kv = open_client(cluster.endpoints, timeout=2, attempt_timeout=1.0)
-    for member in cluster.members:
+async def test_a_watch_that_no_member_serves_raises_the_reason(fake_cluster, open_client):
+    kv = open_client(fake_cluster.endpoints, timeout=2, attempt_timeout=1.0)
+    for member in fake_cluster.members:
         member.mode = member.no_quorum()
     with pytest.raises(RaftKVError, match=r"no member served the watch within 2 s") as told_so:
         await kv.watch("k").started()
     assert told_so.value.code == "no_quorum"
 
 
-async def test_the_start_of_a_watch_is_not_limited_by_its_reconnect_timeout(cluster, open_client):
-    kv = open_client(cluster.endpoints, timeout=30)
-    modes = [member.mode for member in cluster.members]
-    for member in cluster.members:
+async def test_the_start_of_a_watch_is_not_limited_by_its_reconnect_timeout(fake_cluster, open_client):
+    kv = open_client(fake_cluster.endpoints, timeout=30)
+    modes = [member.mode for member in fake_cluster.members]
+    for member in fake_cluster.members:
         member.mode = member.no_quorum()
     watch = kv.watch("k", reconnect_timeout=1e-9)
     starting = asyncio.create_task(watch.started())
-    await eventually(lambda: starting.done() or sum(len(member.requests) for member in cluster.members) > 1)
-    for member, mode in zip(cluster.members, modes, strict=True):
+    await eventually(lambda: starting.done() or sum(len(member.requests) for member in fake_cluster.members) > 1)
+    for member, mode in zip(fake_cluster.members, modes, strict=True):
         member.mode = mode
     await starting
     await watch.close()
 
 
 @pytest.mark.parametrize("name", ["reconnect_timeout", "patience"])
-async def test_a_watch_without_a_member_ends_in_time(cluster, open_client, name):
-    kv = open_client(cluster.endpoints, timeout=3.0, attempt_timeout=0.1)
+async def test_a_watch_without_a_member_ends_in_time(fake_cluster, open_client, name):
+    kv = open_client(fake_cluster.endpoints, timeout=3.0, attempt_timeout=0.1)
     async with kv.watch("k", **{name: 0.2}) as watch:
-        await watched_by(cluster)
-        cluster.stop()
+        await watched_by(fake_cluster)
+        fake_cluster.stop()
         with pytest.raises(RaftKVError) as told_so:
             await take(watch, 1)
         assert told_so.value.code == "unreachable"
 
 
-async def test_progress_and_batches(kv, cluster):
+async def test_progress_and_batches(kv, fake_cluster):
     async with kv.watch(prefix="", progress=True) as watch:
-        member = await watched_by(cluster)
+        member = await watched_by(fake_cluster)
         member.push([0, WATCH_EVENTS, 8, False, []])
         member.push(told(9, b"a", b"b"))
         found = []
@@ -208,9 +208,9 @@ async def test_progress_and_batches(kv, cluster):
         assert found == [(8, []), (9, [b"a", b"b"])]
 
 
-async def test_a_cancellation_while_a_watch_starts(cluster):
+async def test_a_cancellation_while_a_watch_starts(fake_cluster):
     """Also in the loop turn in which it has started. Afterwards no watch is left at the member."""
-    async with raftkv.connect(cluster.endpoints) as kv:
+    async with raftkv.connect(fake_cluster.endpoints) as kv:
         watch = kv.watch("k")
         beginning = asyncio.create_task(watch.__aenter__())
         while watch._feed.began is None:
@@ -223,60 +223,60 @@ async def test_a_cancellation_while_a_watch_starts(cluster):
         assert not watch._owner._watches
 
 
-async def test_closing_ends_the_iteration(kv, cluster):
+async def test_closing_ends_the_iteration(kv, fake_cluster):
     watch = kv.watch("k")
     await watch.started()
     reader = asyncio.create_task(take(watch, 1))
-    await watched_by(cluster)
+    await watched_by(fake_cluster)
     await watch.close()
     await watch.close()
     assert await reader == []
-    await eventually(lambda: not any(member.watches for member in cluster.members))
+    await eventually(lambda: not any(member.watches for member in fake_cluster.members))
 
 
-async def test_a_watch_ends_when_its_program_has_dropped_it(kv, cluster):
+async def test_a_watch_ends_when_its_program_has_dropped_it(kv, fake_cluster):
     """As after `break` in `for event in kv.watch("k"):`."""
     for _ in range(3):
         watch = kv.watch("k")
         reader = asyncio.create_task(take(watch, 1))
-        member = await watched_by(cluster)
+        member = await watched_by(fake_cluster)
         member.push(told(3, b"k"))
         assert await reader == [(3, b"k")]
         del watch, reader
         gc.collect()
-        await eventually(lambda: not any(member.watches for member in cluster.members))
+        await eventually(lambda: not any(member.watches for member in fake_cluster.members))
 
 
-async def test_a_watch_goes_on_while_a_task_waits_for_it(cluster):
+async def test_a_watch_goes_on_while_a_task_waits_for_it(fake_cluster):
     """Also if the program has no reference to the task: the loop has a weak one."""
     found: list[tuple[int, bytes]] = []
 
     async def consume() -> None:
         found.extend(await take(kv.watch("k"), 1))
 
-    async with raftkv.connect(cluster.endpoints) as kv:
+    async with raftkv.connect(fake_cluster.endpoints) as kv:
         asyncio.create_task(consume())  # noqa: RUF006
-        member = await watched_by(cluster)
+        member = await watched_by(fake_cluster)
         gc.collect()
         await asyncio.sleep(0)
         member.push(told(3, b"k"))
         await eventually(lambda: found == [(3, b"k")])
 
 
-async def test_closing_the_client_ends_it_with_an_error(cluster, open_client):
-    kv = open_client(cluster.endpoints)
+async def test_closing_the_client_ends_it_with_an_error(fake_cluster, open_client):
+    kv = open_client(fake_cluster.endpoints)
     watch = kv.watch("k")
     await watch.started()
     reader = asyncio.create_task(take(watch, 1))
-    await watched_by(cluster)
+    await watched_by(fake_cluster)
     await kv.close()
     with pytest.raises(ClientClosed):
         await reader
 
 
-async def test_the_end_of_the_last_watch_marks_no_member_unreachable(cluster):
+async def test_the_end_of_the_last_watch_marks_no_member_unreachable(fake_cluster):
     """The client closes the connection, so the next watch or call goes to the same member."""
-    async with raftkv.connect(cluster.endpoints) as kv:
+    async with raftkv.connect(fake_cluster.endpoints) as kv:
 
         def is_over() -> bool:
             assert kv._kv_engine._watches is not None
@@ -285,19 +285,21 @@ async def test_the_end_of_the_last_watch_marks_no_member_unreachable(cluster):
         for _ in range(2):
             async with kv.watch("k") as watch:
                 await watch.started()
-                assert await watched_by(cluster) is cluster.leader
+                assert await watched_by(fake_cluster) is fake_cluster.leader
             await eventually(is_over)
             now = asyncio.get_running_loop().time()
-            assert not any(kv._kv_engine.cluster_view.is_unreachable(member.address, now) for member in cluster.members)
+            assert not any(
+                kv._kv_engine.cluster_view.is_unreachable(member.address, now) for member in fake_cluster.members
+            )
 
 
-async def test_many_watches_share_a_connection_and_a_slow_one_delays_none(cluster, monkeypatch):
+async def test_many_watches_share_a_connection_and_a_slow_one_delays_none(fake_cluster, monkeypatch):
     monkeypatch.setattr("raftkv.client.aio.watch.QUEUE_EVENTS_MAX", 3)
-    async with raftkv.connect(cluster.endpoints) as kv:
+    async with raftkv.connect(fake_cluster.endpoints) as kv:
         slow, quick = kv.watch("a"), kv.watch("b")
         await slow.started()
         await quick.started()
-        member = await watched_by(cluster, 2)
+        member = await watched_by(fake_cluster, 2)
         assert member.connections_seen == 1
         for revision in range(2, 7):
             member.push(told(revision, b"k"))
@@ -307,36 +309,36 @@ async def test_many_watches_share_a_connection_and_a_slow_one_delays_none(cluste
         await eventually(lambda: any(command[3] == 6 for _, _, command in member.watches))
 
 
-async def test_wait_returns_the_key(kv, cluster):
+async def test_wait_returns_the_key(kv, fake_cluster):
     await kv.put("k", "v")
     found = await kv.wait("k")
     assert (found.key, found.value) == (b"k", b"v")
     result = await kv.wait_for(["k", "missing"], until="changed", any=True, after=1)
     assert [kv_ and kv_.key for kv_ in result.kvs] == [b"k", None]
-    assert cluster.leader is not None
-    assert cluster.leader.requests[-1] == [WAIT, 2, False, [b"k", b"missing"], 1]
+    assert fake_cluster.leader is not None
+    assert fake_cluster.leader.requests[-1] == [WAIT, 2, False, [b"k", b"missing"], 1]
 
 
 @pytest.mark.slow
-async def test_a_wait_stays_at_a_member_that_answers_pings(cluster, open_client):
-    kv = open_client(cluster.endpoints, timeout=15.0, attempt_timeout=1.0)
+async def test_a_wait_stays_at_a_member_that_answers_pings(fake_cluster, open_client):
+    kv = open_client(fake_cluster.endpoints, timeout=15.0, attempt_timeout=1.0)
     await kv.put("k", "v")
-    assert cluster.leader is not None
-    leader = cluster.leader
+    assert fake_cluster.leader is not None
+    leader = fake_cluster.leader
     leader.script.append("slow")
     waiting = asyncio.create_task(kv.wait("k", timeout=30.0))
     signs = 13 if isinstance(kv, raftkv.AsyncClient) else 4  # of three attempts
     await eventually(lambda: leader.pings >= signs, deadline_s=20.0)
-    assert sum(len(member.held) for member in cluster.members) == 1, "nobody else was asked meanwhile"
+    assert sum(len(member.held) for member in fake_cluster.members) == 1, "nobody else was asked meanwhile"
     leader.release()
     assert (await waiting).value == b"v"
     leader.mode = "hang"
     assert (await kv.wait("k", timeout=15.0)).value == b"v"
 
 
-async def test_the_timeout_of_a_wait_names_its_condition(cluster, open_client):
-    kv = open_client(cluster.endpoints)
-    cluster.set_mode("slow")
+async def test_the_timeout_of_a_wait_names_its_condition(fake_cluster, open_client):
+    kv = open_client(fake_cluster.endpoints)
+    fake_cluster.set_mode("slow")
     with pytest.raises(RaftKVError, match=r"timed out waiting for b'k' \(exists\)") as wait_timeout_error:
         await kv.wait("k", timeout=0.3)
     assert wait_timeout_error.value.code == "deadline_exceeded"

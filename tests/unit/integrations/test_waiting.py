@@ -17,12 +17,12 @@ def describe():
 
 
 @pytest.fixture
-def cluster(request):
+def memory_cluster(request):
     return request.getfixturevalue("raftkv_cluster")
 
 
 @pytest.fixture
-def pool(cluster):
+def pool(memory_cluster):
     with raftkv.Client() as kv:
         kv.pool("gpu").create({"gpu": 2})
         yield kv.pool("gpu")
@@ -84,22 +84,22 @@ def test_blocks_are_nested_and_a_copy_holds_nothing(pool):
         assert ids(pool) == [outer.id]
 
 
-def test_a_block_waits_through_an_outage_that_is_longer_than_its_ttl(cluster, pool):
+def test_a_block_waits_through_an_outage_that_is_longer_than_its_ttl(memory_cluster, pool):
     pool.acquire({"gpu": 2}, ttl=5)
     ending = []
-    cluster.on_write = lambda: ending or len(ids(pool)) < 2 or ending.append(outage(cluster, 20))
+    memory_cluster.on_write = lambda: ending or len(ids(pool)) < 2 or ending.append(outage(memory_cluster, 20))
     with PoolBlocks("gpu", {"gpu": 1}, {"ttl": 5}, describe) as grant:
-        assert ids(pool) == [grant.id] and cluster.now_s > 20
+        assert ids(pool) == [grant.id] and memory_cluster.now_s > 20
     ending[0].join()
 
 
-def test_a_file_lock_waits_through_an_outage_until_its_timeout(cluster, tmp_path):
+def test_a_file_lock_waits_through_an_outage_until_its_timeout(memory_cluster, tmp_path):
     lock = raftkv.FileLock(tmp_path / "a.lock")
     with lock:
-        cluster.advance(1)
-    ending = outage(cluster, 40)
+        memory_cluster.advance(1)
+    ending = outage(memory_cluster, 40)
     with pytest.raises(raftkv.Unreachable):
         lock.acquire(blocking=False)
     with lock:
-        assert cluster.now_s > 40
+        assert memory_cluster.now_s > 40
     ending.join()

@@ -4,5 +4,5 @@ import pytest
 
 
 @pytest.fixture
-def worker(cluster):
-    return lambda name, **options: cluster.connect().jobs("jobs", worker=name, ttl=300, **options)
+def worker(memory_cluster):
+    return lambda name, **options: memory_cluster.connect().jobs("jobs", worker=name, ttl=300, **options)

@@ -11,8 +11,8 @@ RUN = {"run": "7"}
 
 
 @pytest.fixture
-def other(cluster):
-    return cluster.connect().jobs("jobs", worker="other")
+def other(memory_cluster):
+    return memory_cluster.connect().jobs("jobs", worker="other")
 
 
 async def sweep(jobs, count, **options):

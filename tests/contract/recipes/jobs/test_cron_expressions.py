@@ -37,12 +37,12 @@ async def test_wrong_options_are_refused(jobs, options):
         *(("0 0 * * mon,fri-sun/2", "0 0 * * 1,5,0"), ("0 0 * * sun-sun", "0 0 * * 0")),
     ],
 )
-async def test_other_ways_to_write_the_times(cluster, kv, expression, same):
+async def test_other_ways_to_write_the_times(memory_cluster, kv, expression, same):
     times = set()
     for number in range(4):
         jobs = kv.jobs(f"queue{number}")
         job, expected = [await jobs.submit("x", cron=each, zone=BERLIN) for each in (expression, same)]
         assert job.next_run == expected.next_run
         times.add(job.next_run)
-        cluster.advance(job.next_run - job.history[0]["when"] + 1)
+        memory_cluster.advance(job.next_run - job.history[0]["when"] + 1)
     assert len(times) == 4

@@ -53,7 +53,7 @@ async def test_no_job_is_left_to_a_drained_machine(jobs, worker):
     assert (await broken.claim(0)).id == "a", "although it is set aside, and the job has just failed there"
 
 
-async def test_a_drained_worker_that_is_woken_passes_the_job_on(cluster, jobs, worker):
+async def test_a_drained_worker_that_is_woken_passes_the_job_on(memory_cluster, jobs, worker):
     claims = {}
     for name in ("coordinator", "drained", "other"):
         claims[name] = asyncio.ensure_future(worker(name).claim(60))
@@ -99,7 +99,7 @@ async def test_explain_does_not_count_drained_machines(jobs, worker):
     assert mentions(await jobs.explain("one"), "next", "no available", "Drained: a, b")
 
 
-async def test_the_wait_ends_when_the_work_has_ended_also_after_an_outage(cluster, kv, jobs, worker):
+async def test_the_wait_ends_when_the_work_has_ended_also_after_an_outage(memory_cluster, kv, jobs, worker):
     own = worker("gpu-1:7")
     await jobs.submit_all(["x"] * 3)
     first, cancelled, _ = await own.claim(0), await own.claim(0), await worker("gpu-10").claim(0)
@@ -112,11 +112,11 @@ async def test_the_wait_ends_when_the_work_has_ended_also_after_an_outage(cluste
     waiting = asyncio.ensure_future(jobs.wait_drained("gpu-1"))
     async with cancelled:
         await own.cancel(cancelled.id)
-        cluster.disconnect(kv)
+        memory_cluster.disconnect(kv)
         await first.complete()
         with pytest.raises(NotAcquired):
             await own.claim(8)
-        cluster.reconnect(kv)
+        memory_cluster.reconnect(kv)
         with pytest.raises(NotAcquired):
             await own.claim(3)
         assert not waiting.done(), "the worker of the cancelled job is still at work"

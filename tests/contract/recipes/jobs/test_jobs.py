@@ -47,13 +47,13 @@ async def test_cancel_takes_the_job_from_its_worker(jobs):
             await late
 
 
-async def test_after_the_run_limit_nothing_counts_and_the_state_says_why(jobs, cluster):
+async def test_after_the_run_limit_nothing_counts_and_the_state_says_why(jobs, memory_cluster):
     """Also when no other worker is there to end the job."""
     await jobs.submit("x", job_id="a", run_limit=3)
     claim = await jobs.claim(0)
     lost = claim.lost
     await claim.guard().put("k", "in time")
-    cluster.advance(3)
+    memory_cluster.advance(3)
     await until(lost.is_set)
     with pytest.raises(FencingTokenStale):
         await claim.guard().put("k", "late")
@@ -62,11 +62,11 @@ async def test_after_the_run_limit_nothing_counts_and_the_state_says_why(jobs, c
     assert (await jobs.show("a")).state == "timed_out"
 
 
-async def test_a_job_for_several_succeeds_when_all_have_completed_it(jobs, cluster):
+async def test_a_job_for_several_succeeds_when_all_have_completed_it(jobs, memory_cluster):
     await jobs.submit("x", job_id="a", workers=2, attempts=2)
     for fails in (True, False):
         first, second = await asyncio.gather(
-            *(AsyncJobs(cluster.connect(), "jobs", worker=name).claim(20) for name in "ab")
+            *(AsyncJobs(memory_cluster.connect(), "jobs", worker=name).claim(20) for name in "ab")
         )
         assert (await first.complete("done")).state == "running"
         if fails:
@@ -98,30 +98,30 @@ async def claim_together(cluster, monkeypatch, workers, rounds):
     return done, len(requests)
 
 
-async def test_workers_that_start_together_lose_few_races(jobs, cluster, monkeypatch):
+async def test_workers_that_start_together_lose_few_races(jobs, memory_cluster, monkeypatch):
     """A lease, a look, an attempt to claim and the end take five requests. Each lost race takes three more."""
     for number in range(100):
         await jobs.submit("x", job_id=str(number))
-    done, requests = await claim_together(cluster, monkeypatch, 50, 1)
+    done, requests = await claim_together(memory_cluster, monkeypatch, 50, 1)
     assert len(set(done)) == 50
     # Numbering the losers would take 9 and keep to the first 60 jobs, but needs one more key, which all of them write.
     assert requests < 50 * (5 + 3 * 3)
 
 
 @pytest.mark.slow
-async def test_the_cost_of_a_claim_does_not_grow_with_the_workers(jobs, cluster, monkeypatch):
+async def test_the_cost_of_a_claim_does_not_grow_with_the_workers(jobs, memory_cluster, monkeypatch):
     for number in range(1_500):
         await jobs.submit("x", job_id=str(number))
-    few = (await claim_together(cluster, monkeypatch, 5, 20))[1] / 100
-    many = (await claim_together(cluster, monkeypatch, 50, 10))[1] / 500
+    few = (await claim_together(memory_cluster, monkeypatch, 5, 20))[1] / 100
+    many = (await claim_together(memory_cluster, monkeypatch, 50, 10))[1] / 500
     assert few < 4
     assert many < 5
 
 
-async def test_competing_workers_keep_the_order_of_priorities(jobs, cluster, monkeypatch):
+async def test_competing_workers_keep_the_order_of_priorities(jobs, memory_cluster, monkeypatch):
     for number in range(60):
         await jobs.submit("x", job_id=str(number), priority=int(number >= 40))
-    done, _ = await claim_together(cluster, monkeypatch, 10, 6)
+    done, _ = await claim_together(memory_cluster, monkeypatch, 10, 6)
     assert sorted(map(int, done)) == list(range(60))
     assert min(map(int, done[:15])) >= 40
 
@@ -165,8 +165,8 @@ async def test_a_job_submitted_between_two_claims_is_not_overtaken(jobs):
     assert await work_off(jobs, 5) == ["6", "7", "8", "9", "last"]
 
 
-async def test_workers_take_each_job_once_in_turn(jobs, cluster):
-    other = AsyncJobs(cluster.connect(), "jobs")
+async def test_workers_take_each_job_once_in_turn(jobs, memory_cluster):
+    other = AsyncJobs(memory_cluster.connect(), "jobs")
     for number in range(30):
         await jobs.submit("x", job_id=str(number))
     done = []
@@ -201,22 +201,22 @@ async def test_any_payload_comes_back_unchanged(jobs, payload):
 # Waiting.
 
 
-async def test_a_job_waits_for_its_time(jobs, cluster):
+async def test_a_job_waits_for_its_time(jobs, memory_cluster):
     await jobs.submit("x", job_id="a", after=60)
     with pytest.raises(NotAcquired):
         await jobs.claim(0)
-    cluster.advance(60)
+    memory_cluster.advance(60)
     assert (await jobs.claim(0)).id == "a"
 
 
-async def test_the_pause_between_attempts_grows(jobs, cluster):
+async def test_the_pause_between_attempts_grows(jobs, memory_cluster):
     await jobs.submit("x", job_id="a", attempts=4, pause=10)
     for pause in (10, 20, 40):
         assert (await (await jobs.claim(0)).fail("boom")).state == "submitted"
-        cluster.advance(pause - 1)
+        memory_cluster.advance(pause - 1)
         with pytest.raises(NotAcquired):
             await jobs.claim(0)
-        cluster.advance(1)
+        memory_cluster.advance(1)
     assert (await (await jobs.claim(0)).fail("boom")).dead
 
 
@@ -237,31 +237,31 @@ async def test_a_job_starts_when_those_that_it_needs_have_succeeded(jobs):
         await jobs.submit("x", needs=["nobody"])
 
 
-async def test_a_repeated_job_makes_others_one_after_the_other(jobs, cluster):
+async def test_a_repeated_job_makes_others_one_after_the_other(jobs, memory_cluster):
     await jobs.submit("x", job_id="a", every=10)
-    cluster.advance(10)
+    memory_cluster.advance(10)
     running = await jobs.claim(0)
     assert running.id == "a.1"
-    cluster.advance(10)
+    memory_cluster.advance(10)
     with pytest.raises(NotAcquired):
         await jobs.claim(0)
     await running.complete()
-    cluster.advance(10)
+    memory_cluster.advance(10)
     assert (await jobs.claim(0)).id == "a.2"
     await jobs.cancel("a")
-    cluster.advance(10)
+    memory_cluster.advance(10)
     assert set(await states(jobs)) == {"a", "a.1", "a.2"}
 
 
-async def test_ended_jobs_are_removed_after_their_time(jobs, cluster):
+async def test_ended_jobs_are_removed_after_their_time(jobs, memory_cluster):
     for name, options in {"a": {"keep": 100}, "b": {"keep": 100}, "c": {}}.items():
         await jobs.submit("x", job_id=name, attempts=1, **options)
     await (await jobs.claim(0)).complete()
     await (await jobs.claim(0)).fail("boom")
     await (await jobs.claim(0)).complete()
-    cluster.advance(90)
+    memory_cluster.advance(90)
     assert set(await states(jobs)) == {"a", "b", "c"}
-    cluster.advance(30)
+    memory_cluster.advance(30)
     assert await states(jobs) == {"b": "failed", "c": "succeeded"}, "who failed waits for somebody to look"
 
 
@@ -291,7 +291,7 @@ async def test_a_retried_job_waits_for_what_it_needs(jobs):
 
 
 @pytest.mark.parametrize("removed_by", ["remove", "time"])
-async def test_a_job_whose_need_was_removed_fails(jobs, cluster, removed_by):
+async def test_a_job_whose_need_was_removed_fails(jobs, memory_cluster, removed_by):
     await jobs.submit("x", job_id="a", keep=100)
     await jobs.submit("x", job_id="merge", needs=["a"])
     await jobs.submit("x", job_id="next", needs=["merge"])
@@ -299,7 +299,7 @@ async def test_a_job_whose_need_was_removed_fails(jobs, cluster, removed_by):
     if removed_by == "remove":
         await jobs.remove("a")
     else:
-        cluster.advance(120)
+        memory_cluster.advance(120)
         await jobs.reap()
     merge = await jobs.show("merge")
     assert merge.state == "failed" and mentions(merge.error, "job a", "removed")
@@ -330,19 +330,19 @@ async def test_a_job_can_need_many_others(jobs):
     assert await jobs.kv.count("jobs/w/") == 0
 
 
-async def test_a_recurring_job_can_be_retried(jobs, cluster):
+async def test_a_recurring_job_can_be_retried(jobs, memory_cluster):
     await jobs.submit("x", job_id="a", every=10)
     await jobs.cancel("a")
     assert (await jobs.submit("x", job_id="a", every=10)).state == "cancelled"
     assert (await jobs.retry("a")).state == "submitted"
-    cluster.advance(10)
+    memory_cluster.advance(10)
     assert (await jobs.claim(0)).id == "a.1"
 
 
 # Given back.
 
 
-async def test_a_job_that_is_given_back_holds_up_nobody(jobs, cluster):
+async def test_a_job_that_is_given_back_holds_up_nobody(jobs, memory_cluster):
     await jobs.submit("x", job_id="not ready", priority=1, attempts=1)
     await jobs.submit("x", job_id="ready")
     for _ in range(4):
@@ -354,9 +354,9 @@ async def test_a_job_that_is_given_back_holds_up_nobody(jobs, cluster):
     for pause in (2, 4, 8, 16, 32, 60, 60):
         with pytest.raises(NotAcquired):
             await jobs.claim(0)
-        cluster.advance(pause)
+        memory_cluster.advance(pause)
         await (await jobs.claim(0)).nack()
-    cluster.advance(60)
+    memory_cluster.advance(60)
     assert (await (await jobs.claim(0)).complete()).state == "succeeded"
 
 
@@ -368,26 +368,26 @@ async def test_a_failed_attempt_ends_the_row_of_those_that_were_given_back(jobs)
         assert (await (await jobs.claim(0)).fail("boom")).state == "queued"
 
 
-async def test_a_job_can_wait_for_a_time_that_its_worker_names(jobs, cluster):
+async def test_a_job_can_wait_for_a_time_that_its_worker_names(jobs, memory_cluster):
     await jobs.submit("x", job_id="a", attempts=1)
     for by_token in (False, True):
         claim = await jobs.claim(0)
         job = await (jobs.nack("a", claim.token, delay=600) if by_token else claim.nack(delay=600))
         assert (job.state, job.attempt) == ("submitted", 0)
-        cluster.advance(599)
+        memory_cluster.advance(599)
         with pytest.raises(NotAcquired):
             await jobs.claim(0)
-        cluster.advance(1)
+        memory_cluster.advance(1)
     await jobs.claim(0)
 
 
 # Keys of others.
 
 
-async def test_other_keys_of_the_same_name_change_nothing(jobs, cluster):
+async def test_other_keys_of_the_same_name_change_nothing(jobs, memory_cluster):
     """Those of a semaphore, of a queue, and what a program has put there."""
-    kv = cluster.connect()
-    semaphore, other = AsyncSemaphore(kv, "jobs", 1), AsyncSemaphore(cluster.connect(), "jobs", 1)
+    kv = memory_cluster.connect()
+    semaphore, other = AsyncSemaphore(kv, "jobs", 1), AsyncSemaphore(memory_cluster.connect(), "jobs", 1)
     await semaphore.acquire(0)
     waiting = asyncio.create_task(other.acquire(60))
     queue = AsyncQueue(kv, "jobs")
@@ -403,7 +403,7 @@ async def test_other_keys_of_the_same_name_change_nothing(jobs, cluster):
     assert [job.id for job in await jobs.list(state="running")] == ["a"]
     assert await jobs.reap() == []
     await claim.complete()
-    cluster.advance(5)
+    memory_cluster.advance(5)
     assert (await jobs.claim(0)).id == "b"
     with pytest.raises(InvalidRequest, match="holds no job"):
         await jobs.submit("x", job_id="x")
@@ -411,7 +411,7 @@ async def test_other_keys_of_the_same_name_change_nothing(jobs, cluster):
     waiting.cancel()
 
 
-async def test_an_entry_without_a_queued_job_is_left_out(jobs, cluster):
+async def test_an_entry_without_a_queued_job_is_left_out(jobs, memory_cluster):
     """As after a repair of damaged data."""
     await jobs.kv.put("jobs/q/0000000000/00000000000000000001/gone", "")
     with pytest.raises(NotAcquired):
@@ -423,8 +423,8 @@ async def test_an_entry_without_a_queued_job_is_left_out(jobs, cluster):
 # Clients of version 0.1.
 
 
-async def test_documents_have_the_fields_that_version_0_1_knows(jobs, cluster):
-    kv = cluster.connect()
+async def test_documents_have_the_fields_that_version_0_1_knows(jobs, memory_cluster):
+    kv = memory_cluster.connect()
     await jobs.submit("x", job_id="plain", labels={"team": "a"})
     await jobs.submit("x", job_id="new", needs=["plain"], pause=3, labels={"team": "a"})
     for name in ("plain", "new"):
@@ -435,14 +435,14 @@ async def test_documents_have_the_fields_that_version_0_1_knows(jobs, cluster):
     assert len(await jobs.list(labels={"team": "a"})) == 2
 
 
-async def test_a_waiting_job_that_version_0_1_has_released_runs_once(jobs, cluster):
-    kv = cluster.connect()
+async def test_a_waiting_job_that_version_0_1_has_released_runs_once(jobs, memory_cluster):
+    kv = memory_cluster.connect()
     await jobs.submit("x", job_id="a", after=60)
     document = json.loads(await kv.get("jobs/j/a"))
     await kv.put("jobs/j/a", json.dumps({**document, "state": "queued"}))
     await kv.put(f"jobs/q/1000000000/{document['order']:020d}/a", "")
     await (await jobs.claim(0)).complete()
-    cluster.advance(60)
+    memory_cluster.advance(60)
     await jobs.reap()
     assert (await jobs.show("a")).state == "succeeded"
     assert await kv.get_prefix("jobs/s/") == []
@@ -479,14 +479,14 @@ async def test_a_queue_is_whole_although_answers_are_cut(monkeypatch):
 # Queues.
 
 
-async def test_one_item_after_the_other_takes_two_requests_each(cluster, monkeypatch):
-    queue = AsyncQueue(cluster.connect(), "queue")
+async def test_one_item_after_the_other_takes_two_requests_each(memory_cluster, monkeypatch):
+    queue = AsyncQueue(memory_cluster.connect(), "queue")
     for number in range(12):
         await queue.put(str(number))
     done, requests = [], []
     for number in range(10):
         if number == 2:
-            requests = count_requests(cluster, monkeypatch)
+            requests = count_requests(memory_cluster, monkeypatch)
         async with await queue.claim(0) as claim:
             done.append(int(claim.value))
     assert (done, len(requests)) == (list(range(10)), 16)
@@ -494,15 +494,15 @@ async def test_one_item_after_the_other_takes_two_requests_each(cluster, monkeyp
     assert (await queue.claim(0)).value == b"urgent"
 
 
-async def test_competing_workers_share_the_items_of_a_queue(cluster, monkeypatch):
+async def test_competing_workers_share_the_items_of_a_queue(memory_cluster, monkeypatch):
     """Few of them choose the same one, and none leaves out a larger priority."""
-    queue, done = AsyncQueue(cluster.connect(), "queue"), []
+    queue, done = AsyncQueue(memory_cluster.connect(), "queue"), []
     for number in range(200):
         await queue.put(str(number), priority=int(number >= 100))
-    requests = count_requests(cluster, monkeypatch)
+    requests = count_requests(memory_cluster, monkeypatch)
 
     async def work():
-        queue = AsyncQueue(cluster.connect(), "queue")
+        queue = AsyncQueue(memory_cluster.connect(), "queue")
         for _ in range(20):
             async with await queue.claim(60) as claim:
                 done.append(int(claim.value))
@@ -513,8 +513,8 @@ async def test_competing_workers_share_the_items_of_a_queue(cluster, monkeypatch
     assert len(requests) < 200 * 4
 
 
-async def test_an_item_that_fails_again_and_again_holds_up_nobody(cluster):
-    queue = AsyncQueue(cluster.connect(), "queue")
+async def test_an_item_that_fails_again_and_again_holds_up_nobody(memory_cluster):
+    queue = AsyncQueue(memory_cluster.connect(), "queue")
     await queue.put("poisoned")
     await queue.put("good")
     for _ in range(10):
@@ -525,8 +525,8 @@ async def test_an_item_that_fails_again_and_again_holds_up_nobody(cluster):
     assert claim.value == b"good"
 
 
-async def test_an_item_is_put_aside_after_its_attempts(cluster):
-    queue = AsyncQueue(cluster.connect(), "queue", attempts=2)
+async def test_an_item_is_put_aside_after_its_attempts(memory_cluster):
+    queue = AsyncQueue(memory_cluster.connect(), "queue", attempts=2)
     item = await queue.put("poisoned", priority=3)
     for _ in range(2):
         await (await queue.claim(0)).nack()
@@ -539,8 +539,8 @@ async def test_an_item_is_put_aside_after_its_attempts(cluster):
     assert (await queue.claim(0)).id == item
 
 
-async def test_removing_an_item_takes_it_from_its_worker(cluster):
-    queue = AsyncQueue(cluster.connect(), "queue")
+async def test_removing_an_item_takes_it_from_its_worker(memory_cluster):
+    queue = AsyncQueue(memory_cluster.connect(), "queue")
     item = await queue.put("x")
     claim = await queue.claim(0)
     lost = claim.lost
@@ -552,15 +552,15 @@ async def test_removing_an_item_takes_it_from_its_worker(cluster):
         await claim.ack()
 
 
-async def test_an_item_can_wait(cluster):
-    queue = AsyncQueue(cluster.connect(), "queue")
+async def test_an_item_can_wait(memory_cluster):
+    queue = AsyncQueue(memory_cluster.connect(), "queue")
     item = await queue.put("x")
     claim = await queue.claim(0)
     await claim.nack(delay=600)
     with pytest.raises(FencingTokenStale):
         await claim.guard().put("k", "v")
-    cluster.advance(599)
+    memory_cluster.advance(599)
     with pytest.raises(NotAcquired):
         await queue.claim(0)
-    cluster.advance(1)
+    memory_cluster.advance(1)
     assert (await queue.claim(0)).id == item

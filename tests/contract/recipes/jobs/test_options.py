@@ -32,11 +32,11 @@ async def test_many_jobs_by_one_call(jobs):
 
 
 @pytest.mark.parametrize("seen_by", ["its worker", "others"])
-async def test_another_attempt_follows_one_that_took_too_long(jobs, cluster, seen_by):
+async def test_another_attempt_follows_one_that_took_too_long(jobs, memory_cluster, seen_by):
     await jobs.submit("x", job_id="a", run_limit=10, attempts=2, retry_timed_out=True)
     for state in ("queued", "timed_out"):
         claim = await jobs.claim(0)
-        cluster.advance(10)
+        memory_cluster.advance(10)
         if seen_by == "others":
             assert await jobs.reap() == ["a"]
         with pytest.raises(FencingTokenStale, match=r"longer\D+10 s"):
@@ -47,18 +47,18 @@ async def test_another_attempt_follows_one_that_took_too_long(jobs, cluster, see
 
 
 @pytest.mark.parametrize("run_limit", [0, 100])
-async def test_a_job_that_reports_no_progress_has_failed(jobs, cluster, run_limit):
+async def test_a_job_that_reports_no_progress_has_failed(jobs, memory_cluster, run_limit):
     await jobs.submit("x", job_id="a", progress_limit=10, run_limit=run_limit, attempts=2)
     claim = await jobs.claim(0)
     lost = claim.lost
     for step in range(5):
-        cluster.advance(8)
+        memory_cluster.advance(8)
         await claim.heartbeat(f"epoch {step}")
         assert await jobs.reap() == []
-    cluster.advance(8)
+    memory_cluster.advance(8)
     await claim.heartbeat()  # it is alive, which is no progress
     await claim.guard().put("k", "in time")
-    cluster.advance(3)
+    memory_cluster.advance(3)
     await until(lost.is_set)
     with pytest.raises(FencingTokenStale):
         await claim.guard().put("k", "late")
@@ -66,7 +66,7 @@ async def test_a_job_that_reports_no_progress_has_failed(jobs, cluster, run_limi
         await claim.heartbeat("epoch 6")
     assert (await jobs.show("a")).state == "queued"
     await jobs.claim(0)
-    cluster.advance(10)
+    memory_cluster.advance(10)
     assert await jobs.reap() == ["a"]
     job = await jobs.show("a")
     assert (job.state, job.dead) == ("failed", True)
@@ -125,8 +125,8 @@ async def test_a_running_job_gets_another_priority_for_its_next_attempt(jobs):
     assert (await jobs.claim(0)).id == "b"
 
 
-async def test_a_paused_queue_starts_nothing(jobs, cluster):
-    other = AsyncJobs(cluster.connect(), "jobs", worker="other")
+async def test_a_paused_queue_starts_nothing(jobs, memory_cluster):
+    other = AsyncJobs(memory_cluster.connect(), "jobs", worker="other")
     for name in ("a", "b", "c", "d"):
         await jobs.submit("x", job_id=name)
     await (await jobs.claim(0)).complete()
@@ -140,27 +140,27 @@ async def test_a_paused_queue_starts_nothing(jobs, cluster):
     for _ in range(50):
         await asyncio.sleep(0)
     assert {job.state for job in await jobs.list()} == {"succeeded", "queued"}
-    began = cluster.now_s
+    began = memory_cluster.now_s
     await other.resume()
     assert (await waiting).id == "c"
-    assert cluster.now_s - began < 2
+    assert memory_cluster.now_s - began < 2
 
 
-async def test_failed_jobs_are_removed_after_their_time(jobs, cluster):
+async def test_failed_jobs_are_removed_after_their_time(jobs, memory_cluster):
     for name in ("failed", "late", "done"):
         await jobs.submit("x", job_id=name, attempts=1, keep_failed=100, run_limit=50)
     await (await jobs.claim(0)).fail("boom")
     await jobs.claim(0)
     await (await jobs.claim(0)).complete()
-    cluster.advance(50)
+    memory_cluster.advance(50)
     await jobs.reap()
-    cluster.advance(45)
+    memory_cluster.advance(45)
     assert {job.id: job.state for job in await jobs.list()} == {
         "failed": "failed",
         "late": "timed_out",
         "done": "succeeded",
     }
-    cluster.advance(100)
+    memory_cluster.advance(100)
     assert [job.id for job in await jobs.list()] == ["done"]
 
 

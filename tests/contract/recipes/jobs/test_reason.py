@@ -11,8 +11,8 @@ from tests.contract.recipes.jobs.workers import fail_and_succeed
 
 
 @pytest.fixture
-def worker(cluster):
-    return lambda: AsyncJobs(cluster.connect(), "jobs")
+def worker(memory_cluster):
+    return lambda: AsyncJobs(memory_cluster.connect(), "jobs")
 
 
 async def until_reason(jobs, job_id, *facts):
@@ -39,29 +39,29 @@ async def test_waiting_for_a_worker(worker):
         await jobs.explain("nobody")
 
 
-async def test_waiting_for_partners(worker, cluster):
+async def test_waiting_for_partners(worker, memory_cluster):
     busy, first = worker(), worker()
     await busy.submit("x", job_id="other")
     claim = await busy.claim(0)
     await busy.submit("x", job_id="pair", workers=2)
     joining = asyncio.create_task(first.claim(60))
     await until_reason(busy, "pair", "next", "1", "2 workers", "waits")
-    cluster.disconnect(first.kv)  # otherwise it soon leaves its job for the urgent one
+    memory_cluster.disconnect(first.kv)  # otherwise it soon leaves its job for the urgent one
     await busy.submit("x", job_id="urgent", priority=1)
     await until_reason(busy, "urgent", "next", "busy", "several")
-    cluster.reconnect()
+    memory_cluster.reconnect()
     await claim.complete()
     joining.cancel()
     await asyncio.gather(joining, return_exceptions=True)
 
 
-async def test_waiting_for_something_else(worker, cluster):
+async def test_waiting_for_something_else(worker, memory_cluster):
     jobs = worker()
     await jobs.submit("x", job_id="held", hold=True)
     await jobs.submit("x", job_id="merge", needs=["held"])
     await jobs.submit("x", job_id="later", after=60)
     await jobs.submit("x", job_id="hourly", every=3600)
-    cluster.advance(20)
+    memory_cluster.advance(20)
     assert mentions(await jobs.explain("held"), "hold")
     assert mentions(await jobs.explain("merge"), "held", "succeeded")
     assert "cancelled" not in await jobs.explain("merge")
@@ -80,7 +80,7 @@ async def test_waiting_for_something_else(worker, cluster):
     assert mentions(await jobs.explain("paused"), "failed", "30 s")
 
 
-async def test_after_its_end(worker, cluster):
+async def test_after_its_end(worker, memory_cluster):
     jobs = worker()
     for name, options in {"a": {"attempts": 1}, "b": {"attempts": 2}, "c": {}, "d": {"run_limit": 5}, "e": {}}.items():
         await jobs.submit("x", job_id=name, **options)
@@ -89,7 +89,7 @@ async def test_after_its_end(worker, cluster):
     await (await jobs.claim(0)).fail("boom")
     await (await jobs.claim(0)).fail("boom", retry=False)
     await jobs.claim(0)
-    cluster.advance(5)
+    memory_cluster.advance(5)
     await jobs.reap()
     await (await jobs.claim(0)).complete()
     await jobs.submit("x", job_id="f")
@@ -104,8 +104,8 @@ async def test_after_its_end(worker, cluster):
     assert mentions(await jobs.explain("f"), "cancelled")
 
 
-async def test_waiting_for_other_workers(cluster):
-    broken, good = (AsyncJobs(cluster.connect(), "jobs", worker=name) for name in ("broken", "good"))
+async def test_waiting_for_other_workers(memory_cluster):
+    broken, good = (AsyncJobs(memory_cluster.connect(), "jobs", worker=name) for name in ("broken", "good"))
     for name in ("a", "b", "c"):
         await good.submit("x", job_id=name, attempts=1)
     claims = [await good.claim(0), *[await broken.claim(0) for _ in range(2)]]
@@ -120,8 +120,8 @@ async def test_waiting_for_other_workers(cluster):
     assert len(claims) == 3
 
 
-async def test_waiting_for_another_machine(cluster):
-    first, second = (AsyncJobs(cluster.connect(), "jobs", worker=name) for name in ("host-1:7", "host-2:7"))
+async def test_waiting_for_another_machine(memory_cluster):
+    first, second = (AsyncJobs(memory_cluster.connect(), "jobs", worker=name) for name in ("host-1:7", "host-2:7"))
     with pytest.raises(NotAcquired):
         await second.claim(0)
     await first.submit("x", job_id="a")

@@ -36,17 +36,17 @@ async def test_the_wait_needs_a_label_that_a_job_has(jobs):
         await jobs.wait_all(labels={})
 
 
-async def test_a_job_that_is_removed_during_an_outage_is_no_success(jobs, other, cluster, kv):
+async def test_a_job_that_is_removed_during_an_outage_is_no_success(jobs, other, memory_cluster, kv):
     await sweep(other, 3)
     task = await waiting(jobs)
     await do(other, "+")
     await settle()
-    cluster.disconnect(kv)
+    memory_cluster.disconnect(kv)
     await do(other, "-+")
     for job_id in ("s0", "s1"):
         await other.remove(job_id)
     await compact(other.kv)
-    cluster.reconnect(kv)
+    memory_cluster.reconnect(kv)
     assert await task == JobSummary(succeeded=2, unknown=1)
 
 
@@ -147,11 +147,11 @@ async def test_a_sweep_ends_after_so_many_failures_and_a_retry_starts_the_count_
     assert await own_keys(kv) == []
 
 
-async def test_only_the_last_attempt_counts_also_if_its_worker_is_lost(jobs, cluster, kv):
+async def test_only_the_last_attempt_counts_also_if_its_worker_is_lost(jobs, memory_cluster, kv):
     await sweep(jobs, 3, max_failures=1, attempts=2)
     await do(jobs, "-")
     await jobs.claim(0)
-    cluster.end_lease((await kv.range(prefix="jobs/c/")).kvs[0].lease)
+    memory_cluster.end_lease((await kv.range(prefix="jobs/c/")).kvs[0].lease)
     await jobs.reap()
     assert await jobs.summary() == JobSummary(failed=1, cancelled=2)
 
@@ -214,10 +214,10 @@ async def test_recurring_jobs_have_no_max_failures_and_are_restarted_only_by_id(
     assert (await jobs.retry("s1")).state == "submitted"
 
 
-async def test_a_failure_counts_after_its_job_has_expired_until_that_is_submitted_again(jobs, cluster, kv):
+async def test_a_failure_counts_after_its_job_has_expired_until_that_is_submitted_again(jobs, memory_cluster, kv):
     async def fail_and_expire(job_id):
         await do(jobs, "-")
-        cluster.end_lease((await kv.get_kv(f"jobs/j/{job_id}")).lease)
+        memory_cluster.end_lease((await kv.get_kv(f"jobs/j/{job_id}")).lease)
 
     await sweep(jobs, 5, max_failures=2, keep_failed=60)
     await fail_and_expire("s0")

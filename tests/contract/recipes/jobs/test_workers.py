@@ -24,7 +24,7 @@ async def test_the_next_attempt_is_made_on_another_machine(worker):
     assert (claim.id, claim.job.failed_on) == ("j0", ["broken"])
 
 
-async def test_one_broken_machine_of_three_fails_no_job(worker, cluster):
+async def test_one_broken_machine_of_three_fails_no_job(worker, memory_cluster):
     """It is faster than the others, because it fails at once."""
     broken, others = worker("broken"), [worker("a"), worker("b")]
     await enter(broken, *others)
@@ -37,7 +37,7 @@ async def test_one_broken_machine_of_three_fails_no_job(worker, cluster):
             except NotAcquired:
                 break
             attempts += 1
-            cluster.advance(0.01)
+            memory_cluster.advance(0.01)
             await claim.fail("no GPU")
         for jobs in others:
             await (await jobs.claim(0)).complete()
@@ -49,7 +49,7 @@ async def test_one_broken_machine_of_three_fails_no_job(worker, cluster):
     assert await broken.kv.get("jobs/f/broken") == b"3", "earlier attempts add no time"
 
 
-async def test_a_machine_that_was_set_aside_says_so_and_comes_back(worker, cluster):
+async def test_a_machine_that_was_set_aside_says_so_and_comes_back(worker, memory_cluster):
     broken, good = worker("broken"), worker("good")
     await enter(broken, good)
     await good.submit_all(["x"] * 10)
@@ -68,9 +68,9 @@ async def test_a_machine_that_was_set_aside_says_so_and_comes_back(worker, clust
     await fail_and_succeed(broken, good, 3)
     with pytest.raises(NotAcquired):
         await broken.claim(0)
-    cluster.advance(70)
+    memory_cluster.advance(70)
     await fail_and_succeed(broken, good)
-    cluster.advance(70)
+    memory_cluster.advance(70)
     with pytest.raises(NotAcquired):  # twice as long after the next failure
         await broken.claim(0)
 
@@ -90,11 +90,11 @@ async def test_a_sweep_that_fails_everywhere_sets_no_machine_aside(worker):
 
 
 @pytest.mark.parametrize("running_s", [0, 3])
-async def test_a_reboot_counts_once(worker, cluster, running_s):
+async def test_a_reboot_counts_once(worker, memory_cluster, running_s):
     good, rebooted = worker("good"), [worker(f"host:{number}") for number in range(8)]
     await good.submit_all(["x"] * 8)
     claims = [await jobs.claim(0) for jobs in rebooted]
-    cluster.advance(running_s)
+    memory_cluster.advance(running_s)
     for jobs in rebooted:
         lose_lease(jobs.kv)
     assert len(await good.reap()) == len(claims)
@@ -123,7 +123,7 @@ async def test_a_machine_that_is_set_aside_does_what_no_other_can(worker):
 
 
 @pytest.mark.parametrize("ends", ["its worker is lost", "it makes no progress"])
-async def test_a_machine_whose_workers_are_lost_or_hang_is_set_aside(worker, cluster, ends):
+async def test_a_machine_whose_workers_are_lost_or_hang_is_set_aside(worker, memory_cluster, ends):
     good = worker("good")
     await enter(good)
     for number in range(3):
@@ -132,7 +132,7 @@ async def test_a_machine_whose_workers_are_lost_or_hang_is_set_aside(worker, clu
         await broken.claim(0)
         if ends == "its worker is lost":
             lose_lease(broken.kv)
-        cluster.advance(5)
+        memory_cluster.advance(5)
         assert await good.reap() == [f"j{number}"]
         await broken.close()  # the job waits while a worker that hangs may still be at work
         await (await good.claim(0)).complete()
@@ -166,13 +166,13 @@ async def test_if_jobs_fail_on_all_machines_none_is_set_aside(worker):
     assert not any(each.is_set_aside for each in await workers[0].workers())
 
 
-async def test_a_job_waits_for_a_busy_machine_for_a_minute(worker, cluster):
+async def test_a_job_waits_for_a_busy_machine_for_a_minute(worker, memory_cluster):
     first, busy = worker("first"), worker("busy")
     await busy.submit("x", job_id="long")
     await busy.claim(0)
     await first.submit("x", job_id="a")
     await (await first.claim(0)).fail("boom")
-    cluster.advance(55)
+    memory_cluster.advance(55)
     with pytest.raises(NotAcquired):
         await first.claim(0)
     assert mentions(await first.explain("a"), "next", "only available", "busy", "minute", "first", "1 of 3")

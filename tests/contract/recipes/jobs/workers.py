@@ -7,11 +7,11 @@ from raftkv.errors import NotAcquired
 
 
 @pytest.fixture
-def worker(cluster):
+def worker(memory_cluster):
     """Makes workers by name."""
 
     def make(name="", **resources):
-        return AsyncJobs(cluster.connect(), "jobs", worker=name, resources=resources)
+        return AsyncJobs(memory_cluster.connect(), "jobs", worker=name, resources=resources)
 
     return make
 

@@ -70,7 +70,7 @@ async def test_a_step_that_ends_late_is_repeated(monkeypatch):
 
 
 @pytest.mark.slow
-async def test_a_process_stalled_while_connecting_marks_no_member_unreachable(cluster):
+async def test_a_process_stalled_while_connecting_marks_no_member_unreachable(fake_cluster):
     """The greetings have arrived: the client's process was stalled."""
     loop = asyncio.get_running_loop()
 
@@ -79,13 +79,13 @@ async def test_a_process_stalled_while_connecting_marks_no_member_unreachable(cl
             lambda: loop.call_soon(time.sleep, 0.5)
         )  # two turns on; longer than the 0.2 s that connecting has
 
-    async with raftkv.connect(cluster.endpoints, timeout=20.0, attempt_timeout=0.4) as kv:
+    async with raftkv.connect(fake_cluster.endpoints, timeout=20.0, attempt_timeout=0.4) as kv:
         stand_still_once_it_connects()
         await kv.put("k", "v")
         async with kv.watch("k") as watch:
             stand_still_once_it_connects()
             await watch.started()
         assert not any(
-            kv._kv_engine.cluster_view.is_unreachable(member.address, loop.time()) for member in cluster.members
+            kv._kv_engine.cluster_view.is_unreachable(member.address, loop.time()) for member in fake_cluster.members
         )
-        assert cluster.members[0].connections_seen == 2
+        assert fake_cluster.members[0].connections_seen == 2

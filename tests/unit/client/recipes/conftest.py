@@ -22,13 +22,13 @@ def new_cluster(monkeypatch, chance, **limits):
 
 
 @pytest.fixture
-def cluster(monkeypatch):
+def memory_cluster(monkeypatch):
     return new_cluster(monkeypatch, Random(1))
 
 
 @pytest.fixture
-def kv(cluster):
-    return cluster.connect()
+def kv(memory_cluster):
+    return memory_cluster.connect()
 
 
 @pytest.fixture

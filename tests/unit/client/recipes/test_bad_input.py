@@ -192,10 +192,10 @@ async def state(cluster):
 
 
 @pytest.mark.parametrize("case", CASES)
-async def test_a_call(cluster, kv, case):
+async def test_a_call(memory_cluster, kv, case):
     do, code = CASES[case]
     scene = await build(kv)
-    before = await state(cluster)
+    before = await state(memory_cluster)
     with pytest.raises(RaftKVError) as caught:
         await done(do(scene))
     error = caught.value
@@ -203,7 +203,7 @@ async def test_a_call(cluster, kv, case):
     assert error.message
     assert "\n" not in error.message
     assert not error.may_have_happened
-    assert await state(cluster) == before
+    assert await state(memory_cluster) == before
 
 
 COMMANDS = {

@@ -10,9 +10,9 @@ from tests.unit.client.recipes.conftest import lose_lease
 
 
 @pytest.fixture
-def new(cluster):
+def new(memory_cluster):
     """Makes a participant with a client of its own. Three meet."""
-    return lambda: AsyncDoubleBarrier(cluster.connect(), "b", 3)
+    return lambda: AsyncDoubleBarrier(memory_cluster.connect(), "b", 3)
 
 
 async def present(cluster, number):
@@ -27,11 +27,11 @@ def cut_off(participant):
 
 
 @pytest.mark.slow
-async def test_a_participant_that_enters_again_is_counted_once(cluster, new):
+async def test_a_participant_that_enters_again_is_counted_once(memory_cluster, new):
     first, second, third = new(), new(), new()
     entering = [asyncio.create_task(first.enter(50)), asyncio.create_task(second.enter(50))]
-    await present(cluster, 2)
-    observer = cluster.connect()
+    await present(memory_cluster, 2)
+    observer = memory_cluster.connect()
     for _ in range(3):
         leases = {*await observer.leases()}
         cut_off(first)
@@ -39,14 +39,14 @@ async def test_a_participant_that_enters_again_is_counted_once(cluster, new):
             await asyncio.sleep(0)
         for _ in range(50):
             await asyncio.sleep(0)
-        assert await cluster.connect().count("b/m/") == 2
+        assert await memory_cluster.connect().count("b/m/") == 2
         assert not any(task.done() for task in entering)
     await asyncio.gather(third.enter(50), *entering)
     await asyncio.gather(first.leave(50), second.leave(50), third.leave(50))
-    assert not await cluster.connect().count("b/")
+    assert not await memory_cluster.connect().count("b/")
 
 
-async def test_a_participant_belongs_to_the_round_that_has_counted_it(cluster, new, monkeypatch):
+async def test_a_participant_belongs_to_the_round_that_has_counted_it(memory_cluster, new, monkeypatch):
     cut, others = new(), [new(), new()]
 
     async def fail(*_, **options):
@@ -60,10 +60,10 @@ async def test_a_participant_belongs_to_the_round_that_has_counted_it(cluster, n
             await cut.enter(2)  # the outage outlasts the timeout, but not the key
     await asyncio.gather(*(other.enter(50) for other in others))
     await cut.enter(50)
-    assert await cluster.connect().count("b/m/") == 3
+    assert await memory_cluster.connect().count("b/m/") == 3
 
 
-async def test_a_cut_off_participant_fails_when_the_others_have_entered(cluster, new):
+async def test_a_cut_off_participant_fails_when_the_others_have_entered(memory_cluster, new):
     cut, others = new(), [new(), new(), new()]
     cut._former_keys = [b"b/m/7-gone"]
     await asyncio.gather(*(other.enter(50) for other in others))
@@ -76,12 +76,12 @@ class Failing:
         raise Unreachable("no member")
 
 
-async def test_the_exception_of_a_block_does_not_wait_for_the_end_of_an_outage(cluster, kv):
+async def test_the_exception_of_a_block_does_not_wait_for_the_end_of_an_outage(memory_cluster, kv):
     async def fail():
         async with kv.double_barrier("b", 1):
-            cluster.disconnect()
+            memory_cluster.disconnect()
             raise ValueError
 
     with pytest.raises(ValueError, match=r"^$"):
         await fail()
-    assert cluster.now_s < 20
+    assert memory_cluster.now_s < 20

@@ -36,17 +36,19 @@ async def lease_of(kv, held):
 
 
 @pytest.mark.parametrize("pause_s", [0, 0.9, 5, 9.9])
-async def test_the_next_one_has_the_lease_for_nearly_its_whole_ttl_and_keeps_it_alive(cluster, kv, make, idle, pause_s):
-    cluster.advance(pause_s)
+async def test_the_next_one_has_the_lease_for_nearly_its_whole_ttl_and_keeps_it_alive(
+    memory_cluster, kv, make, idle, pause_s
+):
+    memory_cluster.advance(pause_s)
     async with make("x") as held:
         assert await lease_of(kv, held) == idle
         assert 0.89 * TTL_S < held.valid_for <= (await kv.lease_ttl(idle)).remaining + 0.01
-        cluster.advance(3 * TTL_S)
+        memory_cluster.advance(3 * TTL_S)
         assert not held.lost.is_set()
 
 
-async def test_an_idle_lease_expires(cluster, kv, make, idle):
-    cluster.advance(TTL_S)
+async def test_an_idle_lease_expires(memory_cluster, kv, make, idle):
+    memory_cluster.advance(TTL_S)
     assert await kv.leases() == []
     async with make("x") as held:
         assert await lease_of(kv, held) != idle
@@ -86,18 +88,18 @@ async def test_a_lock_whose_key_was_deleted_is_lost_and_its_lease_ends(kv, make,
 
 
 @pytest.mark.parametrize("pause_s", [0, 5])
-async def test_a_revoked_idle_lease_is_replaced(cluster, kv, make, idle, pause_s):
+async def test_a_revoked_idle_lease_is_replaced(memory_cluster, kv, make, idle, pause_s):
     await kv.lease_revoke(idle)
-    cluster.advance(pause_s)
+    memory_cluster.advance(pause_s)
     assert await make("x").acquire(blocking=False)
 
 
 @pytest.mark.parametrize("failure", first_quick(["outage", "cancelled"]))
-async def test_a_lock_whose_release_fails_ends_and_its_lease_is_not_used_again(cluster, kv, make, idle, failure):
+async def test_a_lock_whose_release_fails_ends_and_its_lease_is_not_used_again(memory_cluster, kv, make, idle, failure):
     held = make("x")
     await held.acquire()
     key = held.key
-    cluster.disconnect(kv)
+    memory_cluster.disconnect(kv)
     if failure == "outage":
         await held.release()
     else:
@@ -105,7 +107,7 @@ async def test_a_lock_whose_release_fails_ends_and_its_lease_is_not_used_again(c
         await asyncio.sleep(0)
         releasing.cancel()
         await asyncio.wait([releasing])
-    cluster.reconnect(kv)
+    memory_cluster.reconnect(kv)
     async with make("x") as again:
         assert await kv.get_kv(key) is None
         assert await lease_of(kv, again) != idle
@@ -140,14 +142,14 @@ async def test_few_leases_stay_idle_and_none_for_long(kv):
     assert [(await kv.lease_ttl(lease)).ttl for lease in await kv.leases()] == [TTL_S] * kept_lease.IDLE_MAX
 
 
-async def test_a_lease_that_ends_in_an_outage_is_revoked_after_it_without_another_call(cluster, kv):
-    other = cluster.connect()
+async def test_a_lease_that_ends_in_an_outage_is_revoked_after_it_without_another_call(memory_cluster, kv):
+    other = memory_cluster.connect()
     async with kv.lease(300) as lease:
-        cluster.disconnect(kv)
+        memory_cluster.disconnect(kv)
     with pytest.raises(Unreachable):
         await kv.get("k")
     assert await other.leases() == [lease.id]
-    cluster.reconnect(kv)
+    memory_cluster.reconnect(kv)
     assert await other.leases() == []
 
 

@@ -57,11 +57,11 @@ CALLS += [of_job("priority", "priority"), of_job("attempts", "attempts_max"), of
 
 
 @pytest.mark.parametrize("call", CALLS)
-async def test_numbers(cluster, call):
+async def test_numbers(memory_cluster, call):
     for wrong, error in ((4.5, InvalidRequest), (float("nan"), InvalidRequest), ("4", TypeError), (None, TypeError)):
         with pytest.raises(error, match=f"must be an integer, not {wrong!r}"):
-            await call(cluster.connect(), wrong)
-    got = await call(cluster.connect(), 4.0)
+            await call(memory_cluster.connect(), wrong)
+    got = await call(memory_cluster.connect(), 4.0)
     assert (got, type(got)) == (4, int)
 
 

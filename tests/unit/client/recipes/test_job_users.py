@@ -10,8 +10,8 @@ from raftkv.client.tls import Tls, TlsConnector
 from tests.unit.client.recipes.user_queues import jobs_of
 
 
-async def test_each_entry_has_the_user_who_wrote_it(cluster):
-    ann, bob, nobody = (jobs_of(cluster, login=login) for login in (("ann", "pw"), ("bob", "pw"), None))
+async def test_each_entry_has_the_user_who_wrote_it(memory_cluster):
+    ann, bob, nobody = (jobs_of(memory_cluster, login=login) for login in (("ann", "pw"), ("bob", "pw"), None))
     await ann.submit("x", job_id="a")
     await nobody.cancel("a")
     await bob.retry("a")
@@ -26,20 +26,20 @@ async def test_each_entry_has_the_user_who_wrote_it(cluster):
     ]
 
 
-async def test_a_certificate_names_the_user(cluster, tmp_path):
+async def test_a_certificate_names_the_user(memory_cluster, tmp_path):
     path = str(tmp_path / "own.pem")
     issued = pytest.importorskip("trustme").CA().issue_cert("host", common_name="zoë")
     issued.private_key_and_cert_chain_pem.write_to_path(path)
-    jobs = jobs_of(cluster, tls=TlsConnector(Tls(cert_file=path, key_file=path)))
+    jobs = jobs_of(memory_cluster, tls=TlsConnector(Tls(cert_file=path, key_file=path)))
     await jobs.submit("x", job_id="a")
     assert {line["user"] for line in (await jobs.show("a")).history} == {"zoë"}
 
 
-async def test_the_history_omits_the_user_for_a_full_document_or_an_automatic_change(cluster):
+async def test_the_history_omits_the_user_for_a_full_document_or_an_automatic_change(memory_cluster):
     job = Job("a", "").submitted("w")
     assert job.signed("ann", None).has_entry(job.history[0])
     full = replace(job, payload="x" * (DOCUMENT_BYTES_MAX - len(job.pack())))
-    jobs = jobs_of(cluster, login=("ann", "pw"))
+    jobs = jobs_of(memory_cluster, login=("ann", "pw"))
     written = await JobTable(jobs.kv, b"jobs/").write(None, full)
     assert await jobs.show("a") == written == replace(full, revision=written.revision)
     expired = job.cancelled(NO_WORKER)
@@ -47,8 +47,8 @@ async def test_the_history_omits_the_user_for_a_full_document_or_an_automatic_ch
 
 
 @pytest.mark.parametrize("login", [None, ("ann", "pw")])
-async def test_a_change_encodes_the_document_once(cluster, monkeypatch, login):
-    jobs, packed, pack = jobs_of(cluster, login=login), [], Job.pack
+async def test_a_change_encodes_the_document_once(memory_cluster, monkeypatch, login):
+    jobs, packed, pack = jobs_of(memory_cluster, login=login), [], Job.pack
     await jobs.submit("x", job_id="a")
     monkeypatch.setattr(Job, "pack", lambda job: packed.append(job.state) or pack(job))
     await (await jobs.claim()).complete()

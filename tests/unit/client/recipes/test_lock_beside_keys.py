@@ -77,11 +77,11 @@ async def test_an_overwritten_entry_among_other_keys_is_deleted(kv, keys_read):
             assert await kv.get(key) is None
 
 
-def test_a_write_cannot_leave_out_keys(cluster):
+def test_a_write_cannot_leave_out_keys(memory_cluster):
     """Members would answer it differently."""
     entries = builders.range_(b"model/-", b"model/g")
     entries[1] |= ENTRIES_ONLY
-    limits = cluster.store.limits_in_force.native
+    limits = memory_cluster.store.limits_in_force.native
     validate([READ_TXN, 0, [], [entries], []], limits)
     for branch in ([entries], [[TXN, 0, [], [], [entries]]]):
         with pytest.raises(InvalidRequest, match="RANGE has unknown flags"):

@@ -20,10 +20,10 @@ async def test_items_are_acknowledged_and_returned_above_the_quota(kv):
     assert [(item.json(), item.claimed) for item in await queue.items()] == [([1], False), (7, True)]
 
 
-async def test_a_cluster_that_has_never_answered_is_not_waited_for(cluster):
-    kv = cluster.connect(timeout=0.3)
+async def test_a_cluster_that_has_never_answered_is_not_waited_for(memory_cluster):
+    kv = memory_cluster.connect(timeout=0.3)
     kv._kv_engine.cluster_view.was_reached = False
-    cluster.disconnect()
+    memory_cluster.disconnect()
     for call in (kv.lock("x").acquire, kv.queue("q").claim, lambda: kv.pool("p").acquire({"gpu": 1})):
         with pytest.raises(Unreachable):
             await call()

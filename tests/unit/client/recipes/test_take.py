@@ -14,10 +14,12 @@ from raftkv.wire.commands import TAKE, failure
 
 
 @pytest.fixture(params=["this version", "older members"])
-def either(request, cluster, kv, monkeypatch):
-    answer = cluster.answer
+def either(request, memory_cluster, kv, monkeypatch):
+    answer = memory_cluster.answer
     if request.param == "older members":
-        monkeypatch.setattr(cluster, "answer", lambda sent: failure(Unsupported()) if sent[0] == TAKE else answer(sent))
+        monkeypatch.setattr(
+            memory_cluster, "answer", lambda sent: failure(Unsupported()) if sent[0] == TAKE else answer(sent)
+        )
     return kv
 
 
@@ -74,11 +76,11 @@ async def test_bad_arguments_are_refused(kv, prefix, limit, move_to):
     assert await kv.get("in/a") == b""
 
 
-async def test_a_wait_ends_at_the_first_put_below_its_prefix(cluster, kv):
+async def test_a_wait_ends_at_the_first_put_below_its_prefix(memory_cluster, kv):
     old = (await kv.put("in/old", "")).revision
     with pytest.raises(DeadlineExceeded):
         await kv.wait_prefix("in/", after=old, timeout=2)
-    assert 1.9 < cluster.now_s < 2.1
+    assert 1.9 < memory_cluster.now_s < 2.1
     waiting = kv.start(lambda kv: kv.wait_prefix("in/", after=old, timeout=60))
     for write in (kv.put("in0", ""), kv.delete("in/old"), kv.put("in/new", "1")):
         await write

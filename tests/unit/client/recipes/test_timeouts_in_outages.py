@@ -29,18 +29,18 @@ async def wait(request, kv):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("timeout", [3, 8, 11, 14, 22])  # the lease lasts for 10 s, and a request for 5 s
-async def test_an_outage_until_the_timeout_is_unreachable(cluster, wait, timeout):
-    waiter, away_at = cluster.connect(), cluster.now_s + 0.1
+async def test_an_outage_until_the_timeout_is_unreachable(memory_cluster, wait, timeout):
+    waiter, away_at = memory_cluster.connect(), memory_cluster.now_s + 0.1
     waiting = asyncio.ensure_future(wait(waiter, timeout))
-    await until(lambda: cluster.now_s > away_at)
+    await until(lambda: memory_cluster.now_s > away_at)
     assert not waiting.done()
-    cluster.disconnect(waiter)
+    memory_cluster.disconnect(waiter)
     with pytest.raises(Unreachable):
         await waiting
 
 
-async def test_a_member_that_has_failed_during_the_wait_is_no_outage(cluster, wait, monkeypatch):
-    waiter = cluster.connect()
+async def test_a_member_that_has_failed_during_the_wait_is_no_outage(memory_cluster, wait, monkeypatch):
+    waiter = memory_cluster.connect()
     real = type(waiter)._wait_for
 
     async def wait_for(self, *args, **options):
@@ -54,13 +54,13 @@ async def test_a_member_that_has_failed_during_the_wait_is_no_outage(cluster, wa
         await wait(waiter, 3)
 
 
-async def test_a_timeout_that_a_member_has_answered_needs_no_further_answer(cluster, kv, monkeypatch):
+async def test_a_timeout_that_a_member_has_answered_needs_no_further_answer(memory_cluster, kv, monkeypatch):
     await (holder := kv.lock("x")).acquire()
-    waiter = cluster.connect()
+    waiter = memory_cluster.connect()
 
     async def wait_for(self, *args, timeout, **options):
-        cluster.advance(timeout)
-        cluster.disconnect(waiter)
+        memory_cluster.advance(timeout)
+        memory_cluster.disconnect(waiter)
         raise DeadlineExceeded(details={"endpoints": {"n1": "x"}, "causes": {"n1": "condition_not_met"}})
 
     monkeypatch.setattr(type(waiter), "_wait_for", wait_for)

@@ -72,11 +72,11 @@ async def test_a_job(kv, error):
 
 
 @lost_answers
-async def test_one_of_a_gang(cluster, kv, error):
+async def test_one_of_a_gang(memory_cluster, kv, error):
     """The job has started with a worker that did not get the answer: the others lose their claims,
     and it starts again.
     """
-    async with cluster.connect().jobs("x") as first, kv.jobs("x", ttl=LONG_S) as second:
+    async with memory_cluster.connect().jobs("x") as first, kv.jobs("x", ttl=LONG_S) as second:
         await first.submit("x", job_id="a", workers=2)
         waiting = asyncio.create_task(first.claim(SOON_S))
         while not await kv.get_prefix("x/lookout"):

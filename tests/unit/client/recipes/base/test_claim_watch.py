@@ -10,7 +10,7 @@ from raftkv.client.recipes.queue import AsyncQueue
 
 
 @pytest.fixture(autouse=True)
-def _watched_at_once(cluster, monkeypatch):
+def _watched_at_once(memory_cluster, monkeypatch):
     monkeypatch.setattr(claim_watch, "WATCHED_AFTER_S", 0.0)
 
 
@@ -39,8 +39,8 @@ async def an_item_that_another_worker_has(kv):
 
 
 @pytest.mark.parametrize("take", [a_job, an_item, an_item_that_another_worker_has])
-async def test_the_first_look(cluster, take):
-    claim, lose = await take(cluster.connect())
+async def test_the_first_look(memory_cluster, take):
+    claim, lose = await take(memory_cluster.connect())
     for _ in range(50):
         await asyncio.sleep(0)
     await lose()
@@ -51,9 +51,9 @@ async def test_the_first_look(cluster, take):
 
 
 @pytest.mark.parametrize("take", [a_job, an_item, an_item_that_another_worker_has])
-async def test_a_loss_before_anybody_watched(cluster, take, monkeypatch):
+async def test_a_loss_before_anybody_watched(memory_cluster, take, monkeypatch):
     monkeypatch.setattr(claim_watch, "WATCHED_AFTER_S", 100.0)
-    claim, lose = await take(cluster.connect())
+    claim, lose = await take(memory_cluster.connect())
     await lose()
     lost = claim.lost
     for _ in range(50):
@@ -62,9 +62,9 @@ async def test_a_loss_before_anybody_watched(cluster, take, monkeypatch):
 
 
 @pytest.mark.parametrize("take", [a_job, an_item])
-async def test_a_short_claim_costs_no_request(cluster, take, monkeypatch):
+async def test_a_short_claim_costs_no_request(memory_cluster, take, monkeypatch):
     monkeypatch.setattr(claim_watch, "WATCHED_AFTER_S", 100.0)
-    kv = cluster.connect()
+    kv = memory_cluster.connect()
     claim, _ = await take(kv)
     assert asyncio.all_tasks() == {asyncio.current_task()}
     async with claim:
@@ -72,10 +72,10 @@ async def test_a_short_claim_costs_no_request(cluster, take, monkeypatch):
     assert asyncio.all_tasks() == {asyncio.current_task()}
 
 
-async def test_a_job_that_was_taken_back_before_the_first_look(cluster, monkeypatch):
+async def test_a_job_that_was_taken_back_before_the_first_look(memory_cluster, monkeypatch):
     """As by the end of `jobs.work`."""
     monkeypatch.setattr(claim_watch, "WATCHED_AFTER_S", 100.0)
-    claim, _ = await a_job(cluster.connect())
+    claim, _ = await a_job(memory_cluster.connect())
     claim._take_back()
     assert claim.valid_for == 0
     assert claim.lost.is_set()

@@ -13,13 +13,13 @@ SWEEP = {"sweep": "lr"}
 
 
 @pytest.fixture
-def good(cluster):
-    return AsyncJobs(cluster.connect(), "jobs", worker="good:1", ttl=600)
+def good(memory_cluster):
+    return AsyncJobs(memory_cluster.connect(), "jobs", worker="good:1", ttl=600)
 
 
 @pytest.fixture
-def idle(cluster):
-    return AsyncJobs(cluster.connect(), "jobs", worker="idle:1", ttl=600)
+def idle(memory_cluster):
+    return AsyncJobs(memory_cluster.connect(), "jobs", worker="idle:1", ttl=600)
 
 
 async def fail_all(jobs, cluster):
@@ -53,13 +53,13 @@ async def long_sweep_with_a_broken_machine(good, broken, cluster):
     return claim
 
 
-async def test_a_sweep_with_a_missing_file_finishes_once_the_file_is_there(good, idle, cluster):
-    await sweep_beside_a_training(good, cluster)
+async def test_a_sweep_with_a_missing_file_finishes_once_the_file_is_there(good, idle, memory_cluster):
+    await sweep_beside_a_training(good, memory_cluster)
     await (await idle.claim(0)).fail("no such file")
     assert await reason_in_lists(good, "j0") == (
         "1 of 3 attempts failed on idle; avoids idle for up to a minute and waits for its turn"
     )
-    assert [await fail_all(idle, cluster) for _ in range(2)] == [4, 5]
+    assert [await fail_all(idle, memory_cluster) for _ in range(2)] == [4, 5]
     assert await reason_in_lists(good, "j0") == "2 of 3 attempts failed on idle; waits for its turn"
     assert (await good.explain("j0")).endswith(" is busy. So far, 2 of 3 attempts failed on idle.")
     with pytest.raises(JobState):
@@ -68,9 +68,9 @@ async def test_a_sweep_with_a_missing_file_finishes_once_the_file_is_there(good,
         await (await idle.claim(0)).complete()
 
 
-async def test_max_failures_stops_a_sweep_with_a_missing_file(good, idle, cluster):
-    await sweep_beside_a_training(good, cluster, labels=SWEEP, max_failures=3)
-    assert [await fail_all(idle, cluster) for _ in range(3)] == [5, 5, 3]
+async def test_max_failures_stops_a_sweep_with_a_missing_file(good, idle, memory_cluster):
+    await sweep_beside_a_training(good, memory_cluster, labels=SWEEP, max_failures=3)
+    assert [await fail_all(idle, memory_cluster) for _ in range(3)] == [5, 5, 3]
     assert len(await good.list(state="cancelled")) == 2
 
 
@@ -78,17 +78,17 @@ async def test_max_failures_stops_a_sweep_with_a_missing_file(good, idle, cluste
     ("payloads", "labels", "is_together"),
     [(["bert", "gpt", "vit"], SWEEP, False), (["lr 0.1", "lr 3e-4", "lr 1"], {}, False), (["a", "b", "c"], {}, True)],
 )
-async def test_a_broken_machine_fails_no_sweep_of_long_jobs(good, idle, cluster, payloads, labels, is_together):
+async def test_a_broken_machine_fails_no_sweep_of_long_jobs(good, idle, memory_cluster, payloads, labels, is_together):
     for payload in payloads:
         await good.submit(payload, labels=labels, attempts=2)
-        cluster.advance(0.01 if is_together else 5)
+        memory_cluster.advance(0.01 if is_together else 5)
     claim = await good.claim(0)
-    assert await fail_all(idle, cluster) == 2
+    assert await fail_all(idle, memory_cluster) == 2
     for _ in payloads[1:]:
         for _ in range(3):
-            assert await fail_all(idle, cluster) == 0
-            cluster.advance(1500)  # a counted failure expires in this time
-        assert await fail_all(idle, cluster) == 0
+            assert await fail_all(idle, memory_cluster) == 0
+            memory_cluster.advance(1500)  # a counted failure expires in this time
+        assert await fail_all(idle, memory_cluster) == 0
         await claim.complete()
         with pytest.raises(NotAcquired):  # the good worker is only between two jobs
             await idle.claim(0)
@@ -96,8 +96,8 @@ async def test_a_broken_machine_fails_no_sweep_of_long_jobs(good, idle, cluster,
 
 
 @pytest.mark.parametrize("end", ["success", "reinstate", "retry", "retry of the sweep"])
-async def test_a_suspect_machine_gets_the_job_once_the_avoidance_is_lifted(good, idle, cluster, end):
-    await long_sweep_with_a_broken_machine(good, idle, cluster)
+async def test_a_suspect_machine_gets_the_job_once_the_avoidance_is_lifted(good, idle, memory_cluster, end):
+    await long_sweep_with_a_broken_machine(good, idle, memory_cluster)
     assert await good.explain("j1") == (
         "It is the next one, and the only available worker is busy. It avoids idle, where jobs fail that run well "
         "elsewhere, until a success there or `reinstate`. So far, 1 of 3 attempts failed on idle."
@@ -115,29 +115,29 @@ async def test_a_suspect_machine_gets_the_job_once_the_avoidance_is_lifted(good,
     assert (await idle.claim(0)).id == "j1"
 
 
-async def test_a_worker_that_has_stopped_claiming_holds_up_no_retry(good, idle, cluster):
-    await (await long_sweep_with_a_broken_machine(good, idle, cluster)).complete()
-    assert await fail_all(idle, cluster) == 0
+async def test_a_worker_that_has_stopped_claiming_holds_up_no_retry(good, idle, memory_cluster):
+    await (await long_sweep_with_a_broken_machine(good, idle, memory_cluster)).complete()
+    assert await fail_all(idle, memory_cluster) == 0
     assert "avoids" not in await good.explain("j1")
     assert (await idle.claim(0)).id == "j1"
 
 
-async def test_the_failures_of_workers_that_exit_after_each_job_are_evidence(good, cluster):
+async def test_the_failures_of_workers_that_exit_after_each_job_are_evidence(good, memory_cluster):
     await good.submit_all(["train 1", "train 2"])
     await good.claim(0)
     counts = []
     for process in range(3):
-        async with AsyncJobs(cluster.connect(), "jobs", worker=f"broken:{process}") as broken:
-            counts.append(await fail_all(broken, cluster))
+        async with AsyncJobs(memory_cluster.connect(), "jobs", worker=f"broken:{process}") as broken:
+            counts.append(await fail_all(broken, memory_cluster))
     assert counts == [1, 1, 0]
 
 
-async def test_a_sweep_that_fails_late_on_every_machine_is_no_evidence(good, idle, cluster):
+async def test_a_sweep_that_fails_late_on_every_machine_is_no_evidence(good, idle, memory_cluster):
     await good.submit_all([f"train {number}" for number in range(3)])
     await good.claim(0)
     claims = [await idle.claim(0) for _ in range(2)]
-    cluster.advance(300)
+    memory_cluster.advance(300)
     for claim in claims:
         await claim.fail("no such file")
-    cluster.advance(61)
+    memory_cluster.advance(61)
     assert (await idle.claim(0)).id == claims[0].id

@@ -66,9 +66,9 @@ async def test_one_request_reports_and_claims_for_all_slots(kv, jobs):
 
 
 @pytest.mark.slow
-async def test_two_workers_rarely_collide(cluster, jobs):
+async def test_two_workers_rarely_collide(memory_cluster, jobs):
     await submit(jobs, 640)
-    clients = [cluster.connect(), cluster.connect()]
+    clients = [memory_cluster.connect(), memory_cluster.connect()]
     commands = [record(kv) for kv in clients]
     await asyncio.gather(*(kv.jobs("jobs").work(nothing, concurrency=8, **OPTIONS) for kv in clients))
     assert await outcomes(jobs) == {("succeeded", 1): 640}
@@ -76,13 +76,13 @@ async def test_two_workers_rarely_collide(cluster, jobs):
 
 
 @pytest.mark.slow
-async def test_the_faster_of_two_workers_does_not_read_the_queue_for_each_batch(cluster, jobs):
+async def test_the_faster_of_two_workers_does_not_read_the_queue_for_each_batch(memory_cluster, jobs):
     async def slowly(claim):
         for _ in range(10):
             await asyncio.sleep(0)
 
     await submit(jobs, 640)
-    fast, slow = cluster.connect(), cluster.connect()
+    fast, slow = memory_cluster.connect(), memory_cluster.connect()
     commands, _ = record(fast), record(slow)
     workers = ((fast, nothing), (slow, slowly))
     await asyncio.gather(*(kv.jobs("jobs").work(handler, concurrency=8, **OPTIONS) for kv, handler in workers))
@@ -108,9 +108,9 @@ def test_a_worker_that_loses_half_of_its_jobs_draws_a_partition():
     assert partition.count == 2
 
 
-async def test_no_job_is_claimed_in_advance_and_no_report_waits(cluster, kv, jobs):
+async def test_no_job_is_claimed_in_advance_and_no_report_waits(memory_cluster, kv, jobs):
     await submit(jobs, 20)
-    observer, running = cluster.connect().jobs("jobs"), []
+    observer, running = memory_cluster.connect().jobs("jobs"), []
 
     async def handler(claim):
         running.append(len(await observer.list(state="running")))
@@ -264,13 +264,15 @@ def test_threads_call_the_claim_of_a_subclass(raftkv_cluster, stops):
         assert [(job.state, job.attempt, job.result) for job in jobs.list()] == [expected] * 6
 
 
-async def test_each_slot_counts_as_a_worker_of_a_shared_job(cluster, jobs):
+async def test_each_slot_counts_as_a_worker_of_a_shared_job(memory_cluster, jobs):
     ranks, stop = [], asyncio.Event()
 
     async def handler(claim):
         ranks.append(claim.rank)
 
-    calls = [cluster.connect().jobs("jobs").work(handler, concurrency=2, stop=stop, signals=False) for _ in range(2)]
+    calls = [
+        memory_cluster.connect().jobs("jobs").work(handler, concurrency=2, stop=stop, signals=False) for _ in range(2)
+    ]
     workers = asyncio.gather(*calls)
     for _ in range(300):  # both are idle
         await asyncio.sleep(0)
@@ -283,7 +285,7 @@ async def test_each_slot_counts_as_a_worker_of_a_shared_job(cluster, jobs):
     assert sorted(ranks) == [0, 1, 2, 3]
 
 
-async def test_an_idle_worker_starts_a_job_with_one_write(cluster, kv, jobs):
+async def test_an_idle_worker_starts_a_job_with_one_write(memory_cluster, kv, jobs):
     commands, started, stop = record(kv), asyncio.Queue(), asyncio.Event()
 
     async def handler(claim):
@@ -294,7 +296,7 @@ async def test_an_idle_worker_starts_a_job_with_one_write(cluster, kv, jobs):
         for _ in range(300):
             await asyncio.sleep(0)
         before = len(commands)
-        await cluster.connect().jobs("jobs").submit("x")
+        await memory_cluster.connect().jobs("jobs").submit("x")
         assert await started.get() - before <= 4, "the queue, the document, the claim, and the next look at the queue"
     stop.set()
     await worker

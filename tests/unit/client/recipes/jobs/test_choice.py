@@ -83,7 +83,7 @@ async def test_jobs_for_others_are_not_read_again_while_nothing_is_queued(worker
     assert (await plain.claim(0)).id == "a"
 
 
-async def test_a_job_wakes_the_last_of_many_idle_workers(worker, cluster, monkeypatch):
+async def test_a_job_wakes_the_last_of_many_idle_workers(worker, memory_cluster, monkeypatch):
     """Also if the coordinator has left with another job."""
     monkeypatch.setattr("raftkv.client.recipes.base.idle_workers.WOKEN_MAX", 2)
     workers, waiting = [worker(f"p{number}", cpu=int(number == 0)) for number in range(12)], []
@@ -91,9 +91,9 @@ async def test_a_job_wakes_the_last_of_many_idle_workers(worker, cluster, monkey
         waiting.append(asyncio.create_task(jobs.claim(100)))
         for _ in range(30):
             await asyncio.sleep(0)
-    before = cluster.now_s
+    before = memory_cluster.now_s
     await queue(worker(), [NewJob("x", resources={"cpu": 1}), NewJob("x", resources=GPU)])
-    assert ((await waiting[-1]).id, cluster.now_s - before < 1) == ("j2", True)
+    assert ((await waiting[-1]).id, memory_cluster.now_s - before < 1) == ("j2", True)
     for task in waiting:
         task.cancel()
     await asyncio.gather(*waiting, return_exceptions=True)
@@ -118,7 +118,7 @@ async def end_as_the_shell_does(jobs, claim):
     await jobs.close()
 
 
-async def test_workers_of_the_shell_count_between_two_jobs(worker, cluster):
+async def test_workers_of_the_shell_count_between_two_jobs(worker, memory_cluster):
     observer, loops = worker(), [worker("host:1"), worker("host:2")]
     await observer.submit_all(["short"] * 5)
     for jobs, claim in [(jobs, await jobs.claim(0)) for jobs in loops]:
@@ -132,7 +132,7 @@ async def test_workers_of_the_shell_count_between_two_jobs(worker, cluster):
     assert [claim.id for claim in await asyncio.gather(first, worker("host:4").claim(60))] == ["pair"] * 2
 
 
-async def test_a_worker_of_the_shell_that_stays_away_delays_others_only_for_a_while(worker, cluster):
+async def test_a_worker_of_the_shell_that_stays_away_delays_others_only_for_a_while(worker, memory_cluster):
     gone, other = worker("gone"), worker("other")
     await other.submit_all(["short"] * 2)
     await end_as_the_shell_does(gone, await gone.claim(0))
@@ -154,7 +154,7 @@ async def test_a_worker_with_several_slots_does_not_let_plain_jobs_overtake_othe
     assert started.index("j41") < 50
 
 
-async def test_a_worker_becomes_idle_while_jobs_for_others_keep_coming(worker, cluster, monkeypatch):
+async def test_a_worker_becomes_idle_while_jobs_for_others_keep_coming(worker, memory_cluster, monkeypatch):
     submitter, late, reads, original = worker(), worker("late", disk=1), [], JobChoice.read_queue
 
     async def read_queue(self, *arguments, **options):
@@ -170,8 +170,8 @@ async def test_a_worker_becomes_idle_while_jobs_for_others_keep_coming(worker, c
         for _ in range(300):
             await asyncio.sleep(0)
     assert len(reads) == 3
-    before = cluster.now_s
+    before = memory_cluster.now_s
     await submitter.submit("x", job_id="a", resources={"disk": 1})
-    assert ((await waiting[1]).id, cluster.now_s - before < 1) == ("a", True)
+    assert ((await waiting[1]).id, memory_cluster.now_s - before < 1) == ("a", True)
     waiting[0].cancel()
     await asyncio.gather(*waiting, return_exceptions=True)

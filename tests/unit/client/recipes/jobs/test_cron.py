@@ -46,7 +46,7 @@ def new_cluster(monkeypatch, *, upkeep):
 
 
 @pytest.fixture
-def cluster(monkeypatch):
+def memory_cluster(monkeypatch):
     return new_cluster(monkeypatch, upkeep=True)
 
 
@@ -112,11 +112,11 @@ def test_the_latest_time_after_a_year():
     assert in_zone(START, "No/Where") == "Fri 2031-03-28 00:30 UTC"
 
 
-async def test_the_leader_makes_each_run_in_time(jobs, cluster):
+async def test_the_leader_makes_each_run_in_time(jobs, memory_cluster):
     job = await jobs.submit("x", job_id="a", cron="0 2 * * *", zone=BERLIN, priority=4, labels={"k": "v"})
     assert (job.state, job.every, job.next_run) == ("submitted", 0, at("2031-03-28T02:00+01:00"))
     assert (await jobs.submit("x", job_id="a", cron="0  2 * * *", zone=BERLIN, priority=4, labels={"k": "v"})).cron
-    cluster.advance(HOUR)
+    memory_cluster.advance(HOUR)
     assert (await jobs.explain("a")).endswith("is due on Sat 2031-03-29 02:00 Europe/Berlin.")
     run = await jobs.show("a.1")
     assert (run.state, run.priority, run.labels, run.cron, run.scheduled) == ("queued", 4, {"k": "v"}, "", job.next_run)
@@ -132,18 +132,18 @@ def test_a_run_inherits_all_other_fields():
     assert [name for name, value in asdict(run).items() if value != getattr(plain, name)] == ["state", "history"]
 
 
-async def test_cancel_and_retry(jobs, cluster, kv):
+async def test_cancel_and_retry(jobs, memory_cluster, kv):
     await jobs.submit("x", job_id="a", cron=HOURLY)
-    await hours(cluster, jobs, 1)
+    await hours(memory_cluster, jobs, 1)
     await jobs.cancel("a")
-    await hours(cluster, jobs, 2)
+    await hours(memory_cluster, jobs, 2)
     assert not (await kv.range(prefix="jobs/raftkv.cron/")).kvs
     await jobs.retry("a")
-    await hours(cluster, jobs, 1)
+    await hours(memory_cluster, jobs, 1)
     await jobs.cancel("a")
     await jobs.remove("a")
     await jobs.submit("x", job_id="a", cron=HOURLY)
-    await hours(cluster, jobs, 1)
+    await hours(memory_cluster, jobs, 1)
     assert await run_hours(jobs) == [1, 4, 5]
 
 
@@ -151,12 +151,12 @@ async def test_cancel_and_retry(jobs, cluster, kv):
 @pytest.mark.parametrize(
     "how", first_quick(["changed", "changed after a removal", "retried", "retried and changed", "cancelled"])
 )
-async def test_runs_do_not_overlap(cluster, recurrence, how):
-    jobs = cluster.connect().jobs("jobs", ttl=1e6)
+async def test_runs_do_not_overlap(memory_cluster, recurrence, how):
+    jobs = memory_cluster.connect().jobs("jobs", ttl=1e6)
     await jobs.submit("x", job_id="a", **recurrence)
-    cluster.advance(HOUR + 10)
+    memory_cluster.advance(HOUR + 10)
     await drain(jobs, failing={"a.1"})
-    cluster.advance(HOUR)
+    memory_cluster.advance(HOUR)
     if "retried" in how:
         await drain(jobs)
         await jobs.retry("a.1")
@@ -169,23 +169,23 @@ async def test_runs_do_not_overlap(cluster, recurrence, how):
         await jobs.submit("y", job_id="a", **recurrence)
     if how == "cancelled":
         await jobs.cancel(claim.id)
-    cluster.advance(HOUR + 10)
+    memory_cluster.advance(HOUR + 10)
     assert await drain(jobs) == []
     assert claim.id in await jobs.explain("a")
     with suppress(FencingTokenStale):
         await claim.complete()
-    cluster.advance(HOUR)
+    memory_cluster.advance(HOUR)
     assert await drain(jobs) == ["a.3"]
     assert not await jobs.kv.get_prefix("jobs/raftkv.retried/")
 
 
 @pytest.mark.slow
-async def test_a_run_is_retried_only_while_no_other_one_is_under_way(jobs, cluster):
+async def test_a_run_is_retried_only_while_no_other_one_is_under_way(jobs, memory_cluster):
     await jobs.submit("x", job_id="a", cron=HOURLY)
     for run in ("a.1", "a.2"):
-        cluster.advance(HOUR)
+        memory_cluster.advance(HOUR)
         await drain(jobs, failing={run})
-    cluster.advance(HOUR)
+    memory_cluster.advance(HOUR)
     with pytest.raises(JobState, match=r"while 'a\.3' has not ended"):
         await jobs.retry("a.1")
     assert await jobs.change_all("retry", state="failed") == []
@@ -197,14 +197,14 @@ async def test_a_run_is_retried_only_while_no_other_one_is_under_way(jobs, clust
 
 
 @pytest.mark.parametrize("ahead_s", [-DAY, DAY])
-async def test_the_clock_of_a_client_does_not_matter(jobs, cluster, monkeypatch, ahead_s):
+async def test_the_clock_of_a_client_does_not_matter(jobs, memory_cluster, monkeypatch, ahead_s):
     with monkeypatch.context() as patch:
-        with_wrong_clock(cluster, patch, ahead_s)
+        with_wrong_clock(memory_cluster, patch, ahead_s)
         await jobs.submit("x", job_id="a", cron=HOURLY)
     for _ in range(2):
-        cluster.advance(HOUR)
+        memory_cluster.advance(HOUR)
         with monkeypatch.context() as patch:
-            with_wrong_clock(cluster, patch, ahead_s)
+            with_wrong_clock(memory_cluster, patch, ahead_s)
             await jobs.reap()
             await drain(jobs)
     assert await run_hours(jobs) == [1, 2]
@@ -222,25 +222,25 @@ async def test_the_clock_of_a_client_does_not_matter(jobs, cluster, monkeypatch,
         ("once", [-500_000, 500_000], [1, 3, 4, 5]),
     ],
 )
-async def test_a_clock_that_is_stepped(jobs, cluster, missed, steps_h, expected):
+async def test_a_clock_that_is_stepped(jobs, memory_cluster, missed, steps_h, expected):
     await jobs.submit("x", job_id="a", cron=HOURLY, missed=missed)
-    await hours(cluster, jobs, 1)
+    await hours(memory_cluster, jobs, 1)
     for step_h in steps_h:
-        cluster.started_at += step_h * HOUR
-        cluster.advance(cron.CHECK_S)
+        memory_cluster.started_at += step_h * HOUR
+        memory_cluster.advance(cron.CHECK_S)
         await drain(jobs)
-        cluster.advance(HOUR - cron.CHECK_S)
+        memory_cluster.advance(HOUR - cron.CHECK_S)
         await drain(jobs)
-        await hours(cluster, jobs, 1)
+        await hours(memory_cluster, jobs, 1)
     assert await run_hours(jobs) == expected
 
 
-async def test_a_clock_that_is_wrong_for_a_moment_after_an_outage_doubles_no_run(jobs, cluster):
+async def test_a_clock_that_is_wrong_for_a_moment_after_an_outage_doubles_no_run(jobs, memory_cluster):
     await jobs.submit("x", job_id="a", cron=HOURLY)
-    await hours(cluster, jobs, 1)
+    await hours(memory_cluster, jobs, 1)
     for step_h in (10, -100, 100):
-        cluster.started_at += step_h * HOUR
-        cluster.advance(cron.CHECK_S)
+        memory_cluster.started_at += step_h * HOUR
+        memory_cluster.advance(cron.CHECK_S)
         await drain(jobs)
     assert await run_hours(jobs) == [1, 11]
 
@@ -266,7 +266,7 @@ async def test_a_process_without_the_parser_leaves_the_job_to_others(alone, monk
     assert await run_hours(jobs) == expected
 
 
-async def test_a_leader_without_the_zone_leaves_that_job_to_workers(jobs, cluster, monkeypatch):
+async def test_a_leader_without_the_zone_leaves_that_job_to_workers(jobs, memory_cluster, monkeypatch):
     def without_berlin(expression, zone):
         return Timetable(expression, zone.replace("Berlin", "Unknown"))
 
@@ -275,7 +275,7 @@ async def test_a_leader_without_the_zone_leaves_that_job_to_workers(jobs, cluste
         await jobs.submit("x", job_id="a", cron=HOURLY, zone=BERLIN)
         await jobs.submit("x", job_id="b", cron=HOURLY, needs=["a"])
         await jobs.submit("x", job_id="c", cron=HOURLY)
-        cluster.advance(HOUR)
+        memory_cluster.advance(HOUR)
         assert [job.id for job in await jobs.list(state="queued")] == ["c.1"]
         assert "nobody makes its runs" in await jobs.explain("a")
     await jobs.reap()
@@ -332,40 +332,40 @@ async def test_a_check_can_be_interrupted_at_each_request(monkeypatch, is_applie
 
 
 @pytest.mark.slow
-async def test_a_chain_after_a_failure(jobs, cluster):
+async def test_a_chain_after_a_failure(jobs, memory_cluster):
     await submit_chain(jobs)
-    cluster.advance(HOUR)
+    memory_cluster.advance(HOUR)
     assert await drain(jobs, failing={"a.1"}) == ["a.1"]
     await jobs.retry("a.1")
     assert await drain(jobs) == ["a.1", "b.1", "c.1"]
-    cluster.advance(HOUR)
+    memory_cluster.advance(HOUR)
     assert await drain(jobs, failing={"a.2"}) == ["a.2"]
-    cluster.advance(HOUR)
+    memory_cluster.advance(HOUR)
     assert await drain(jobs) == ["a.3", "b.3", "c.3"]
     assert [job.id for job in await jobs.list(state="cancelled")] == ["b.2", "c.2"]
     assert "a.2, which it needs, had not succeeded" in await jobs.explain("b.2")
 
 
-async def test_a_chain_whose_run_is_late(jobs, cluster):
+async def test_a_chain_whose_run_is_late(jobs, memory_cluster):
     await submit_chain(jobs)
-    cluster.advance(2 * HOUR)
+    memory_cluster.advance(2 * HOUR)
     assert "no run for Fri 2031-03-28 02:00 UTC, because a.1 had not ended" in await jobs.explain("a")
     assert await drain(jobs) == ["a.1", "b.1", "c.1"]
-    await hours(cluster, jobs, 1)
+    await hours(memory_cluster, jobs, 1)
     assert await run_hours(jobs) == [1, 1, 1, 3, 3, 3]
 
 
 @pytest.mark.slow
-async def test_a_later_job_of_a_chain_never_uses_an_outdated_run(jobs, cluster):
+async def test_a_later_job_of_a_chain_never_uses_an_outdated_run(jobs, memory_cluster):
     await jobs.submit("x", job_id="a", cron=HOURLY)
     await jobs.submit("x", job_id="b", cron="45 * * * *", needs=["a"])
-    await hours(cluster, jobs, 2)
+    await hours(memory_cluster, jobs, 2)
     assert (await jobs.show("b.1")).needs == ["a.1"]
     await jobs.cancel("a")
-    await hours(cluster, jobs, 1)
+    await hours(memory_cluster, jobs, 1)
     assert "a, which it needs, was cancelled" in await jobs.explain("b")
     await jobs.retry("a")
-    await hours(cluster, jobs, 2)
+    await hours(memory_cluster, jobs, 2)
     assert (await jobs.show("b.2")).scheduled == (await jobs.show("a.3")).scheduled + 45 * 60
 
 
@@ -406,14 +406,14 @@ def test_the_example_of_the_manual(raftkv_cluster, capsys):
 
 
 @pytest.mark.slow
-async def test_keep_removes_the_runs_but_not_the_cancelled_job(jobs, cluster):
+async def test_keep_removes_the_runs_but_not_the_cancelled_job(jobs, memory_cluster):
     await jobs.submit("x", job_id="a", cron=HOURLY, keep=60)
-    await hours(cluster, jobs, 1)
+    await hours(memory_cluster, jobs, 1)
     await jobs.cancel("a")
-    cluster.advance(DAY)
+    memory_cluster.advance(DAY)
     assert [job.id for job in await jobs.list()] == ["a"]
     await jobs.retry("a")
-    cluster.advance(HOUR)
+    memory_cluster.advance(HOUR)
     assert await drain(jobs) == ["a.2"]
 
 

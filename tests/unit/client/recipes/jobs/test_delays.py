@@ -73,7 +73,7 @@ async def test_a_delay_has_its_own_lease_where_the_leader_may_not_read_the_index
     assert await kv.leases() == [(await kv.get_kv("jobs/d/a")).lease]
 
 
-async def test_a_worker_is_never_early_where_leases_count_whole_seconds(cluster, kv, jobs):
+async def test_a_worker_is_never_early_where_leases_count_whole_seconds(memory_cluster, kv, jobs):
     async def as_etcd(command, send):
         answer = await send()
         if command[0] == LEASE_TTL and answer[0] == OK and answer[2] > 0:
@@ -83,38 +83,38 @@ async def test_a_worker_is_never_early_where_leases_count_whole_seconds(cluster,
     intercept(kv, as_etcd)
     for tenths in range(10):
         job = await jobs.submit("x", after=100 + tenths / 10)
-        cluster.advance(100 + tenths / 10 - 0.1)
+        memory_cluster.advance(100 + tenths / 10 - 0.1)
         assert await state_of(jobs, job.id) == "submitted"
-        cluster.advance(2.2)
+        memory_cluster.advance(2.2)
         assert await state_of(jobs, job.id) == "queued"
 
 
-async def test_a_worker_that_comes_after_the_end_of_all_leases_claims_the_job(cluster, jobs):
+async def test_a_worker_that_comes_after_the_end_of_all_leases_claims_the_job(memory_cluster, jobs):
     await jobs.submit("x", job_id="a", after=100)
-    cluster.advance(1000)
+    memory_cluster.advance(1000)
     assert (await jobs.claim(0)).id == "a"
 
 
 @pytest.mark.parametrize("change", ["cancel", "release"])
-async def test_a_change_deletes_the_entry_of_its_job_and_no_other(cluster, kv, jobs, change):
+async def test_a_change_deletes_the_entry_of_its_job_and_no_other(memory_cluster, kv, jobs, change):
     for name in "ab":
         await jobs.submit("x", job_id=name, after=100)
     await getattr(jobs, change)("a")
     assert not [entry for entry in await kv.get_prefix("jobs/e/") if entry.key.endswith(b"/a")]
     assert await state_of(jobs, "b") == "submitted"
-    cluster.advance(101.5)
+    memory_cluster.advance(101.5)
     assert await state_of(jobs, "b") == "queued"
 
 
-async def test_the_entry_that_an_older_client_has_left_does_not_end_a_later_delay(cluster, kv, jobs):
+async def test_the_entry_that_an_older_client_has_left_does_not_end_a_later_delay(memory_cluster, kv, jobs):
     await jobs.submit("x", job_id="a", after=100)
     await kv.delete("jobs/d/a")
     await jobs.release("a")
     await (await jobs.claim(0)).nack(delay=1000)
-    cluster.advance(999)
+    memory_cluster.advance(999)
     assert await state_of(jobs, "a") == "submitted"
     assert len([entry for entry in await kv.get_prefix("jobs/e/") if entry.key.endswith(b"/a")]) == 1
-    cluster.advance(2.5)
+    memory_cluster.advance(2.5)
     assert await state_of(jobs, "a") == "queued"
 
 
@@ -144,54 +144,54 @@ async def test_a_submit_that_is_slower_than_its_delay(led, slow_request):
     assert (await kv.jobs("jobs").show("a")).state == "queued"
 
 
-async def test_a_job_is_given_back_for_later_above_the_quota(cluster, kv, jobs):
+async def test_a_job_is_given_back_for_later_above_the_quota(memory_cluster, kv, jobs):
     await jobs.submit("x", job_id="a")
     claim = await jobs.claim(0)
     await set_full(kv, True)
     await claim.nack(delay=600)
     await set_full(kv, False)
-    cluster.advance(601.5)
+    memory_cluster.advance(601.5)
     assert await state_of(jobs, "a") == "queued"
 
 
-async def test_other_keys_in_the_index_stay_and_hold_up_no_job(cluster, kv, jobs):
+async def test_other_keys_in_the_index_stay_and_hold_up_no_job(memory_cluster, kv, jobs):
     await jobs.submit("x", job_id="a", after=100)
     bucket = (await kv.get("jobs/d/a")).partition(b"/9")[0]
     others = [b"jobs/e/raftkv.0", *(b"jobs/%s/%015d/a" % (bucket, number) for number in range(20))]
     for key in others:
         await kv.put(key, "of another program")
     assert await state_of(jobs, "a") == "submitted"
-    cluster.advance(1000)
+    memory_cluster.advance(1000)
     assert await state_of(jobs, "a") == "queued"
     assert {entry.key for entry in await kv.get_prefix("jobs/e/")} == set(others)
 
 
-async def test_kept_jobs_end_without_a_read_each_and_none_is_removed_early(cluster, kv, jobs):
+async def test_kept_jobs_end_without_a_read_each_and_none_is_removed_early(memory_cluster, kv, jobs):
     reads = []
     intercept(kv, lambda command, send: reads.append("raftkv.window" in repr(command)) or send())
     for number in range(100):
         await jobs.submit("x", job_id=f"j{number}", keep=20)
         await jobs.cancel(f"j{number}")
         assert (await kv.lease_ttl((await kv.get_kv(f"jobs/j/j{number}")).lease)).remaining > 19.9
-        cluster.advance(0.05)
+        memory_cluster.advance(0.05)
     assert sum(reads) < 30
 
 
-async def test_the_entry_of_a_kept_job_in_the_index_by_state_ends_with_it(cluster, kv, jobs):
+async def test_the_entry_of_a_kept_job_in_the_index_by_state_ends_with_it(memory_cluster, kv, jobs):
     await jobs.submit("x", job_id="a", keep=20)
     await jobs.cancel("a")
     assert await kv.count("jobs/is/cancelled/") == 1
-    cluster.advance(30)
+    memory_cluster.advance(30)
     assert await kv.count("jobs/is/cancelled/") == await kv.count("jobs/j/") == 0
 
 
-async def test_jobs_with_a_keep_each_share_leases_and_are_at_most_a_tenth_late(cluster, kv, jobs):
+async def test_jobs_with_a_keep_each_share_leases_and_are_at_most_a_tenth_late(memory_cluster, kv, jobs):
     for number in range(100):
         keep_s = 4000 + 2.5 * number
         await jobs.cancel((await jobs.submit("x", job_id=f"j{number}", keep=keep_s)).id)
         left_s = (await kv.lease_ttl((await kv.get_kv(f"jobs/j/j{number}")).lease)).remaining
         assert keep_s <= left_s <= 1.1 * keep_s
-        cluster.advance(4)
+        memory_cluster.advance(4)
     assert len(await kv.leases()) <= 12
 
 

@@ -16,11 +16,11 @@ from raftkv.wire.commands import READ_TXN, TXN
 from tests.contract.recipes.jobs.queue_tools import count_requests, work_off
 
 
-async def test_one_job_after_the_other_takes_a_read_and_two_writes_each(jobs, cluster, monkeypatch):
+async def test_one_job_after_the_other_takes_a_read_and_two_writes_each(jobs, memory_cluster, monkeypatch):
     for number in range(12):
         await jobs.submit("x", job_id=str(number))
     assert await work_off(jobs, 2) == ["0", "1"]
-    requests = count_requests(cluster, monkeypatch)
+    requests = count_requests(memory_cluster, monkeypatch)
     assert await work_off(jobs, 8) == [str(number) for number in range(2, 10)]
     assert [command[0] for command in requests] == [READ_TXN, TXN, TXN] * 8
 
@@ -46,9 +46,9 @@ async def test_room_is_reserved_for_what_workers_report(jobs, monkeypatch):
     assert (await (await jobs.claim(0)).complete("done")).state == "succeeded"
 
 
-async def test_a_stored_job_that_cannot_start_does_not_block_others(jobs, cluster):
+async def test_a_stored_job_that_cannot_start_does_not_block_others(jobs, memory_cluster):
     """A client of version 0.1 accepted jobs that leave no room."""
-    kv = cluster.connect()
+    kv = memory_cluster.connect()
     await jobs.submit("x", job_id="full", priority=1)
     await jobs.submit("x", job_id="next")
     document = json.loads(await kv.get("jobs/j/full"))
@@ -60,9 +60,9 @@ async def test_a_stored_job_that_cannot_start_does_not_block_others(jobs, cluste
 
 
 @pytest.mark.slow
-async def test_items_that_come_again_and_again_hold_up_nobody(cluster):
+async def test_items_that_come_again_and_again_hold_up_nobody(memory_cluster):
     """More than a worker reads at once. They take turns when there is nothing else."""
-    queue = AsyncQueue(cluster.connect(), "queue")
+    queue = AsyncQueue(memory_cluster.connect(), "queue")
     for number in range(2 * ITEMS_READ):
         await queue.put(str(number))
     await queue.put("low", priority=-1)

@@ -26,16 +26,16 @@ FEW_KEYS = 150
 
 
 @pytest.fixture
-def keys_read(cluster, monkeypatch):
+def keys_read(memory_cluster, monkeypatch):
     """How many keys of the queue each answer of the cluster has."""
-    counts, execute = [], cluster._execute
+    counts, execute = [], memory_cluster._execute
 
     def counted(command):
         answer = execute(command)
         counts.append(repr(answer).count("b'jobs/"))
         return answer
 
-    monkeypatch.setattr(cluster, "_execute", counted)
+    monkeypatch.setattr(memory_cluster, "_execute", counted)
     return counts
 
 
@@ -206,16 +206,16 @@ async def test_an_idle_worker_deletes_stale_entries_but_no_keys_of_other_program
     assert await kv.get("jobs/is/scanned") == b"1"
 
 
-async def test_a_job_behind_a_sweep_wakes_the_only_worker_that_can_do_it(worker, cluster):
+async def test_a_job_behind_a_sweep_wakes_the_only_worker_that_can_do_it(worker, memory_cluster):
     submitter, waiting = worker(), []
     await submitter.submit_all(SWEEP[:130])
     for jobs in [*(worker(f"p{number}") for number in range(10)), worker("able", **DISK)]:
         waiting.append(asyncio.create_task(jobs.claim(100)))
         for _ in range(60):
             await asyncio.sleep(0)
-    before = cluster.now_s
+    before = memory_cluster.now_s
     job = await submitter.submit("x", resources=DISK)
-    assert ((await waiting[-1]).id, cluster.now_s - before < 1) == (job.id, True)
+    assert ((await waiting[-1]).id, memory_cluster.now_s - before < 1) == (job.id, True)
     for task in waiting:
         task.cancel()
     await asyncio.gather(*waiting, return_exceptions=True)

@@ -50,16 +50,16 @@ async def newest_first(kv, state):
 
 
 @pytest.fixture
-def answered(cluster, monkeypatch):
+def answered(memory_cluster, monkeypatch):
     """The size of each answer of the cluster."""
-    sizes, execute = [], cluster._execute
+    sizes, execute = [], memory_cluster._execute
 
     def measured(command):
         answer = execute(command)
         sizes.append(len(repr(answer)))
         return answer
 
-    monkeypatch.setattr(cluster, "_execute", measured)
+    monkeypatch.setattr(memory_cluster, "_execute", measured)
     return sizes
 
 
@@ -152,13 +152,13 @@ async def test_a_list_is_right_if_it_cannot_write(kv, jobs, monkeypatch, refusal
     assert len(refused) == (1 if refusal is PermissionDenied else 2)
 
 
-async def test_lists_of_an_idle_queue_write_nothing(kv, jobs, cluster):
+async def test_lists_of_an_idle_queue_write_nothing(kv, jobs, memory_cluster):
     await write_as_old_client(kv, numbered(250, "succeeded"))
     await jobs.list(state="failed")
-    revision = cluster.store.revision
-    cluster.advance(60)
+    revision = memory_cluster.store.revision
+    memory_cluster.advance(60)
     await jobs.list(state="failed")
-    assert cluster.store.revision == revision
+    assert memory_cluster.store.revision == revision
 
 
 async def test_keys_of_other_programs_stay(kv, jobs):
@@ -198,7 +198,7 @@ async def test_workers_advance_the_checkpoint(kv, jobs, monkeypatch, is_idle):
     assert len(await kv.get_prefix("jobs/is/failed/")) == 1
 
 
-async def test_one_worker_at_a_time_reads_the_changes(kv, cluster, monkeypatch):
+async def test_one_worker_at_a_time_reads_the_changes(kv, memory_cluster, monkeypatch):
     await write_as_old_client(kv, [*numbered(250, "succeeded"), *numbered(1, "failed", 251)])
     monkeypatch.setattr(indexes, "UPKEEP_INTERVAL_S", 0.0)
     monkeypatch.setattr(indexes, "SCAN_S_PER_JOB", 1.0)
@@ -224,6 +224,6 @@ async def test_one_worker_at_a_time_reads_the_changes(kv, cluster, monkeypatch):
     assert len(begun) == 1
     assert len(await kv.get_prefix("jobs/is/failed/")) == 1
     for _ in range(3):
-        cluster.advance(3_600)
+        memory_cluster.advance(3_600)
         await asyncio.gather(*workers())
     assert len(begun) == 2, "one more for the entry that was stored; then the queue is idle"

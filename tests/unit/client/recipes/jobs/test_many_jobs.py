@@ -40,8 +40,8 @@ def requests(monkeypatch, kv):
 
 
 @pytest.fixture
-def other(cluster):
-    return cluster.connect().jobs("jobs", worker="other")
+def other(memory_cluster):
+    return memory_cluster.connect().jobs("jobs", worker="other")
 
 
 async def test_a_submit_is_one_write_while_nobody_else_submits(jobs, other, requests):
@@ -217,9 +217,9 @@ async def test_retried_jobs_wait_for_each_other_again(jobs, requests):
     assert await jobs.list() == []
 
 
-async def test_above_the_quota_many_jobs_are_cancelled_and_removed(cluster, jobs):
+async def test_above_the_quota_many_jobs_are_cancelled_and_removed(memory_cluster, jobs):
     ids = [job.id for job in await jobs.submit_all(["x"] * 70)]
-    cluster.answer([ALARM, 0, 1, NOSPACE, True])
+    memory_cluster.answer([ALARM, 0, 1, NOSPACE, True])
     assert await jobs.change_all("cancel", state="queued") == ids
     assert await jobs.change_all("remove", state="cancelled") == ids
 
@@ -232,7 +232,7 @@ async def test_removing_needed_jobs_fails_those_that_wait(jobs):
 
 
 @pytest.mark.parametrize("has_outage", [False, True])
-async def test_waits_and_watches_survive_compaction(cluster, kv, jobs, other, has_outage):
+async def test_waits_and_watches_survive_compaction(memory_cluster, kv, jobs, other, has_outage):
     await other.submit_all([NewJob("x", job_id="a"), NewJob("unchanged", hold=True)])
     await compact(other.kv)
     one, every = [], []
@@ -245,10 +245,10 @@ async def test_waits_and_watches_survive_compaction(cluster, kv, jobs, other, ha
     watches = [asyncio.create_task(collect(*each)) for each in ((one, jobs.watch("a")), (every, jobs.watch()))]
     await settle()
     if has_outage:
-        cluster.disconnect(kv)
+        memory_cluster.disconnect(kv)
     await (await other.claim(0)).complete("done")
     await compact(other.kv)
-    cluster.reconnect(kv)
+    memory_cluster.reconnect(kv)
     assert (await waiting).result == "done"
     await watches[0]
     await until(lambda: ("a", "succeeded") in every)
@@ -257,15 +257,15 @@ async def test_waits_and_watches_survive_compaction(cluster, kv, jobs, other, ha
     assert (one, every) == ([("a", "queued"), *changes], changes)
 
 
-async def test_a_wait_begins_during_an_outage(cluster, kv, jobs, other):
+async def test_a_wait_begins_during_an_outage(memory_cluster, kv, jobs, other):
     await jobs.submit("x", job_id="a")
-    cluster.disconnect(kv)
+    memory_cluster.disconnect(kv)
     waiting = asyncio.create_task(jobs.wait("a"))
     for _ in range(3):
         await settle()
-        cluster.advance(45)
+        memory_cluster.advance(45)
     await other.cancel("a")
-    cluster.reconnect(kv)
+    memory_cluster.reconnect(kv)
     assert (await waiting).state == "cancelled"
 
 

@@ -12,13 +12,13 @@ from tests.unit.client.recipes.user_queues import jobs_of
 
 
 @pytest.fixture
-def ann(cluster):
-    return jobs_of(cluster, login=("ann", "pw"))
+def ann(memory_cluster):
+    return jobs_of(memory_cluster, login=("ann", "pw"))
 
 
 @pytest.fixture
-def bob(cluster):
-    return jobs_of(cluster, login=("bob", "pw"))
+def bob(memory_cluster):
+    return jobs_of(memory_cluster, login=("bob", "pw"))
 
 
 async def test_the_owner_outlasts_a_long_history_and_a_full_document(ann, bob):
@@ -34,10 +34,10 @@ async def test_the_owner_outlasts_a_long_history_and_a_full_document(ann, bob):
 
 
 @pytest.mark.parametrize(("tenant", "owner"), [("", "ann"), ("speech", "speech")])
-async def test_the_runs_of_a_recurring_job_have_its_owner_and_class(cluster, ann, bob, tenant, owner):
+async def test_the_runs_of_a_recurring_job_have_its_owner_and_class(memory_cluster, ann, bob, tenant, owner):
     # The cluster requires no login, so any tenant is allowed.
     await ann.submit("x", job_id="nightly", every=60, tenant=tenant, priority_class="batch")
-    cluster.advance(70)
+    memory_cluster.advance(70)
     run = (await bob.claim(0)).job
     assert (run.id, run.owner, run.submitter, run.priority_class) == ("nightly.1", owner, "ann", "batch")
 

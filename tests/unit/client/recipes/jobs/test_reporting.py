@@ -29,30 +29,30 @@ reports = pytest.mark.parametrize(("report", "state", "attempt"), REPORTS.values
 @reports
 @pytest.mark.parametrize("from_request", range(3))
 @pytest.mark.parametrize("is_applied", [False, True])
-async def test_a_report_outlasts_an_outage(cluster, kv, report, state, attempt, from_request, is_applied):
-    jobs, observer = kv.jobs("x", ttl=300), cluster.connect().jobs("x")
+async def test_a_report_outlasts_an_outage(memory_cluster, kv, report, state, attempt, from_request, is_applied):
+    jobs, observer = kv.jobs("x", ttl=300), memory_cluster.connect().jobs("x")
     await jobs.submit("x", job_id="a", keep=3600)
     await jobs.submit("x", job_id="other")
     claim, other = await jobs.claim(0), await jobs.claim(0)
-    outage(cluster, kv, 9, from_request=from_request, is_applied=is_applied)
+    outage(memory_cluster, kv, 9, from_request=from_request, is_applied=is_applied)
     assert (await report(claim)).state == state
     job = await observer.show("a")
     assert (job.state, job.attempt, len(job.history)) == (state, attempt, 3 if state == "running" else 4)
     assert (await other.complete()).state == "succeeded", "the claims share a lease"
 
 
-async def test_an_unanswered_report_of_one_of_several_workers(cluster, kv):
+async def test_an_unanswered_report_of_one_of_several_workers(memory_cluster, kv):
     await kv.jobs("x").submit("x", job_id="a", workers=2)
-    first, second = await asyncio.gather(kv.jobs("x", ttl=300).claim(60), cluster.connect().jobs("x").claim(60))
-    outage(cluster, kv, 1, from_request=1, is_applied=True)
+    first, second = await asyncio.gather(kv.jobs("x", ttl=300).claim(60), memory_cluster.connect().jobs("x").claim(60))
+    outage(memory_cluster, kv, 1, from_request=1, is_applied=True)
     assert (await first.complete()).state == "running"
     assert (await second.complete()).state == "succeeded"
 
 
-async def test_an_unanswered_report_does_not_take_the_success_of_a_later_attempt_for_its_own(cluster, kv):
+async def test_an_unanswered_report_does_not_take_the_success_of_a_later_attempt_for_its_own(memory_cluster, kv):
     """A job that is given back gets the same number for its next attempt."""
     await kv.jobs("x").submit("x", job_id="a", workers=2)
-    others = [cluster.connect().jobs("x") for _ in range(2)]
+    others = [memory_cluster.connect().jobs("x") for _ in range(2)]
     late, returning = await asyncio.gather(kv.jobs("x", ttl=300).claim(60), others[0].claim(60))
     lost = []
 
@@ -72,22 +72,22 @@ async def test_an_unanswered_report_does_not_take_the_success_of_a_later_attempt
     assert (await others[0].show("a")).result == "of the next attempt"
 
 
-async def test_an_unanswered_report_is_not_mistaken_for_a_cancellation(cluster, kv, jobs):
+async def test_an_unanswered_report_is_not_mistaken_for_a_cancellation(memory_cluster, kv, jobs):
     await jobs.submit("x", job_id="a")
     claim = await jobs.claim(0)
-    await cluster.connect().jobs("jobs").cancel("a")
-    outage(cluster, kv, 1)
+    await memory_cluster.connect().jobs("jobs").cancel("a")
+    outage(memory_cluster, kv, 1)
     with pytest.raises(FencingTokenStale, match="cancelled"):
         await claim.complete()
 
 
 @pytest.mark.parametrize("error", [None, ValueError("its own")])
-async def test_an_outage_beyond_the_ttl_adds_no_exception_to_the_block(cluster, kv, caplog, error):
+async def test_an_outage_beyond_the_ttl_adds_no_exception_to_the_block(memory_cluster, kv, caplog, error):
     jobs, raised = kv.jobs("x", ttl=2), None
     await jobs.submit("x", job_id="a")
     try:
         async with jobs.claim(0):
-            cluster.disconnect(kv)
+            memory_cluster.disconnect(kv)
             if error is not None:
                 raise error
     except Exception as caught:
@@ -96,7 +96,7 @@ async def test_an_outage_beyond_the_ttl_adds_no_exception_to_the_block(cluster, 
     assert "the end of job a was not recorded" in caplog.text
 
 
-async def test_a_claim_that_arrives_after_its_withdrawal_fails(cluster, kv, jobs):
+async def test_a_claim_that_arrives_after_its_withdrawal_fails(memory_cluster, kv, jobs):
     """As when it has waited in the socket of a member that stood still."""
     await jobs.submit("x", job_id="a")
     late = []
@@ -115,14 +115,14 @@ async def test_a_claim_that_arrives_after_its_withdrawal_fails(cluster, kv, jobs
 
 
 @pytest.mark.parametrize(("is_finished", "state"), [(False, "queued"), (True, "succeeded")])
-async def test_a_cancel_scope_does_not_keep_the_job(cluster, kv, is_finished, state):
+async def test_a_cancel_scope_does_not_keep_the_job(memory_cluster, kv, is_finished, state):
     """Such a scope cancels every wait, also those at the end of the block."""
     jobs, begun = kv.jobs("x", ttl=300), asyncio.Event()
     await jobs.submit("x", job_id="a", attempts=1)
 
     async def work():
         async with jobs.claim(0):
-            outage(cluster, kv, 6)
+            outage(memory_cluster, kv, 6)
             begun.set()
             if not is_finished:
                 await asyncio.Event().wait()
@@ -131,7 +131,7 @@ async def test_a_cancel_scope_does_not_keep_the_job(cluster, kv, is_finished, st
     await begun.wait()
     while task.cancel():
         await asyncio.sleep(0)
-    await until_state(cluster.connect().jobs("x"), "a", state)
+    await until_state(memory_cluster.connect().jobs("x"), "a", state)
 
 
 # At the quota.
@@ -166,9 +166,9 @@ async def test_the_reserve_is_used_only_after_a_refusal(kv, jobs):
     assert RESERVED not in sent
 
 
-async def test_without_a_reserve_the_report_waits_for_space(cluster, kv, jobs):
+async def test_without_a_reserve_the_report_waits_for_space(memory_cluster, kv, jobs):
     await jobs.submit("x", job_id="a")
-    claim, operator, refused = await jobs.claim(0), cluster.connect(), []
+    claim, operator, refused = await jobs.claim(0), memory_cluster.connect(), []
     await set_full(operator, True)
 
     async def answer(command, send):
@@ -194,14 +194,14 @@ TAKEN_AWAY = {
 
 @pytest.mark.parametrize("options", first_quick(TAKEN_AWAY.values()), ids=TAKEN_AWAY)
 @pytest.mark.parametrize("end", ["block", "exception", "interrupt", "nack", "lease"])
-async def test_the_next_attempt_waits_for_the_end_of_the_last_one(cluster, kv, options, end):
-    jobs, others = kv.jobs("x", worker="old", ttl=60), cluster.connect().jobs("x", worker="old")
+async def test_the_next_attempt_waits_for_the_end_of_the_last_one(memory_cluster, kv, options, end):
+    jobs, others = kv.jobs("x", worker="old", ttl=60), memory_cluster.connect().jobs("x", worker="old")
     await jobs.submit("x", job_id="a", **options)
     again = None
     with suppress(FencingTokenStale, ValueError, KeyboardInterrupt):
         async with jobs.claim(0) as claim:
             if options:
-                cluster.advance(6)
+                memory_cluster.advance(6)
                 await others.reap()
             else:
                 await others.cancel("a")
@@ -225,8 +225,8 @@ async def test_the_next_attempt_waits_for_the_end_of_the_last_one(cluster, kv, o
     assert (again or await others.claim(0)).id == "a"
 
 
-async def test_a_job_for_several_waits_for_all_workers_of_its_last_attempt(cluster):
-    slow, first, second = (cluster.connect().jobs("x") for _ in range(3))
+async def test_a_job_for_several_waits_for_all_workers_of_its_last_attempt(memory_cluster):
+    slow, first, second = (memory_cluster.connect().jobs("x") for _ in range(3))
     await slow.submit("x", job_id="a", workers=2)
     held, failing = await asyncio.gather(slow.claim(60), first.claim(60))
     with pytest.raises(FencingTokenStale):  # noqa: PT012
@@ -238,12 +238,12 @@ async def test_a_job_for_several_waits_for_all_workers_of_its_last_attempt(clust
 
 
 @pytest.mark.parametrize("worker", ["of version 0.3.0", "without a block"])
-async def test_a_worker_that_does_not_confirm_holds_up_no_job(cluster, kv, jobs, worker):
+async def test_a_worker_that_does_not_confirm_holds_up_no_job(memory_cluster, kv, jobs, worker):
     await jobs.submit("x", job_id="a")
     await jobs.claim(0)
     if worker == "of version 0.3.0":
         await kv.delete_prefix("jobs/u/")
-        jobs = cluster.connect().jobs("jobs")
+        jobs = memory_cluster.connect().jobs("jobs")
     await jobs.cancel("a")
     await jobs.retry("a")
     assert (await jobs.claim(0)).id == "a"
@@ -251,11 +251,11 @@ async def test_a_worker_that_does_not_confirm_holds_up_no_job(cluster, kv, jobs,
 
 @pytest.mark.parametrize(("limit", "state"), [("run_limit", "timed_out"), ("progress_limit", "failed")])
 async def test_a_report_after_a_time_limit_stops_the_attempt_although_the_job_changes_meanwhile(
-    cluster, jobs, monkeypatch, limit, state
+    memory_cluster, jobs, monkeypatch, limit, state
 ):
     await jobs.submit("x", job_id="j", attempts=1, **{limit: 3})
     claim = await jobs.claim(0)
-    cluster.advance(5)
+    memory_cluster.advance(5)
     write = JobTable.write
 
     async def write_after_a_change(*arguments, **options):

@@ -28,9 +28,9 @@ async def test_a_batch_stores_the_jobs_that_it_returns(kv, name, options):
 
 
 @pytest.mark.parametrize("count", [1, 2, 300])
-async def test_a_request_that_arrives_twice_submits_its_jobs_once(monkeypatch, cluster, kv, count):
+async def test_a_request_that_arrives_twice_submits_its_jobs_once(monkeypatch, memory_cluster, kv, count):
     bind, claimed = kv._kv_engine.bind, []
-    other = cluster.connect().jobs("jobs")
+    other = memory_cluster.connect().jobs("jobs")
 
     async def send_twice(command, *rest):
         if command[0] == TXN:
@@ -54,9 +54,9 @@ async def test_an_option_that_only_equals_its_default_is_checked(jobs):
 
 @pytest.mark.parametrize("fails", [False, True])
 @pytest.mark.parametrize("labels", [None, {"a": "b"}])
-async def test_a_batch_that_overtakes_the_one_before_waits_for_its_turn(monkeypatch, cluster, kv, labels, fails):
+async def test_a_batch_that_overtakes_the_one_before_waits_for_its_turn(monkeypatch, memory_cluster, kv, labels, fails):
     bind, second_answered, seen = kv._kv_engine.bind, asyncio.Event(), []
-    other = cluster.connect().jobs("jobs")
+    other = memory_cluster.connect().jobs("jobs")
 
     async def delay_the_first(command, *rest):
         if command[0] != TXN:
@@ -87,7 +87,7 @@ async def test_a_batch_that_overtakes_the_one_before_waits_for_its_turn(monkeypa
 @pytest.mark.slow
 @pytest.mark.parametrize("lost", [1, 2, 3])
 @pytest.mark.parametrize("labels", [None, {"a": "b"}])
-async def test_unconfirmed_jobs_can_be_submitted_again(monkeypatch, cluster, kv, labels, lost):
+async def test_unconfirmed_jobs_can_be_submitted_again(monkeypatch, memory_cluster, kv, labels, lost):
     bind, writes = kv._kv_engine.bind, itertools.count(1)
 
     async def lose_an_answer(command, *rest):
@@ -101,7 +101,7 @@ async def test_unconfirmed_jobs_can_be_submitted_again(monkeypatch, cluster, kv,
     payloads = [str(number) for number in range(600)]
     with pytest.raises(DeadlineExceeded) as raised:
         await kv.jobs("jobs").submit_all(NewJob(payload, labels=labels) for payload in payloads)
-    details, other = raised.value.details, cluster.connect().jobs("jobs")
+    details, other = raised.value.details, memory_cluster.connect().jobs("jobs")
     rest = zip(payloads[len(details["submitted"]) :], details["unconfirmed"], strict=True)
     await other.submit_all(NewJob(payload, job_id=job_id, labels=labels) for payload, job_id in rest)
     assert [job.payload for job in await other.list()] == payloads

@@ -69,11 +69,11 @@ async def test_the_upkeep_notices_ends_that_an_older_worker_has_reported(jobs, k
     assert await state(jobs) == "queued"
 
 
-async def test_a_sweep_ends_in_a_full_cluster(jobs, cluster):
+async def test_a_sweep_ends_in_a_full_cluster(jobs, memory_cluster):
     await sweep(jobs, 3, max_failures=1)
     await jobs.submit("x", job_id="last", follows_labels=RUN)
     claim = await jobs.claim(0)
-    cluster.answer([ALARM, 0, 1, NOSPACE, True])
+    memory_cluster.answer([ALARM, 0, 1, NOSPACE, True])
     await claim.fail("no")
     assert await jobs.summary(labels=RUN) == JobSummary(failed=1, cancelled=2)
 
@@ -115,9 +115,9 @@ async def test_a_retry_during_the_end_of_a_sweep_is_not_cancelled(jobs, other, k
     assert await other.summary() == JobSummary(queued=3)
 
 
-async def test_of_workers_that_fail_together_one_cancels_the_jobs(jobs, cluster, monkeypatch):
+async def test_of_workers_that_fail_together_one_cancels_the_jobs(jobs, memory_cluster, monkeypatch):
     await sweep(jobs, 200, max_failures=2)
-    workers = [cluster.connect().jobs("jobs") for _ in range(10)]
+    workers = [memory_cluster.connect().jobs("jobs") for _ in range(10)]
     claims = [await worker.claim(0) for worker in workers]
     requests = [Requests(monkeypatch, worker.kv) for worker in workers]
     for each in requests:
@@ -129,14 +129,14 @@ async def test_of_workers_that_fail_together_one_cancels_the_jobs(jobs, cluster,
 
 
 @pytest.mark.parametrize("following", FOLLOWING)
-async def test_a_follower_that_waits_for_its_time_follows_a_retried_job_again(jobs, cluster, kv, following):
+async def test_a_follower_that_waits_for_its_time_follows_a_retried_job_again(jobs, memory_cluster, kv, following):
     await sweep(jobs, 2)
     await jobs.submit("x", job_id="last", after=5, **following)
     await do(jobs, "-+")
     await jobs.retry("s0")
     for timer in (await kv.range(prefix="jobs/")).kvs:
         if timer.lease and timer.key.startswith(jobs._table.delay_key("last")):
-            cluster.end_lease(timer.lease)
+            memory_cluster.end_lease(timer.lease)
     await jobs.reap()
     last = await jobs.show("last")
     assert (last.state, last.starts) == ("submitted", 0)

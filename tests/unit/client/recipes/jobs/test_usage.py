@@ -58,16 +58,16 @@ def gpu_seconds(job):
 
 @pytest.mark.parametrize("is_full", [False, True])
 @pytest.mark.parametrize("end", ["complete", "fail", "nack", "cancel", "cancel all", "limit", "killed"])
-async def test_each_end_of_an_attempt_counts_once(jobs, cluster, end, is_full):
+async def test_each_end_of_an_attempt_counts_once(jobs, memory_cluster, end, is_full):
     await jobs.submit("x", job_id="a", resources={"gpu": 2, "model": "a100"}, run_limit=29.5 * (end == "limit"))
     claim = await jobs.claim(0)
-    cluster.advance(10)
+    memory_cluster.advance(10)
     await claim.heartbeat("half")
     assert await jobs.usage() == []
-    cluster.answer([ALARM, 0, 1, NOSPACE, is_full])
-    cluster.advance(20)
+    memory_cluster.answer([ALARM, 0, 1, NOSPACE, is_full])
+    memory_cluster.advance(20)
     if end == "killed":
-        cluster.end_lease(claim._lease.id)
+        memory_cluster.end_lease(claim._lease.id)
     await {
         "complete": claim.complete,
         "fail": lambda: claim.fail("no"),
@@ -82,24 +82,24 @@ async def test_each_end_of_an_attempt_counts_once(jobs, cluster, end, is_full):
     assert await jobs.usage() == [(DAY, "", "gpu", pytest.approx(expected, abs=1e-4))]
 
 
-async def test_a_job_without_numbers_writes_nothing(jobs, cluster, kv):
-    await run_one(jobs, cluster, 5, resources=None)
-    await run_one(jobs, cluster, 5, resources={"model": "a100", "gpu": 0})
+async def test_a_job_without_numbers_writes_nothing(jobs, memory_cluster, kv):
+    await run_one(jobs, memory_cluster, 5, resources=None)
+    await run_one(jobs, memory_cluster, 5, resources={"model": "a100", "gpu": 0})
     assert (await kv.range(prefix="jobs/raftkv.usage/")).count == 0
 
 
-async def test_the_amounts_of_the_attempt_and_all_workers_count(jobs, cluster):
+async def test_the_amounts_of_the_attempt_and_all_workers_count(jobs, memory_cluster):
     table = jobs._table
     job = await jobs.submit("x", workers=3)
     begun = job.begun(["a", "b", "c"], "a")
     begun.history[-1]["amounts"] = {"cpu": 1, "gpu": 2}
     await table.write(job, begun)
-    cluster.advance(10)
+    memory_cluster.advance(10)
     await jobs.cancel(job.id)
     assert await totals(jobs) == pytest.approx({"cpu": 30, "gpu": 60}, abs=0.1)  # each request takes a millisecond
 
 
-async def test_days_are_split_and_a_long_attempt_is_folded_in_steps(jobs, cluster, kv):
+async def test_days_are_split_and_a_long_attempt_is_folded_in_steps(jobs, memory_cluster, kv):
     job = await jobs.submit("x", resources={"gpu": 2})
     begun = job.begun(["a"], "a")
     begun.history[-1]["when"] -= 100 * usage.DAY_S
@@ -120,10 +120,10 @@ async def test_days_are_split_and_a_long_attempt_is_folded_in_steps(jobs, cluste
 
 
 @pytest.mark.slow
-async def test_records_stay_few_also_behind_foreign_keys(jobs, cluster, kv):
+async def test_records_stay_few_also_behind_foreign_keys(jobs, memory_cluster, kv):
     for number in range(40):
         await kv.put(f"jobs/raftkv.usage/new/0-{number}", ["", "[]", '{"tenant": 1}'][number % 3])
-    ended = [await run_one(jobs, cluster, 1) for _ in range(80)]
+    ended = [await run_one(jobs, memory_cluster, 1) for _ in range(80)]
     assert 40 <= await records(kv) < 40 + 50
     assert await totals(jobs) == {"gpu": pytest.approx(sum(map(gpu_seconds, ended)), abs=1e-3)}
 
@@ -156,10 +156,12 @@ def test_a_fault_at_any_request_neither_loses_nor_doubles_an_attempt(monkeypatch
     assert at_each_request(monkeypatch, fault, scenario) > 8
 
 
-async def test_the_report_ranks_the_tenants_of_all_queues(kv, cluster, monkeypatch):
+async def test_the_report_ranks_the_tenants_of_all_queues(kv, memory_cluster, monkeypatch):
     monkeypatch.setattr(queue_search, "PAGE_KEYS", 10)
     for name, user, seconds in (("a/x", "ann", 1), ("a/x/y", "bob", 5), ("b", "ann", 2)):
-        await run_one(cluster.connect(user=user, password="secret").jobs(name, resources=HAS), cluster, seconds)
+        await run_one(
+            memory_cluster.connect(user=user, password="secret").jobs(name, resources=HAS), memory_cluster, seconds
+        )
     await kv.jobs("b").submit_all(["x"] * 300)
     pages, read = [], queue_search.read
     monkeypatch.setattr(queue_search, "read", lambda *arguments: pages.append(1) or read(*arguments))
@@ -187,22 +189,22 @@ async def test_a_machine_counts_a_core_by_default_and_whole_gpus(site):
 
 @pytest.mark.parametrize("is_applied", [False, True])
 @pytest.mark.parametrize("end", first_quick(["complete", "fail", "nack"]))
-async def test_an_outage_that_delays_the_report_is_not_work(kv, cluster, end, is_applied):
+async def test_an_outage_that_delays_the_report_is_not_work(kv, memory_cluster, end, is_applied):
     jobs = kv.jobs("jobs", ttl=300, resources=HAS)
     await jobs.submit("x", job_id="a", resources={"gpu": 2})
     claim = await jobs.claim(0)
-    cluster.advance(6)
-    outage(cluster, kv, 20, is_applied=is_applied)
+    memory_cluster.advance(6)
+    outage(memory_cluster, kv, 20, is_applied=is_applied)
     await (claim.fail("no") if end == "fail" else getattr(claim, end)())
     job = await jobs.show("a")
     assert len(job.history) == 4
     assert (await totals(jobs))["gpu"] == pytest.approx(gpu_seconds(job)) == pytest.approx(12, abs=0.1)
 
 
-async def test_an_outage_that_delays_the_log_of_a_failed_command_is_not_work(kv, cluster, tmp_path):
+async def test_an_outage_that_delays_the_log_of_a_failed_command_is_not_work(kv, memory_cluster, tmp_path):
     async def run_command(words):
-        cluster.advance(6)
-        outage(cluster, kv, 20)
+        memory_cluster.advance(6)
+        outage(memory_cluster, kv, 20)
         return Ending(problem="it has failed")
 
     jobs = kv.jobs("jobs", ttl=300, resources=HAS)
@@ -217,26 +219,26 @@ async def test_an_outage_that_delays_the_log_of_a_failed_command_is_not_work(kv,
     assert (await totals(jobs))["gpu"] == pytest.approx(gpu_seconds(job)) == pytest.approx(12, abs=0.1)
 
 
-async def test_an_outage_before_an_interrupted_claim_is_given_back_is_not_work(kv, cluster):
-    jobs, observer = kv.jobs("jobs", ttl=300, resources=HAS), cluster.connect().jobs("jobs")
+async def test_an_outage_before_an_interrupted_claim_is_given_back_is_not_work(kv, memory_cluster):
+    jobs, observer = kv.jobs("jobs", ttl=300, resources=HAS), memory_cluster.connect().jobs("jobs")
     await jobs.submit("x", job_id="a", resources={"gpu": 2})
     with suppress(asyncio.CancelledError):
         async with await jobs.claim(0):
-            cluster.advance(6)
-            outage(cluster, kv, 20)
+            memory_cluster.advance(6)
+            outage(memory_cluster, kv, 20)
             raise asyncio.CancelledError
     await until_state(observer, "a", "queued")
     assert (await totals(observer))["gpu"] == pytest.approx(12, abs=0.1)
 
 
-async def test_a_team_is_summed_and_its_users_stay_apart_through_folds(jobs, cluster, kv):
+async def test_a_team_is_summed_and_its_users_stay_apart_through_folds(jobs, memory_cluster, kv):
     async def run_as(user, chosen, seconds):
         job = await jobs.submit("x", resources={"gpu": 1})
         begun = job.begun(["w"], "w")
         begun.history[0]["user"] = user
         begun.history[-1] |= chosen_field(begun, chosen)
         await jobs._table.write(job, begun)
-        cluster.advance(seconds)
+        memory_cluster.advance(seconds)
         await jobs.cancel(job.id)
 
     async def seconds_by(by):

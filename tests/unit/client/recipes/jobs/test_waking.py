@@ -26,13 +26,13 @@ def sent(monkeypatch, kv):
 @pytest.mark.parametrize(
     ("version", "priorities", "reads"), [("0.3.2", [0], 1), ("0.3.1", [0], 2), (None, [0], 2), ("0.3.2", [0, 1], 2)]
 )
-async def test_a_woken_worker_reads_from_one_member_and_claims(cluster, kv, sent, version, priorities, reads):
+async def test_a_woken_worker_reads_from_one_member_and_claims(memory_cluster, kv, sent, version, priorities, reads):
     kv._kv_engine.cluster_view._versions = {1: version} if version else {}
     claiming = asyncio.create_task(kv.jobs("jobs").claim())
     await settle()
     sent.clear()
     new = [NewJob("x", job_id=f"j{priority}", priority=priority) for priority in priorities]
-    await cluster.connect().jobs("jobs").submit_all(new)
+    await memory_cluster.connect().jobs("jobs").submit_all(new)
     assert (await claiming).id == new[-1].job_id
     assert sent[: sent.index((TXN, 0))].count((READ_TXN, SERIALIZABLE)) == reads
 

@@ -17,18 +17,18 @@ def make(request, kv):
     return make
 
 
-async def test_a_claim_that_does_not_wait_gets_work_although_its_lease_was_revoked(cluster, kv, make):
+async def test_a_claim_that_does_not_wait_gets_work_although_its_lease_was_revoked(memory_cluster, kv, make):
     work, add = make()
     await add("first")
     async with work.claim(0):
         pass
     (lease_id,) = await kv.leases()
-    cluster.end_lease(lease_id)
+    memory_cluster.end_lease(lease_id)
     await add("second")
     assert (await work.claim(0)).valid_for > 0
 
 
-async def test_a_task_that_finds_its_lease_lost_leaves_the_new_one_to_others(cluster, kv, make):
+async def test_a_task_that_finds_its_lease_lost_leaves_the_new_one_to_others(memory_cluster, kv, make):
     work, add = make()
     waiting = asyncio.create_task(work.claim())
     while not await kv.count("x/lookout"):
@@ -52,10 +52,10 @@ async def test_a_task_that_finds_its_lease_lost_leaves_the_new_one_to_others(clu
     await claim.guard().put("k", "still mine")
 
 
-async def test_a_lease_of_the_program_is_not_replaced(cluster, kv, make):
+async def test_a_lease_of_the_program_is_not_replaced(memory_cluster, kv, make):
     async with kv.lease(10) as lease:
         work, add = make(lease=lease)
         await add("first")
-        cluster.end_lease(lease.id)
+        memory_cluster.end_lease(lease.id)
         with pytest.raises((LeaseNotFound, LockLost)):
             await work.claim(0)
