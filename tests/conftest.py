@@ -24,7 +24,17 @@ from hypothesis.internal.conjecture import providers
 from tests.support.replay import PROJECT, replay
 from tests.support.systems import IS_LINUX, skip_verbs_that_need_linux
 
-pytest_plugins = ["tests.support.tiers", "tests.support.costs", "tests.support.resume"]
+pytest_plugins = [
+    "tests.support.tiers",
+    "tests.support.costs",
+    "tests.support.resume",
+    # Fixtures.
+    "tests.support.command_line",
+    "tests.support.fake_cluster",
+    "tests.support.member_loop",
+    "tests.support.memory_cluster",
+    "tests.support.real_cluster",
+]
 
 # A failed assertion in a support module of these folders shows its values, as one in a test does.
 pytest.register_assert_rewrite(
@@ -33,6 +43,7 @@ pytest.register_assert_rewrite(
     "tests.integration",
     "tests.properties",
     "tests.pytorch",
+    "tests.support.processes",
     "tests.unit",
     "tests.upgrade.leadership",
 )
@@ -40,6 +51,8 @@ pytest.register_assert_rewrite(
 # Hundreds of processes import raftkv. Without cached bytecode, each of them would compile it again, for seconds.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
+
+CLIENT_VARIABLES = "ENDPOINTS CLUSTER_NAME DEBUG USER PASSWORD CACERT CERT KEY INSECURE_SKIP_TLS_VERIFY QUEUE JOB_ID"
 
 # Of a test of real processes: its setup, the test itself, or its end. This only ends what hangs: with 30 other programs
 # on two cores, tests that take 20 s alone take 100.
@@ -68,8 +81,8 @@ def pytest_configure(config: pytest.Config) -> None:
     if seed:
         config.option.hypothesis_seed = seed
     # Before any test module is imported, and for every process that a test starts.
-    for name in ("RAFTKV_ENDPOINTS", "RAFTKV_CLUSTER_NAME", "RAFTKV_DEBUG"):
-        os.environ.pop(name, None)
+    for name in CLIENT_VARIABLES.split():
+        os.environ.pop(f"RAFTKV_{name}", None)
     if not IS_LINUX:
         skip_verbs_that_need_linux()
     # A shell that runs the tests in the background has them ignore Ctrl-C, nohup SIGHUP. What is ignored is inherited.

@@ -7,7 +7,6 @@ import pytest
 from playwright.sync_api import expect, sync_playwright
 
 from raftkv_jepsen.machines.cluster import Cluster
-from tests.integration.conftest import make_cluster  # noqa: F401
 
 EXPECT_TIMEOUT_MS = 20_000
 # The browser reaches nothing but this machine, whatever it would like to look up.

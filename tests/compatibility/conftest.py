@@ -1,53 +1,20 @@
 """Clusters on the data of earlier releases: the data is unpacked, and this version starts the members on it."""
 
 import json
-import lzma
-import shutil
 import socket
-import tarfile
 import time
-from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Generator, Iterator
+from typing import Generator, Iterator
 
 import pytest
 
-from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions, Place
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.systems import IS_LINUX
 
 from . import common
+from .stored import FORMATS, QUICK_REFUSAL, Opened, cluster_key, stored_cluster
 
-FORMATS = sorted(Path(__file__).parent.glob("format-*"))
 TURN_DEADLINE_S = 120.0
-QUICK_REFUSAL = {"RAFTKV_LIMITS_LOGIN_REFUSAL_MS": "1"}  # by default a wrong password is refused after one second
-ALONE = {**QUICK_REFUSAL, "RAFTKV_ELECTION_TIMEOUT_MS": "300"}  # a cluster of one member elects it after this time
-cluster_key = pytest.StashKey[Cluster]()
-
-
-def unpack(archive: Path, target: Path) -> None:
-    """The archive's files. `TarFile.extractall` has other arguments in each supported version of Python."""
-    target.mkdir(exist_ok=True)
-    with lzma.open(archive) as data, tarfile.open(fileobj=data) as tar:
-        for entry in tar:
-            path = target / entry.name
-            if entry.isdir():
-                path.mkdir(parents=True, exist_ok=True, mode=0o700)
-            else:
-                source = tar.extractfile(entry)
-                assert source is not None, f"{entry.name} is neither a file nor a directory"
-                with path.open("wb") as file:
-                    shutil.copyfileobj(source, file, 1 << 20)
-
-
-@dataclass(frozen=True)
-class Opened:
-    """A cluster on stored data, and the answers of the release that wrote the data."""
-
-    cluster: Cluster
-    expected: dict[str, Any]
-    started_s: float
 
 
 @pytest.fixture(scope="module")
@@ -77,21 +44,6 @@ def addresses() -> Iterator[None]:
 def data(request: pytest.FixtureRequest) -> Path:
     """The folder of one format."""
     return Path(request.param)
-
-
-@contextmanager
-def stored_cluster(
-    archive: Path, environment: dict[str, str], request: pytest.FixtureRequest, size: int = 3
-) -> Iterator[Cluster]:
-    """Members on their stored data, not started. A test that fails shows their logs."""
-    places = [
-        Place(f"{common.HOST}:{common.CLIENT_PORTS[name]}", f"{common.HOST}:{common.PEER_PORTS[name]}")
-        for name in ("n1", "n2", "n3")[:size]
-    ]
-    with Cluster(ClusterOptions(cluster_name=common.CLUSTER_NAME, places=places, environment=environment)) as cluster:
-        request.node.getparent(pytest.Module).stash[cluster_key] = cluster
-        unpack(archive, cluster.directory)
-        yield cluster
 
 
 @pytest.fixture(scope="module")

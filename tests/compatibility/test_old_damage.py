@@ -12,8 +12,8 @@ import raftkv
 from raftkv_jepsen.machines.waiting import wait_until
 
 from . import questions, write_data
-from .conftest import ALONE, FORMATS, stored_cluster
 from .states import wait_equal
+from .stored import ALONE, FORMATS, stored_cluster
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 

@@ -18,8 +18,8 @@ from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment, 
 from raftkv_jepsen.machines.waiting import wait_until
 
 from . import common, contents, contents_0_4, contents_0_6, protocols, questions
-from .conftest import ALONE, FORMATS, Opened, unpack
 from .states import wait_equal
+from .stored import ALONE, FORMATS, Opened, unpack
 
 pytestmark = pytest.mark.integration
 

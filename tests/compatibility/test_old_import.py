@@ -8,9 +8,9 @@ import json
 import pytest
 
 from .common import USERS
-from .conftest import ALONE, FORMATS, stored_cluster
 from .contents_0_4 import finish_imported
 from .questions import ask_imported
+from .stored import ALONE, FORMATS, stored_cluster
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 

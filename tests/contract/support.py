@@ -1,10 +1,13 @@
-"""The only file of this folder that knows internals. It supplies the fixtures and the tools of the others.
+"""The only file of this folder that knows internals. It supplies the tools of the others.
 
 `make test-released` runs the last release's files of this folder with today's version of this one. So when an internal
 moves, change its import here, and keep each name and its meaning for as long as the last release's tests use it. Never
 hide a change of public behaviour here.
 """
 
+import pytest
+
+import raftkv
 from raftkv_cli.job_work.attempt import SUPERVISOR
 from raftkv_cli.main import main
 from raftkv_cli.supervision.supervisor import MARK_VARIABLE, Supervisor
@@ -13,21 +16,16 @@ from raftkv_jepsen.machines.cluster import CLUSTER_NAME, Cluster
 from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.process import RAFTKV, Process, log_tail, raftkv_environment, run_raftkv
 from raftkv_jepsen.machines.waiting import holds_for, wait_until
-from tests.integration import conftest as process_fixtures
+from tests.support.command_line import RunCli
 from tests.support.forked import fork, in_child, start
 from tests.support.in_process import raftkv_
+from tests.support.memory_cluster import kept_leases, lose_lease, new_cluster, queued
 from tests.support.processes.terms import MOVE_DEADLINE_S, is_too_slow, move_leader
 from tests.support.processes.users import ANN, ENVIRONMENT, EVE, ROOT, found, guarded, shared_guarded
 from tests.support.recording_cluster import Cluster as RecordingCluster
 from tests.support.shell import PROMPT, Shell, descendants, state_of
 from tests.support.slow_cluster import run_slowly, slow_client
 from tests.support.waiting import until
-from tests.unit import conftest as unit_fixtures
-from tests.unit.cli import conftest as cli_fixtures
-from tests.unit.cli.conftest import RunCli
-from tests.unit.client import conftest as client_fixtures
-from tests.unit.client.recipes import conftest as recipe_fixtures
-from tests.unit.client.recipes.conftest import kept_leases, lose_lease, new_cluster, queued
 from tests.unit.client.recipes.jobs.cluster_steps import compact, settle
 from tests.unit.client.recipes.jobs.outages import intercept, set_full
 
@@ -35,19 +33,24 @@ from tests.unit.client.recipes.jobs.outages import intercept, set_full
 
 MIB = 1024 * 1024
 
-# Of two fixtures with one name, that of the later module counts.
-FIXTURE_MODULES = {
-    "cli": (unit_fixtures, cli_fixtures),
-    "client": (unit_fixtures, client_fixtures),
-    "recipes": (unit_fixtures, client_fixtures, recipe_fixtures),
-    "processes": (process_fixtures,),
-}
-
 
 def fixtures_of(folder):
-    """All names for the conftest.py of a folder. It lists none itself, so that a fixture can come to need another."""
-    modules = FIXTURE_MODULES[folder]
-    return {name: value for module in modules for name, value in vars(module).items() if not name.startswith("__")}
+    """The fixtures `cluster` and `kv` of a folder. Only the tests of 0.6.0 call this."""
+
+    def real_kv(healthy):
+        with raftkv.Client(healthy.endpoints, timeout=20) as client:
+            yield client
+
+    functions = {
+        "cli": {"cluster": lambda recording_cluster: recording_cluster},
+        "client": {
+            "cluster": lambda fake_cluster: fake_cluster,
+            "kv": lambda cluster, open_client: open_client(cluster.endpoints, timeout=3.0),
+        },
+        "recipes": {"cluster": lambda memory_cluster: memory_cluster, "kv": lambda cluster: cluster.connect()},
+        "processes": {"cluster": lambda real_cluster: real_cluster, "kv": real_kv},
+    }
+    return {name: pytest.fixture(function, name=name) for name, function in functions[folder].items()}
 
 
 def client_of(recipe):

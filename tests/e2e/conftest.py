@@ -9,9 +9,7 @@ import pytest
 
 from .harness.compose import ComposeCluster
 from .harness.engine import Engine, EngineUnavailable, acquire_engine
-from .harness.images import BASE_TAG, base_image, make_context, remove_images
-
-IMAGE = "raftkv-e2e:local"
+from .harness.images import BASE_TAG, IMAGE, base_image, make_context, remove_images
 
 
 @pytest.fixture(scope="session")

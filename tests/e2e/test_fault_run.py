@@ -14,9 +14,9 @@ from raftkv_jepsen.machines.containers import NOT_HERE
 from raftkv_jepsen.machines.waiting import wait_until
 from raftkv_jepsen.runner import NODES_READY, WAS_INTERRUPTED
 
-from .conftest import IMAGE
 from .harness.compose import ComposeCluster
 from .harness.faults import FAULTS
+from .harness.images import IMAGE
 
 NOT_THERE = {"clock-jump", "crash-point"}
 RUN_S = 600.0

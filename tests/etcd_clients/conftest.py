@@ -1,15 +1,14 @@
 """Fixtures for clients of etcd: each test runs against every server that SERVERS_UNDER_TEST names."""
 
-from typing import Any, Generator, Iterator
+from typing import Any, Iterator
 
 import pytest
 
 from raftkv_jepsen.machines.etcd_program import binary
+from tests.support.real_cluster import clusters_key
 
 from .etcdctl import Etcdctl
 from .servers import Servers, make_servers, servers_under_test
-
-running_key = pytest.StashKey[list[Servers]]()
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -40,7 +39,7 @@ def shared(kind: str) -> Iterator[Servers]:
 @pytest.fixture
 def server(shared: Servers, request: pytest.FixtureRequest) -> Servers:
     """The shared member, whose log is part of a failure."""
-    request.node.stash[running_key] = [shared]
+    request.node.stash[clusters_key] = [shared]
     return shared
 
 
@@ -48,7 +47,7 @@ def server(shared: Servers, request: pytest.FixtureRequest) -> Servers:
 def make(kind: str, request: pytest.FixtureRequest) -> Iterator[Any]:
     """Makes and starts clusters of the server under test, which end with the test."""
     made: list[Servers] = []
-    request.node.stash[running_key] = made
+    request.node.stash[clusters_key] = made
 
     def make_one(**options: Any) -> Servers:
         made.append(make_servers(kind, **options))
@@ -70,14 +69,3 @@ def ctl(server: Servers) -> Etcdctl:
 def key(request: pytest.FixtureRequest) -> str:
     """A prefix that is this test's own."""
     return f"{request.node.name.partition('[')[0].removeprefix('test_')}/"
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport(
-    item: pytest.Item, call: pytest.CallInfo[None]
-) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    report = yield
-    if report.failed:
-        for servers in item.stash.get(running_key, []):
-            report.sections.append(("logs of the members", servers.report()))
-    return report

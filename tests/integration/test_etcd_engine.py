@@ -36,8 +36,7 @@ from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.etcd import EtcdCluster, OverEtcd
 from tests.support.in_process import raftkv_
 from tests.support.processes.users import ENVIRONMENT
-
-from .conftest import StartCluster
+from tests.support.real_cluster import StartCluster
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(binary() is None, reason="etcd is not installed")]
 

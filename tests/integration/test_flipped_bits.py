@@ -9,8 +9,7 @@ import pytest
 
 from raftkv_jepsen.machines.cluster import SMALL_LOG
 from tests.support.processes.bit_flips import WAYS, Load, Trials
-
-from .conftest import StartCluster
+from tests.support.real_cluster import StartCluster
 
 pytestmark = pytest.mark.integration
 

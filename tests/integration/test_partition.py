@@ -16,8 +16,7 @@ from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import holds_for, wait_until
 from tests.support.processes.ledger import UNKNOWN, check_everywhere
 from tests.support.processes.workload import LibraryWorkload
-
-from .conftest import clusters_key
+from tests.support.real_cluster import clusters_key
 
 pytestmark = [pytest.mark.integration, pytest.mark.netns]
 

@@ -20,8 +20,7 @@ from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.machine_waits import MachineWaits
 from tests.support.processes.steady_clients import SteadyClients
 from tests.support.processes.terms import LONG_ELECTION_TIMEOUT, leading_term, one_transfer
-
-from .conftest import clusters_key
+from tests.support.real_cluster import clusters_key
 
 pytestmark = pytest.mark.integration
 

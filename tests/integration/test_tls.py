@@ -28,8 +28,7 @@ from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.process import RAFTKV, run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.in_process import run_in_process
-
-from .conftest import StartCluster, clusters_key
+from tests.support.real_cluster import StartCluster, clusters_key
 
 pytestmark = pytest.mark.integration
 

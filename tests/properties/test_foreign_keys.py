@@ -14,7 +14,7 @@ from raftkv.client.recipes.jobs.model.job import Job
 from raftkv.client.recipes.rendezvous.runs import close_run
 from raftkv.errors import NotAcquired
 from raftkv.server import upkeep
-from tests.unit.client.recipes.conftest import new_cluster
+from tests.support.memory_cluster import new_cluster
 from tests.unit.server.upkeep_rig import leader, quiet, write_as_last_release
 
 SEEDS = [*range(8), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(8, 100))]

@@ -10,7 +10,7 @@ from raftkv.client.recipes.jobs.storage import keys
 from raftkv.client.recipes.jobs.storage.entries import LEFT_TO_UPKEEP, entries
 from raftkv.errors import FencingTokenStale, JobNotFound, JobState, NotAcquired
 from tests.support.cases import first_quick
-from tests.unit.client.recipes.conftest import new_cluster
+from tests.support.memory_cluster import new_cluster
 
 SEEDS = [*range(4), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 40))]
 STEPS = 80

@@ -33,7 +33,7 @@ from raftkv.server.upkeep import jobs_of
 from raftkv.wire.commands import RANGE, prefix_range_end
 from raftkv.wire.protocol import WAIT
 from tests.support.cases import first_quick
-from tests.unit.client.recipes.conftest import lose_lease, new_cluster
+from tests.support.memory_cluster import lose_lease, new_cluster
 from tests.unit.client.recipes.interleaving import Interleaving
 
 SEEDS = [*range(8), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(8, 300))]

@@ -6,8 +6,8 @@ import raftkv
 from raftkv.client.recipes.base.adapter import blocking, run
 from raftkv.client.recipes.rendezvous.runs import show_run
 from raftkv_jepsen.machines.waiting import wait_until
-from tests.pytorch.conftest import output_of
 from tests.pytorch.hosts import STEPS
+from tests.pytorch.programs import output_of
 
 
 @pytest.fixture

@@ -3,22 +3,16 @@
 import os
 import signal
 import subprocess
-import sys
 from pathlib import Path
-from typing import Any, Callable, Iterator
+from typing import Iterator
 
 import pytest
 
-from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.netns import NamespacesUnavailable
 from raftkv_jepsen.machines.ports import PortReservations
-from raftkv_jepsen.machines.process import RAFTKV, raftkv_environment
-from raftkv_jepsen.machines.waiting import wait_until
+from raftkv_jepsen.machines.process import raftkv_environment
 
-SCRIPTS = Path(__file__).parent / "scripts"
-
-
-Start = Callable[..., "subprocess.Popen[str]"]
+from .programs import Start, torch_environment
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -28,22 +22,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     except ImportError:
         for item in ours:
             item.add_marker(pytest.mark.skip(reason="torch is not installed: make test-torch"))
-
-
-@pytest.fixture
-def real_cluster():
-    """Three members, ready, for a test that kills some."""
-    with Cluster(ClusterOptions()) as made:
-        made.start()
-        yield made
-
-
-@pytest.fixture(scope="module")
-def shared_cluster():
-    """Three members for all tests of a file that leave them alone; each uses a run id of its own."""
-    with Cluster(ClusterOptions()) as made:
-        made.start()
-        yield made
 
 
 @pytest.fixture(scope="module")
@@ -125,43 +103,3 @@ def fork(tmp_path):
     yield run
     for process in started:
         process.kill()
-
-
-def torch_environment() -> dict[str, str]:
-    """What keeps torch to this machine and to few threads."""
-    import torch
-
-    paths = raftkv_environment()["PYTHONPATH"]
-    home = str(Path(torch.__file__).parent.parent)
-    return {
-        "PYTHONPATH": os.pathsep.join((paths, home)),
-        "OMP_NUM_THREADS": "1",
-        "GLOO_SOCKET_IFNAME": "lo",
-        "TORCH_CPP_LOG_LEVEL": "ERROR",
-    }
-
-
-def output_of(process: Any) -> str:
-    return Path(process.log).read_text()
-
-
-def finish(process: Any, deadline_s: float = 120.0) -> str:
-    """What it has said, once it has ended well."""
-    try:
-        code = process.wait(deadline_s)
-    except subprocess.TimeoutExpired:
-        raise AssertionError(f"{process.args} did not end:\n{output_of(process)[-4000:]}") from None
-    assert code == 0, f"{process.args} ended with {code}:\n{output_of(process)[-4000:]}"
-    return output_of(process)
-
-
-def start_proxy(start: Start, endpoints: str, run_id: str, port: int, *, round_: int = 0) -> Any:
-    """A `raftkv torch-proxy` that is ready."""
-    words = (*RAFTKV, "torch-proxy", "--endpoints", endpoints, "--run-id", run_id, "--round", str(round_))
-    proxy = start(*words, "--listen", f"127.0.0.1:{port}")
-    wait_until(lambda: "ready:" in output_of(proxy), "the proxy", deadline_s=30)
-    return proxy
-
-
-def script(name: str, *words: str) -> tuple[str, ...]:
-    return (sys.executable, str(SCRIPTS / name), *words)

@@ -23,7 +23,7 @@ from raftkv_jepsen.machines.fork_server import die_with_parent
 from raftkv_jepsen.machines.netns import CLIENTS, Network, enter_namespace
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import SCRIPTS, output_of
+from .programs import SCRIPTS, output_of
 
 MEMBERS = ("n1", "n2", "n3")
 HOSTS = ("n4", "n5", "n6")

@@ -4,8 +4,8 @@ import time
 
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import finish
 from .hosts import HOSTS, agent, groups, tail, wait_for_group
+from .programs import finish
 
 
 def start(site, host, run_id, end, **environment):

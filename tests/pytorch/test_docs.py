@@ -10,7 +10,7 @@ import raftkv
 from raftkv_jepsen.machines.process import raftkv_environment
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import finish, output_of, torch_environment
+from .programs import finish, output_of, torch_environment
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 PAGES = [DOCS / f"{name}.md" for name in ("quick-start", "torch", "spot-machines", "torchft", "torch-store")]

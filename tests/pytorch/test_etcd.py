@@ -13,8 +13,8 @@ from raftkv_jepsen.machines.process import RAFTKV
 from tests.etcd_clients.tls_servers import guarded  # noqa: F401
 from tests.support.etcd import OverEtcd
 
-from .conftest import finish, output_of
 from .hosts import STEPS, groups, wait_for_group
+from .programs import finish, output_of
 
 PHASE_S_MAX = 900
 TORCHRUN = (

@@ -6,7 +6,7 @@ import pytest
 
 from raftkv_jepsen.machines.netns import NamespacesUnavailable, Network
 
-from .conftest import finish
+from .programs import finish
 
 
 def test_a_process_is_in_the_network_of_the_test_that_starts_it(fork, tmp_path):

@@ -9,7 +9,7 @@ from datetime import timedelta
 
 import pytest
 
-from .conftest import SCRIPTS, finish, output_of, script, start_proxy
+from .programs import SCRIPTS, finish, output_of, script, start_proxy
 
 RANKS = 4
 

@@ -12,8 +12,8 @@ import pytest
 import raftkv
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import SCRIPTS, finish, output_of
 from .hosts import HOSTS, MEMBERS, STEPS, HostProcess, agent, fails, groups, tail, wait_for_group
+from .programs import SCRIPTS, finish, output_of
 
 PHASE_S_MAX = 600
 

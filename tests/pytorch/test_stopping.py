@@ -14,7 +14,7 @@ from raftkv_jepsen.machines.process import RAFTKV
 from raftkv_jepsen.machines.waiting import wait_until
 
 from .agents import agent, fails, shell, states, wait_for  # noqa: F401
-from .conftest import SCRIPTS, output_of
+from .programs import SCRIPTS, output_of
 
 # ruff: noqa: F811 (fixtures)
 

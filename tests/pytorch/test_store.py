@@ -14,7 +14,7 @@ from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import Start, finish, output_of, script, start_proxy
+from .programs import Start, finish, output_of, script, start_proxy
 
 SHORT = timedelta(milliseconds=300)  # of calls that are in vain
 LONG = timedelta(seconds=60)  # of all others: a busy machine is no reason to end them

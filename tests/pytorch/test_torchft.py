@@ -5,7 +5,7 @@ import signal
 
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import finish, script
+from .programs import finish, script
 from .torchft_job import Job, torchft_environment
 
 

@@ -14,7 +14,7 @@ from raftkv_jepsen.machines.process import RAFTKV
 from raftkv_jepsen.machines.waiting import wait_until
 
 from .agents import agent, fails, shell, states, wait_for  # noqa: F401
-from .conftest import finish, output_of
+from .programs import finish, output_of
 
 
 def test_the_same_command_runs_again_at_once_after_an_interrupt(agent, end):

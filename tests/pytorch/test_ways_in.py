@@ -15,7 +15,7 @@ from raftkv_jepsen.machines.process import RAFTKV
 from tests.support.in_process import run_in_process
 
 from .agents import fails, wait_for
-from .conftest import SCRIPTS, output_of
+from .programs import SCRIPTS, output_of
 
 SCRIPT = SCRIPTS / "way_in.py"
 WAYS = {

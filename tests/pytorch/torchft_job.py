@@ -13,7 +13,7 @@ from raftkv.client.recipes.rendezvous.torchft_quorum import CALL_BYTES, QUORUM, 
 from raftkv_jepsen.machines.process import RAFTKV
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import output_of, script, torch_environment
+from .programs import output_of, script, torch_environment
 
 PACKAGES = Path(__file__).parents[2] / ".venv" / "torchft"
 GLOO_TIMEOUT_S = 2

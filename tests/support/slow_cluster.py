@@ -4,8 +4,8 @@ import asyncio
 
 from raftkv.client.recipes.base import waiting
 from raftkv.client.recipes.jobs.upkeep import settling as job_upkeep
+from tests.support.memory_cluster import new_cluster
 from tests.support.virtual_time import VirtualLoop
-from tests.unit.client.recipes.conftest import new_cluster
 
 POLL_S = 0.05
 

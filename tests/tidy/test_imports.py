@@ -1,4 +1,4 @@
-"""No test imports another test's file. Shared fixtures and helpers belong in a support module or a conftest.py."""
+"""No test imports another test's file or a conftest.py. Shared fixtures and helpers belong in a support module."""
 
 import ast
 
@@ -20,7 +20,7 @@ def imported_names(source):
 
 @pytest.mark.slow
 def test_no_file_imports_a_test_file():
-    test_modules = {path.stem for path in TESTS.rglob("test_*.py")}
+    test_modules = {path.stem for path in TESTS.rglob("test_*.py")} | {"conftest"}
     assert len(test_modules) > 100
     importers = {path for path in TESTS.rglob("*.py") if test_modules.intersection(imported_names(path.read_text()))}
     assert importers == {RUNS_OTHER_TESTS}

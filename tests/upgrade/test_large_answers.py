@@ -10,7 +10,7 @@ from raftkv import Get, Put, Range
 from raftkv.errors import AnswerDropped
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import installed
+from .installation import installed
 from .leadership import move_leader
 from .old_version import RELEASE_0_5_0
 from .version import DEADLINE_S

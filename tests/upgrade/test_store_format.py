@@ -11,7 +11,7 @@ from raftkv_jepsen.machines.waiting import wait_until
 from tests.differential.real import Etcd
 from tests.etcd_clients.etcdctl import Etcdctl
 
-from .conftest import installed
+from .installation import installed
 from .leadership import move_leader
 from .old_version import RELEASE_0_3_0
 from .version import DEADLINE_S

@@ -1,6 +1,6 @@
 """A cluster of real server processes.
 
-Its `with` block stops all processes, removes the directories and releases the ports. conftest.py reads the logs for a
+Its `with` block stops all processes, removes the directories and releases the ports. A fixture reads the logs for a
 failure report before that.
 """
 

@@ -1,5 +1,8 @@
-"""A test that asks for `kv` runs once with each client, against members that are threads of this process."""
+"""In this folder, `kv` is each of the two clients in turn, on fake members."""
 
-from tests.contract.support import fixtures_of
+import pytest
 
-globals().update(fixtures_of("client"))
+
+@pytest.fixture
+def kv(fake_cluster, open_client):
+    return open_client(fake_cluster.endpoints, timeout=3.0)

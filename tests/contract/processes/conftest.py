@@ -1,5 +1,11 @@
-"""The fixtures `cluster`, `healthy`, `kv` and `start`: members and programs as real processes."""
+"""In this folder, `kv` is a blocking client of the real members that a file shares."""
 
-from tests.contract.support import fixtures_of
+import pytest
 
-globals().update(fixtures_of("processes"))
+import raftkv
+
+
+@pytest.fixture
+def kv(healthy):
+    with raftkv.Client(healthy.endpoints, timeout=20) as client:
+        yield client

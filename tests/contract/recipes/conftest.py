@@ -1,5 +1,8 @@
-"""The fixtures `cluster`, `kv` and `jobs`: the cluster in memory of raftkv.testing, in virtual time."""
+"""In this folder, `kv` is an asyncio client of the cluster in memory, in virtual time."""
 
-from tests.contract.support import fixtures_of
+import pytest
 
-globals().update(fixtures_of("recipes"))
+
+@pytest.fixture
+def kv(memory_cluster):
+    return memory_cluster.connect()

@@ -12,6 +12,7 @@ from .engine import Engine, EngineUnavailable, install, run
 
 BASE_IMAGE = "RAFTKV_E2E_BASE_IMAGE"
 LEFT_OUT = ("usr/share/doc", "usr/share/locale", "usr/share/man", "var/cache", "var/lib/apt/lists")
+IMAGE = "raftkv-e2e:local"
 BASE_TAG = f"raftkv-e2e-base:{SUITE}"
 CONTEXT = (
     "Dockerfile",

@@ -11,7 +11,7 @@ import pytest
 from raftkv.common.limits import MIB
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.waiting import wait_until
-from tests.integration.conftest import StartCluster
+from tests.support.real_cluster import StartCluster
 
 ROOT = Path("/sys/fs/cgroup")
 IS_VERSION_2 = (ROOT / "cgroup.controllers").exists()

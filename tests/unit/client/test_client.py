@@ -13,8 +13,8 @@ from raftkv.client.sansio.session import WINDOW
 from raftkv.errors import ClientClosed, DeadlineExceeded
 from raftkv.wire.commands import PUT
 from raftkv.wire.protocol import ACK
+from tests.support.fake_cluster import HOUR_S
 from tests.support.waiting import eventually
-from tests.unit.client.conftest import HOUR_S
 
 
 @pytest.fixture

@@ -14,8 +14,8 @@ import pytest
 from raftkv.client.process import name_lookup
 from raftkv.errors import Unreachable
 from tests.support.cases import first_quick
+from tests.support.fake_cluster import HOUR_S
 from tests.support.systems import needs_linux
-from tests.unit.client.conftest import HOUR_S
 
 SILENT = "silent.invalid:2379"
 LATE_S = 30.0

@@ -26,9 +26,9 @@ from raftkv.errors import (
 )
 from raftkv.wire.commands import LEASE_GRANT, LEASE_REVOKE, OK
 from raftkv.wire.protocol import FORWARD, KEEP_ALIVE
+from tests.support.fake_cluster import HOUR_S, Threaded
 from tests.support.forked import in_child
 from tests.support.waiting import eventually
-from tests.unit.client.conftest import HOUR_S, Threaded
 from tests.unit.client.lease_renewals import renewals
 
 # The verbs.

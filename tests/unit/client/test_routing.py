@@ -25,9 +25,9 @@ from raftkv.errors import (
 )
 from raftkv.wire.commands import GET, PUT
 from raftkv.wire.protocol import FORWARD
+from tests.support.fake_cluster import HOUR_S
 from tests.support.fakeserver import FakeCluster
 from tests.support.waiting import eventually
-from tests.unit.client.conftest import HOUR_S
 
 
 def operations(cluster: FakeCluster, number: int) -> list[int]:

@@ -14,8 +14,8 @@ from raftkv.client.recipes.jobs.storage.leases import grant_for
 from raftkv.client.recipes.queue import AsyncQueue
 from raftkv.server import upkeep
 from raftkv.server.upkeep import JobUpkeep, jobs_of
+from tests.support.memory_cluster import new_cluster
 from tests.support.waiting import eventually
-from tests.unit.client.recipes.conftest import new_cluster
 from tests.unit.server.upkeep_rig import FakeApi, leader, quiet, write_as_last_release
 
 

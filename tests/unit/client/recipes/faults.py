@@ -15,8 +15,8 @@ from raftkv.server.store.alarms import modifies_data
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM, OK, error_of
 from raftkv.wire.protocol import WAIT
+from tests.support.memory_cluster import new_cluster
 from tests.support.virtual_time import run_in_virtual_time
-from tests.unit.client.recipes.conftest import new_cluster
 
 TTL_S = 8.0
 SHORT_S = 2.5

@@ -11,7 +11,7 @@ from raftkv.client.recipes import group, pool, queue, semaphore
 from raftkv.client.recipes.jobs import jobs
 from raftkv.errors import InvalidRequest
 from tests.contract.snippets import PROJECT
-from tests.unit.client.recipes.conftest import queued
+from tests.support.memory_cluster import queued
 
 ALIASES = [
     (

@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.client.recipes.barrier import AsyncDoubleBarrier
 from raftkv.errors import NotAcquired, Unreachable
-from tests.unit.client.recipes.conftest import lose_lease
+from tests.support.memory_cluster import lose_lease
 
 
 @pytest.fixture

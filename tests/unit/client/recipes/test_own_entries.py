@@ -7,7 +7,7 @@ import pytest
 from raftkv import Delete, Put
 from raftkv.client.sansio import own_entries
 from raftkv.errors import FencingTokenStale, InvalidRequest
-from tests.unit.client.recipes.conftest import queued
+from tests.support.memory_cluster import queued
 
 DATA = [b"config/", b"config/-", b"config/0", b"config/default", b"config/h/1", b"config/rate", b"config/\xff"]
 

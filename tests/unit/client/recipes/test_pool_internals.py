@@ -5,7 +5,7 @@ import pytest
 
 from raftkv.errors import LockLost
 from tests.contract.recipes.pools import pool  # noqa: F401
-from tests.unit.client.recipes.conftest import lose_lease
+from tests.support.memory_cluster import lose_lease
 
 
 @pytest.mark.parametrize("owner", ["the grant", "the caller"])

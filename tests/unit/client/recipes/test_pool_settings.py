@@ -9,7 +9,7 @@ from raftkv.errors import InvalidRequest, LockLost, PermissionDenied, Unsupporte
 from raftkv.server.console.pools import explain_wait
 from raftkv.wire.pools import POOL_ASK_EXTENDED, POOL_CONFIGURE, POOL_QUEUE_HEAD
 from raftkv_cli.commands.pool import explanation
-from tests.unit.client.recipes.conftest import queued
+from tests.support.memory_cluster import queued
 
 START = {
     "capacity": {"gpu": 16, "mem": 64},

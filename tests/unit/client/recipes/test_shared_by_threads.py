@@ -15,7 +15,7 @@ from raftkv.client.recipes.jobs.worker import claim as job_claim
 from raftkv.client.recipes.jobs.worker import waiting as job_waiting
 from raftkv.client.recipes.queue import AsyncQueue
 from raftkv.errors import NotAcquired
-from tests.unit.client.recipes.conftest import new_cluster
+from tests.support.memory_cluster import new_cluster
 from tests.unit.client.recipes.interleaving import Interleaving
 
 pytestmark = pytest.mark.interpreter

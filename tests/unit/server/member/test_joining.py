@@ -19,7 +19,7 @@ from raftkv.errors import (
 from raftkv.server.config.config import load_config
 from raftkv.server.member import joining
 from raftkv.wire.commands import Answer, failure
-from tests.unit.conftest import Run
+from tests.support.member_loop import Run
 
 
 @pytest.mark.parametrize(

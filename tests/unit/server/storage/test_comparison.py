@@ -14,7 +14,7 @@ from raftkv.server.storage.comparison import Comparison
 from raftkv.server.store.keyspace.keyspace import HEAD, LOG, TableChange
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.wire.commands import COMPACT
-from tests.unit.conftest import Run
+from tests.support.member_loop import Run
 from tests.unit.server.store.stores import Driver, delete, put
 
 KEYS = [b"k%04d" % number for number in range(1_500)]

@@ -9,7 +9,7 @@ from raftkv.errors import Diverged, FutureRevision, Overloaded, RaftKVError
 from raftkv.server.storage.hashing import REQUESTS_MAX, Hashing
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.store import Store
-from tests.unit.conftest import Run
+from tests.support.member_loop import Run
 from tests.unit.server.store.stores import Driver, put
 
 

@@ -16,8 +16,8 @@ from raftkv.server.wal.disk import Disk
 from raftkv.server.wal.frame import Identity
 from raftkv.server.wal.wal import Wal
 from tests.support.fakedisk import FakeDisk
+from tests.support.member_loop import Run
 from tests.support.systems import needs_linux
-from tests.unit.conftest import Run
 
 LIMITS = Limits(wal_segment_bytes=64 * KIB)
 

@@ -18,8 +18,8 @@ from raftkv.server.transport.peers import PeerTransport
 from raftkv.server.transport.settings import LinkSettings
 from raftkv.server.transport.socket_write import socket_of
 from raftkv.server.transport.tls import TlsFiles
+from tests.support.member_loop import Run
 from tests.support.waiting import eventually
-from tests.unit.conftest import Run
 
 SETTINGS = LinkSettings(
     connect_timeout_ms=5000, handshake_deadline_ms=5000, backoff_ms_min=5, backoff_ms_max=20, stall_timeout_ms=3000

@@ -23,9 +23,9 @@ from raftkv.server.transport.listening import accept_all, listen
 from raftkv.server.transport.peer_tls import PeerTls
 from raftkv.server.transport.tls import TlsContexts, TlsHandshakes, matches_host
 from tests.support.cases import first_quick
+from tests.support.member_loop import Run
 from tests.support.runbook import block
 from tests.support.waiting import eventually
-from tests.unit.conftest import Run
 from tests.unit.server.transport.authority import Authority
 
 

@@ -10,7 +10,7 @@ import pytest
 import raftkv
 from raftkv.client.recipes.jobs.worker.read_ahead import Partition
 from raftkv.wire.commands import READ_TXN, TXN
-from tests.unit.client.recipes.conftest import new_cluster
+from tests.support.memory_cluster import new_cluster
 from tests.unit.client.recipes.faults import FAULTS, TTL_S, at_each_request
 from tests.unit.client.recipes.jobs.outages import intercept
 

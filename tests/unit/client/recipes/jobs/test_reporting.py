@@ -10,7 +10,7 @@ from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.errors import FencingTokenStale, NoSpace, NotAcquired, OutcomeUnknown, Unsupported
 from raftkv.wire.commands import RESERVED, TXN
 from tests.support.cases import first_quick
-from tests.unit.client.recipes.conftest import lose_lease
+from tests.support.memory_cluster import lose_lease
 from tests.unit.client.recipes.jobs.outages import intercept, outage, set_full, until_state
 
 pytestmark = pytest.mark.interpreter

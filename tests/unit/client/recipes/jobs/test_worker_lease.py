@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raftkv.errors import LeaseNotFound, LockLost, Unreachable
-from tests.unit.client.recipes.conftest import lose_lease
+from tests.support.memory_cluster import lose_lease
 
 
 @pytest.fixture(params=["queue", "jobs"])

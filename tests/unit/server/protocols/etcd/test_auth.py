@@ -13,7 +13,7 @@ from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.etcd.statuses import Status
 from raftkv.wire.identity import ANONYMOUS, Caller
 from raftkv.wire.users import AUTH_ENABLE, READWRITE, ROLE_ADD, ROLE_GRANT_PERMISSION, USER_ADD, USER_GRANT_ROLE
-from tests.unit.conftest import Run
+from tests.support.member_loop import Run
 from tests.unit.hashes import HASH
 from tests.unit.server.protocols.etcd.calls import ServerRig, unary
 

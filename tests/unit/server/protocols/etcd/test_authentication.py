@@ -4,7 +4,7 @@ import asyncio
 from typing import Any
 
 from raftkv.wire.identity import ANONYMOUS
-from tests.unit.conftest import Run
+from tests.support.member_loop import Run
 from tests.unit.server.protocols.etcd.calls import etcd_server_of
 from tests.unit.server.replica.minicluster import MiniCluster
 

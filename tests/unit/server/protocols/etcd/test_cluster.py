@@ -10,7 +10,7 @@ from raftkv.server.protocols.etcd import cluster
 from raftkv.server.protocols.etcd.server import EtcdServer
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.etcd.statuses import Status
-from tests.unit.conftest import Run
+from tests.support.member_loop import Run
 from tests.unit.server.protocols.etcd.calls import CLUSTER_ID, ServerRig, unary
 
 SERVICE = "/etcdserverpb.Cluster/"

@@ -18,7 +18,7 @@ from raftkv.server.protocols.etcd.translate.methods import BY_PATH
 from raftkv.wire.commands import PUT, decode_batch
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.identity import Caller
-from tests.unit.conftest import Run
+from tests.support.member_loop import Run
 from tests.unit.server.protocols.etcd.calls import CLUSTER_ID, RecordingCall, RecordingWriter, ServerRig
 
 PUT_METHOD = BY_PATH["/etcdserverpb.KV/Put"]

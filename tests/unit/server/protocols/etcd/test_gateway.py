@@ -20,7 +20,7 @@ from raftkv.server.protocols.http.cors import BrowserPolicy
 from raftkv.server.protocols.http.server import build_http_server
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.identity import ANONYMOUS, Caller
-from tests.unit.conftest import Run
+from tests.support.member_loop import Run
 from tests.unit.server.protocols.etcd.calls import ServerRig
 
 PUT = '{"key":"Zm9v","value":"YmFy"}'

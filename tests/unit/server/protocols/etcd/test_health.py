@@ -11,7 +11,7 @@ from raftkv.server.protocols.etcd.services import PROCEDURES
 from raftkv.wire.etcd import health_pb2 as health
 from raftkv.wire.etcd import reflection_pb2 as reflection
 from raftkv.wire.etcd.statuses import Status
-from tests.unit.conftest import Run
+from tests.support.member_loop import Run
 from tests.unit.server.protocols.etcd.calls import RecordingCall, ServerRig, opened, unary
 
 SERVING = health.HealthCheckResponse(status=health.HealthCheckResponse.SERVING)

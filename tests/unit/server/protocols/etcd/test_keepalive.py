@@ -16,8 +16,8 @@ from raftkv.server.protocols.etcd.translate.methods import BY_PATH
 from raftkv.server.replica.leader_wait import is_retriable
 from raftkv.wire.commands import PUT, RANGE
 from raftkv.wire.etcd import rpc_pb2 as rpc
+from tests.support.member_loop import Run
 from tests.support.waiting import eventually
-from tests.unit.conftest import Run
 from tests.unit.server.protocols.etcd.calls import RecordingCall, RecordingWriter, ServerRig
 
 PUT_METHOD = BY_PATH["/etcdserverpb.KV/Put"]

@@ -26,8 +26,8 @@ from raftkv.wire.users import (
     USER_GRANT_ROLE,
     USER_REVOKE_ROLE,
 )
+from tests.support.member_loop import Run
 from tests.support.waiting import eventually
-from tests.unit.conftest import Run
 from tests.unit.hashes import HASH, OTHER
 from tests.unit.server.protocols.etcd.calls import CLUSTER_ID, RecordingCall, ServerRig, opened, unary
 

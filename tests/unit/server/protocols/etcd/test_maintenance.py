@@ -17,7 +17,7 @@ from raftkv.wire.alarms import CORRUPT, NOSPACE
 from raftkv.wire.commands import COMPACT, OK, PUT, Answer, failure
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.etcd.statuses import Status
-from tests.unit.conftest import Run
+from tests.support.member_loop import Run
 from tests.unit.server.protocols.etcd.calls import CLUSTER_ID, ServerRig, opened, unary
 from tests.unit.server.store.stores import LIMITS, Driver, put
 

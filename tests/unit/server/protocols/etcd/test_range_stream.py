@@ -12,7 +12,7 @@ from raftkv.wire.commands import COMPACT, DELETE_RANGE, PUT
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.etcd.statuses import Status, status_of
 from tests.support.cases import first_quick
-from tests.unit.conftest import Run
+from tests.support.member_loop import Run
 from tests.unit.server.protocols.etcd.calls import ServerRig, opened
 
 PATH = "/etcdserverpb.KV/RangeStream"

@@ -15,7 +15,7 @@ from raftkv.server.protocols.etcd.services import PROCEDURES
 from raftkv.server.protocols.etcd.translate.methods import BY_PATH
 from raftkv.server.protocols.etcd.watch import DUPLICATE_ID, PROGRESS_REQUESTS_MAX, WatchStream
 from raftkv.wire.etcd import rpc_pb2 as rpc
-from tests.unit.conftest import Run
+from tests.support.member_loop import Run
 from tests.unit.server.protocols.etcd.calls import RecordingCall, RecordingWriter, ServerRig
 
 PUT = BY_PATH["/etcdserverpb.KV/Put"]

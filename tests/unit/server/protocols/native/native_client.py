@@ -10,7 +10,7 @@ from raftkv.server.protocols.budgets.time_slices import TimeSlices
 from raftkv.server.protocols.native.connection import NativeConnection, RequestBuffers
 from raftkv.wire.commands import PUT, Answer
 from raftkv.wire.protocol import HELLO, PREFACE, hello_options
-from tests.unit.conftest import Run
+from tests.support.member_loop import Run
 from tests.unit.server.replica.minicluster import Member, MiniCluster
 
 SESSION = b"s" * 16

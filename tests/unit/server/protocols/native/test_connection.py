@@ -32,8 +32,8 @@ from raftkv.wire.protocol import (
 )
 from tests.support.cases import first_quick
 from tests.support.junk import changed
+from tests.support.member_loop import Run
 from tests.support.seeds import seeds
-from tests.unit.conftest import Run
 from tests.unit.server.protocols.native.native_client import (
     SESSION,
     FakeApi,

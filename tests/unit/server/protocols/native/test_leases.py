@@ -5,7 +5,7 @@ from typing import Any
 from raftkv.common.limits import Limits
 from raftkv.wire.commands import GUARDED, LEASE_GRANT, LEASE_REVOKE, LEASE_TTL, LEASES, PUT, WITH_KEYS
 from raftkv.wire.protocol import ACK, FORWARD, KEEP_ALIVE
-from tests.unit.conftest import Run
+from tests.support.member_loop import Run
 from tests.unit.server.protocols.native.native_client import NativeClient, in_loop
 
 TTL_MS = 10_000

@@ -9,7 +9,7 @@ from raftkv.server.protocols.budgets.answers import AnswerBudget
 from raftkv.wire.commands import COMPACT, DELETE_RANGE, PUT, TXN
 from raftkv.wire.protocol import WAIT, WAIT_VALUES, WATCH_CANCEL, WATCH_CREATE, WATCH_EVENTS, WATCH_PROGRESS
 from raftkv.wire.watching import UNTIL_EXISTS, WATCH_PREV_KV, WATCH_PROGRESS_NOTIFY
-from tests.unit.conftest import Run
+from tests.support.member_loop import Run
 from tests.unit.server.protocols.native.native_client import NativeClient, in_loop
 
 

@@ -7,7 +7,6 @@ from typing import Any, Callable, NamedTuple
 import pytest
 
 import raftkv
-from raftkv.testing import raftkv_cluster  # noqa: F401
 from raftkv_cli.main import main
 from tests.support.recording_cluster import Cluster
 
@@ -25,12 +24,6 @@ class Result(NamedTuple):
 
 
 RunCli = Callable[..., Result]
-
-
-@pytest.fixture(autouse=True)
-def no_variables(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("USER", "PASSWORD", "CACERT", "CERT", "KEY", "INSECURE_SKIP_TLS_VERIFY", "QUEUE", "JOB_ID"):
-        monkeypatch.delenv(f"RAFTKV_{name}", raising=False)
 
 
 @pytest.fixture
