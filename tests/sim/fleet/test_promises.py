@@ -41,6 +41,7 @@ def test_a_week_keeps_the_promises(seed):
     assert simulate(Week(seed), seed).seen["jobs succeeded"] >= 70
 
 
+@pytest.mark.slow
 def test_a_seed_is_replayed_exactly():
     first, second = (simulate(Week(2, days=0.1), 2) for _ in range(2))
     assert [one.job.history for one in first.jobs.values()] == [one.job.history for one in second.jobs.values()]
@@ -273,11 +274,13 @@ PLANTED = [
 
 
 @pytest.mark.parametrize("scenario", list(dict.fromkeys(scenario for _, scenario, _ in PLANTED)))
+@pytest.mark.slow
 def test_a_scenario_keeps_the_promises_without_a_planted_fault(scenario):
     simulate(scenario)
 
 
 @pytest.mark.parametrize(("promise", "scenario", "plant"), PLANTED)
+@pytest.mark.slow
 def test_a_planted_fault_is_caught(monkeypatch, promise, scenario, plant):
     plant(monkeypatch.setattr)
     with pytest.raises(Broken, match=f"the promise '{promise}' is broken"):

@@ -39,6 +39,7 @@ def test_the_promises_hold_on_each_network_with_each_client_and_fault(first):
 
 
 @pytest.mark.parametrize("client", CLIENTS)
+@pytest.mark.slow
 def test_a_call_succeeds_after_the_idle_connections_to_all_members_were_dropped(client):
     scenario = Scenario(144)
     scenario.client = client
