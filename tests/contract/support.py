@@ -16,18 +16,18 @@ from raftkv_jepsen.machines.cluster import CLUSTER_NAME, Cluster
 from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.process import RAFTKV, Process, log_tail, raftkv_environment, run_raftkv
 from raftkv_jepsen.machines.waiting import holds_for, wait_until
+from tests.support.cluster_steps import compact, settle
 from tests.support.command_line import RunCli
 from tests.support.forked import fork, in_child, start
 from tests.support.in_process import raftkv_
 from tests.support.memory_cluster import kept_leases, lose_lease, new_cluster, queued
+from tests.support.outages import intercept, set_full
 from tests.support.processes.terms import MOVE_DEADLINE_S, is_too_slow, move_leader
 from tests.support.processes.users import ANN, ENVIRONMENT, EVE, ROOT, found, guarded, shared_guarded
 from tests.support.recording_cluster import Cluster as RecordingCluster
 from tests.support.shell import PROMPT, Shell, descendants, state_of
 from tests.support.slow_cluster import run_slowly, slow_client
 from tests.support.waiting import until
-from tests.unit.client.recipes.jobs.cluster_steps import compact, settle
-from tests.unit.client.recipes.jobs.outages import intercept, set_full
 
 # ruff: noqa: F401 (the tests import these names from here)
 

@@ -11,8 +11,8 @@ import raftkv
 from raftkv.client.recipes.jobs.worker.read_ahead import Partition
 from raftkv.wire.commands import READ_TXN, TXN
 from tests.support.memory_cluster import new_cluster
+from tests.support.outages import intercept
 from tests.unit.client.recipes.faults import FAULTS, TTL_S, at_each_request
-from tests.unit.client.recipes.jobs.outages import intercept
 
 OPTIONS = {"timeout": 0, "signals": False}
 OPERATIONS_PER_JOB = 10

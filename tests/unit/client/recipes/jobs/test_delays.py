@@ -11,7 +11,7 @@ from raftkv.client.recipes.jobs.storage import table as job_table
 from raftkv.testing import Cluster
 from raftkv.wire.commands import LEASE_TTL, OK
 from raftkv.wire.protocol import MEMBERS
-from tests.unit.client.recipes.jobs.outages import intercept, set_full
+from tests.support.outages import intercept, set_full
 
 
 @pytest.fixture(autouse=True)

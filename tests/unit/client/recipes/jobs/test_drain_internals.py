@@ -6,7 +6,7 @@ import pytest
 from raftkv.wire.commands import TXN
 from tests.contract.recipes.jobs.drain_workers import worker  # noqa: F401
 from tests.support.cases import first_quick
-from tests.unit.client.recipes.jobs.outages import intercept
+from tests.support.outages import intercept
 
 
 @pytest.mark.parametrize("concurrency", first_quick([1, 4]))

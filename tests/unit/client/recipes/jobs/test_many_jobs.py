@@ -10,9 +10,9 @@ from raftkv.errors import InvalidRequest, JobNotFound, JobState, NoSpace, NotAcq
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM, INCREMENT, READ_TXN, TXN
 from tests.support.cases import first_quick
+from tests.support.cluster_steps import compact, settle
 from tests.support.memory_cluster import new_cluster
 from tests.support.waiting import until
-from tests.unit.client.recipes.jobs.cluster_steps import compact, settle
 
 
 class Requests:

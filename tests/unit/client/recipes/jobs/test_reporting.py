@@ -11,7 +11,7 @@ from raftkv.errors import FencingTokenStale, NoSpace, NotAcquired, OutcomeUnknow
 from raftkv.wire.commands import RESERVED, TXN
 from tests.support.cases import first_quick
 from tests.support.memory_cluster import lose_lease
-from tests.unit.client.recipes.jobs.outages import intercept, outage, set_full, until_state
+from tests.support.outages import intercept, outage, set_full, until_state
 
 pytestmark = pytest.mark.interpreter
 

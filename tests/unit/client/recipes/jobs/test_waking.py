@@ -8,7 +8,7 @@ from raftkv.client.recipes.base.paging import ranges_of, read_since
 from raftkv.client.recipes.jobs.model.options import NewJob
 from raftkv.client.sansio.txn import Get
 from raftkv.wire.commands import READ_TXN, SERIALIZABLE, TXN
-from tests.unit.client.recipes.jobs.cluster_steps import settle
+from tests.support.cluster_steps import settle
 
 
 @pytest.fixture
