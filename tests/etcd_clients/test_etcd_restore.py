@@ -274,7 +274,7 @@ def snapshot(tmp_path_factory):
 
 def test_status_describes_it_and_its_revision_is_that_of_the_compaction(snapshot):
     document = json.loads(run_raftkv("snapshot", "status", str(snapshot), "-o", "json").stdout)
-    expected = {"written_by": "etcd", "revision": 402, "compact_revision": 402, "leases": 1, "members": ["real"]}
+    expected = {"written_by": "etcd", "revision": 402, "compact_revision": 402, "leases": 1, "members": ["n1"]}
     assert document.items() >= expected.items()
 
 

@@ -22,12 +22,23 @@ class PassedTests:
 
     def __init__(self, config: pytest.Config) -> None:
         self.file = config.option.resume.absolute()
+        self.file.parent.mkdir(parents=True, exist_ok=True)
         self.earlier = set(self.file.read_text().splitlines()) if self.file.exists() else set()
         self.is_worker = hasattr(config, "workerinput")
+        self.has_selected = False  # A selection that matches no test stays an error.
         self.before_teardown = set()
 
-    def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
+    @pytest.hookimpl(wrapper=True)  # after every other selection
+    def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]):
+        yield
+        self.has_selected = bool(items)
+        if self.is_worker:
+            config.workeroutput["has_selected"] = self.has_selected
         keep_only(lambda item: json.dumps(item.nodeid) not in self.earlier, items, config)
+
+    @pytest.hookimpl(optionalhook=True)
+    def pytest_testnodedown(self, node) -> None:
+        self.has_selected |= getattr(node, "workeroutput", {}).get("has_selected", False)
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         if self.is_worker or not report.passed:
@@ -39,5 +50,5 @@ class PassedTests:
                 print(json.dumps(report.nodeid), file=file)
 
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
-        if self.earlier and session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
+        if self.has_selected and session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
             session.exitstatus = pytest.ExitCode.OK

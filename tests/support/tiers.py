@@ -19,10 +19,10 @@ TIERS = ("quick", "slow", "long")
 # The nearest entry counts. A run does not import the files of a later tier, so they may import what it lacks.
 MARKERS_OF_PATH = {
     "browser": ("slow",),
-    "contract/processes": ("slow",),
+    "contract/processes": ("slow", "integration"),
     "differential": ("slow",),
     "etcd_clients": ("slow",),
-    "integration": ("slow",),
+    "integration": ("slow", "integration"),
     "jepsen": ("slow",),
     "monitoring": ("slow",),
     "pytorch": ("slow", "integration"),
@@ -77,7 +77,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--tier",
         action="append",
         choices=TIERS,
-        help="run the tests of this tier; can be repeated (default: quick, and with a path or -m every tier)",
+        help="run the tests of this tier; can be repeated (default: quick; all with a path, -m, or in a subfolder)",
     )
     parser.addoption(
         "--timed",

@@ -88,6 +88,7 @@ def test_a_resumed_run_repeats_only_what_has_not_passed(run_pytest):
     assert run_pytest(*words, files={"unit/test_e.py": text.format(True)})[1] == ["test_call", "test_end"]
     done, passed = run_pytest(*words, "-n1")
     assert (done.returncode, passed) == (0, [])
+    assert run_pytest(*words, "-k", "misspelt")[0].returncode == pytest.ExitCode.NO_TESTS_COLLECTED
 
 
 def test_the_tables_name_what_exists():
