@@ -91,7 +91,18 @@ class ForwardAnswer:
     payload: bytes
 
 
-RoutedMessage: TypeAlias = raft.Message | Forward | ForwardAnswer
+@dataclass(slots=True)
+class Probe:
+    """Measures how fast a peer answers. The transport does not interpret the payload."""
+
+    source: NodeId
+    target: NodeId
+    payload: bytes
+
+
+PROBE_SINCE: Final = (0, 6, 1)  # Older versions close the connection when they receive a Probe.
+
+RoutedMessage: TypeAlias = raft.Message | Forward | ForwardAnswer | Probe
 """Messages with a source and a target, as the transport's owner sends and receives them."""
 
 PeerMessage: TypeAlias = RoutedMessage | Hello | Refusal | Goodbye
@@ -148,6 +159,7 @@ LAYOUTS: Final[tuple[Layout, ...]] = (
     _layout(11, raft.ReadIndexResponse, **_TO, context=int, index=int),
     _layout(32, Forward, request_id=int, source=int, target=int, payload=bytes),
     _layout(33, ForwardAnswer, request_id=int, source=int, target=int, payload=bytes),
+    _layout(34, Probe, source=int, target=int, payload=bytes),
     _layout(
         64,
         Hello,

@@ -29,12 +29,14 @@ from raftkv.server.transport.conflicts import Conflicts
 from raftkv.server.transport.frames import (
     FRAME_OVERHEAD_BYTES,
     HELLO_FRAME_BYTES_MAX,
+    PROBE_SINCE,
     Forward,
     FrameReader,
     Goodbye,
     Hello,
     PackedEntries,
     PeerMessage,
+    Probe,
     Refusal,
     RoutedMessage,
     encode_frame,
@@ -48,6 +50,7 @@ from raftkv.server.transport.peer_tls import PeerTls
 from raftkv.server.transport.settings import LinkSettings, round_trip_seconds, tune_socket
 from raftkv.server.transport.socket_write import socket_of, write_now
 from raftkv.server.transport.tls import abort_handshake, describe_tls_error
+from raftkv.wire.versions import FIRST_RELEASE, read_version
 
 logger = logging.getLogger("raftkv.transport.links")
 
@@ -85,6 +88,7 @@ class Link:
         self.node_id = node_id
         self.name = ""  # The peer's name; empty until it is known.
         self.answered_name = ""  # The name in the peer's last Hello.
+        self._knows_probes = False  # Whether the version in the peer's last Hello can decode a Probe.
         self.statistics = PeerStatistics(address)
         self._owner = owner
         self.identity = owner.identity
@@ -106,6 +110,10 @@ class Link:
         return f"{self.name} at {self.statistics.address}" if self.name else self.statistics.address
 
     # Sending messages to the peer.
+
+    def takes_probes(self) -> bool:
+        """Whether the peer is connected, and can decode a Probe."""
+        return self._connection is not None and self._knows_probes
 
     def queue(self, message: RoutedMessage, entries: PackedEntries) -> bool:
         """Queue the message for the next flush. False: it was dropped."""
@@ -332,6 +340,7 @@ class Link:
         if hello.node_id != self.node_id:
             return self._mismatch(hello.name, hello.node_id)
         self.answered_name = hello.name
+        self._knows_probes = (read_version(hello.version) or FIRST_RELEASE) >= PROBE_SINCE
         tls = self._owner.tls
         if (
             tls is not None
@@ -578,14 +587,17 @@ class PeerTransport:
     def send(self, messages: Sequence[RoutedMessage], *, at_once: bool = False) -> bool:
         """Send messages at the end of this loop iteration, or now with `at_once`. Returns whether all were queued.
 
-        Those that cannot be queued are dropped, and their peer is reported as unreachable.
+        Those that cannot be queued are dropped, and their peer is reported as unreachable. A Probe for a peer that is
+        not connected, or is too old for it, is neither reported nor counted.
         """
         # `entries` caches the encoded log entries, so that they are encoded once for all peers.
         links, entries = self._links, PackedEntries()
         all_queued = True
         for message in messages:
             link = links.get(message.target)
-            if link is None or not link.queue(message, entries):
+            if type(message) is Probe and (link is None or not link.takes_probes()):
+                all_queued = False
+            elif link is None or not link.queue(message, entries):
                 self._dropped_to.add(message.target)
                 all_queued = False
         if at_once:

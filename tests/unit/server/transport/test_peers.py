@@ -20,6 +20,7 @@ from raftkv.server.transport.frames import (
     FrameReader,
     Goodbye,
     Hello,
+    Probe,
     Refusal,
     RoutedMessage,
     encode_frame,
@@ -82,7 +83,7 @@ class Member:
         self.events = Recorder()
         self.refuse: dict[int, Refused] = {}
         defaults: dict[str, Any] = {"cluster_id": 7, "cluster_name": "prod", "incarnation": 100 + node_id}
-        self.identity = Identity(node_id=node_id, name=f"n{node_id}", version="0.1.0", **{**defaults, **who})
+        self.identity = Identity(node_id=node_id, name=f"n{node_id}", **{"version": "0.1.0", **defaults, **who})
         self.transport = PeerTransport(
             self.identity,
             self.events,
@@ -180,6 +181,25 @@ def test_answers_overtake_a_backlog_of_forwarded_requests_which_keep_their_order
             one.transport.send([*forwards, answer])
             await eventually(lambda: len(two.events.messages) == 5)
             assert two.events.messages == [answer, *forwards]
+
+    run(scenario())
+
+
+def test_probes_keep_their_place_and_are_dropped_silently_for_old_or_absent_peers(run: Run) -> None:
+    async def scenario() -> None:
+        one, new, old = Member(1), Member(2, version=raftkv.__version__), Member(3, version="0.6.0")
+        async with members(one, new, old):
+            sent = [append(1, 2, 1), Probe(1, 2, bytes(33_000)), append(1, 2, 2)]
+            assert one.transport.send(sent)
+            await eventually(lambda: new.events.messages == sent)
+            await new.transport.close()
+            await eventually(lambda: not one.transport.is_connected(2))
+            one.events.log.clear()
+            assert not any(one.transport.send([Probe(1, target, b"")]) for target in (2, 3, 4))
+            one.transport.send([append(1, 3, 1)])
+            await eventually(lambda: old.events.messages == [append(1, 3, 1)])
+            assert one.events.log == []
+            assert [peer.messages_dropped for peer in one.transport.statistics().values()] == [0, 0]
 
     run(scenario())
 
