@@ -183,7 +183,7 @@ class WalJournal:
         # The saves that are not durable yet, each with the monotonic time at which it was queued.
         self._unsaved: deque[tuple[Save, float]] = deque()
         self.pending_bytes = 0  # The size of the entries that are not durable yet.
-        self.durable_index = durable_index
+        self._saved_index = durable_index  # The last index of the log on disk.
         self._thread = threading.Thread(target=self._run, name="journal", daemon=True)
 
     def start(self) -> None:
@@ -244,6 +244,15 @@ class WalJournal:
         return self._loop_stall.measure(self._unsaved[0][1] if self._unsaved else 0.0, time.monotonic())
 
     @property
+    def durable_index(self) -> Index:
+        """The log is durable up to this index. Entries on disk that a pending save replaces do not count."""
+        index = self._saved_index
+        for save, _ in self._unsaved:
+            if save.entries:
+                index = min(index, save.entries[0].index - 1)
+        return index
+
+    @property
     def has_space(self) -> bool:
         """False while the disk has no room for the next log segment."""
         return self._wal.has_space
@@ -280,9 +289,9 @@ class WalJournal:
             save, _ = unsaved.popleft()
             self.pending_bytes -= save.size_bytes
             if save.entries:
-                self.durable_index = save.entries[-1].index
+                self._saved_index = save.entries[-1].index
             elif save.snapshot is not None:
-                self.durable_index = save.snapshot.index
+                self._saved_index = save.snapshot.index
         assert self.pending_bytes >= 0, "a save is counted once"
         self.on_saved(ticket)
 

@@ -371,3 +371,19 @@ def test_the_time_of_a_suspended_process_does_not_count() -> None:
     assert stall.measure(104.3, 107.3) == pytest.approx(2 * journal.WATCH_SECONDS), "suspended right after the start"
     assert stall.measure(0.0, 107.4) == 0
     assert stall.measure(108.0, 108.4) == pytest.approx(0.4)
+
+
+def test_entries_that_a_pending_save_replaces_are_not_durable(run: Run) -> None:
+    """A follower may apply the new entries at once. Its store must not commit them while the log has the old ones."""
+
+    async def scenario() -> None:
+        bench = Bench(FakeDisk())
+        first = bench.save(HardState(1, 1, 0), [entry(index) for index in (1, 2, 3)], None)
+        await bench.until(lambda: first in bench.saved)
+        second = bench.save(HardState(2, 0, 2), [Entry(2, 2, 1, b"new")], None)
+        meanwhile = bench.journal.durable_index
+        await bench.until(lambda: second in bench.saved)
+        await bench.journal.stop()
+        assert (meanwhile, bench.journal.durable_index) == (1, 2)
+
+    run(scenario())
