@@ -111,18 +111,20 @@ class SimStorage:
 
     @property
     def wants_commit(self) -> bool:
-        return self._job is None and self.store.overlay_bytes >= self._limits.commit_bytes
+        store = self.store
+        return self._job is None and (store.is_commit_requested or store.overlay_bytes >= self._limits.commit_bytes)
 
     def commit_if_due(self, journal_durable_index: Index) -> None:
-        """Start a commit when it is time. The log must be durable to what is applied."""
-        if self._job is not None or self._replacing or journal_durable_index < self.store.applied_index:
+        """Request a commit when it is time. The store decides when the log allows it to start."""
+        if self._job is not None or self._replacing:
             return
         now_us = self._world.now_us
-        if now_us < self._next_commit_us and self.store.overlay_bytes < self._limits.commit_bytes:
-            return
-        for _ in range(COMPACTION_STEPS):
-            self.store.compaction.step()
-        job = self.store.start_commit()
+        is_due = now_us >= self._next_commit_us or self.store.overlay_bytes >= self._limits.commit_bytes
+        if is_due and not self.store.is_commit_requested:
+            for _ in range(COMPACTION_STEPS):
+                self.store.compaction.step()
+            self.store.request_commit()
+        job = self.store.start_requested_commit(journal_durable_index)
         if job is None:
             return
         self._next_commit_us = now_us + self._limits.commit_interval_ms * 1000

@@ -136,17 +136,15 @@ class StoreDriver:
     def commit_if_due(self, journal_durable_index: Index) -> None:
         """Start a commit if the interval has passed, the uncommitted changes are large, or compaction needs one.
 
-        No commit starts until the log is durable up to the applied index.
+        If the log is not yet durable up to the commit's index, a later call starts that commit.
         """
         if self._committing is not None or self._replacing or self.commits_paused:
             return
-        if journal_durable_index < self.store.applied_index:
-            return
         now = self._loop.time()
         is_due = now >= self._next_commit_at or self.store.overlay_bytes >= self._limits.commit_bytes
-        if not is_due and not (self.store.compaction_wants_commit and now >= self._next_compaction_commit_at):
-            return
-        job = self.store.start_commit()
+        if is_due or (self.store.compaction_wants_commit and now >= self._next_compaction_commit_at):
+            self.store.request_commit()
+        job = self.store.start_requested_commit(journal_durable_index)
         if job is None:
             return
         self._next_commit_at = now + self._limits.commit_interval_ms / 1000
@@ -401,17 +399,21 @@ class StoreDriver:
             task.cancel()
         if self._committing is not None:
             await asyncio.wait([self._committing])
-        if not was_replacing and journal_durable_index >= self.store.applied_index:
-            job = self.store.start_commit()
-            if job is not None:
-                try:
-                    await self._loop.run_in_executor(self.commit_thread, job.run)
-                except NoSpace as error:
-                    log.error(
-                        "the last commit failed because the disk is full, the log still has everything: %s",
-                        error.message,
-                    )
-                self.store.finish_commit(job)
+        # There are two commits if one was already waiting for the log.
+        while not was_replacing:
+            self.store.request_commit()
+            job = self.store.start_requested_commit(journal_durable_index)
+            if job is None:
+                break
+            try:
+                await self._loop.run_in_executor(self.commit_thread, job.run)
+            except NoSpace as error:
+                log.error(
+                    "the last commit failed because the disk is full, the log still has everything: %s", error.message
+                )
+            self.store.finish_commit(job)
+            if not job.committed or job.applied_index == self.store.applied_index:
+                break
         self.commit_thread.shutdown()
         if isinstance(self.store.keyspace, LmdbKeyspace):
             self.store.keyspace.stop_copying()

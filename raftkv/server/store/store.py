@@ -113,8 +113,9 @@ class Store:
         self._cursors: WeakSet[Cursor] = WeakSet()  # The cursors of reads that are in progress.
         self._compaction = Compaction(keyspace, stored.compact_revision)
         self._freezing_compact_revision: Revision = stored.compact_revision
-        # A job that failed for lack of disk space. start_commit returns it again.
-        self._failed: CommitJob | None = None
+        # A job that waits for the log, or has failed for lack of disk space. start_commit returns it next.
+        self._waiting: CommitJob | None = None
+        self.is_commit_requested = False  # True from `request_commit` until that commit starts.
 
     @classmethod
     def open(cls, keyspace: Keyspace, limits: Limits, *, keys_per_step: int = KEYS_PER_STEP) -> "Store":
@@ -332,6 +333,8 @@ class Store:
             answers = end.value
         self._steps = steps if answers is None else None
         self.is_applying = self._mvcc.is_applying = answers is None
+        if self.is_commit_requested:
+            self._freeze()
         if self.on_step is not None:
             self.on_step(entry, perf_counter() - began_s)
         return answers
@@ -553,31 +556,53 @@ class Store:
 
     # Committing the applied changes to disk.
 
-    def start_commit(self) -> CommitJob | None:
-        """Start writing to disk everything that was applied since the last commit.
+    def request_commit(self) -> None:
+        """Fix the content of the next commit: all that is applied now, or at the end of a partly applied entry.
 
-        Returns a job for the commit thread. A job that failed for lack of disk space is returned again.
-
-        Returns None if there is nothing to commit, if an entry is partly applied, or if the previous job has not been
-        passed to `finish_commit` yet.
+        The commit must wait for the log, and it needs a fixed index for that. Under steady writes, a slow log never
+        reaches the latest applied index, because the other members form the majority.
         """
-        if self._job is not None or self._steps is not None:
+        if self._job is None:
+            self._freeze()
+            self.is_commit_requested = self._waiting is not None or self.is_applying
+
+    def start_requested_commit(self, journal_durable_index: Index) -> CommitJob | None:
+        """Start the requested commit if the log is durable up to its index. So the store is never ahead of the log."""
+        job = self._waiting
+        if not self.is_commit_requested or job is None or job.applied_index > journal_durable_index:
             return None
+        return self.start_commit()
+
+    def start_commit(self) -> CommitJob | None:
+        """Start writing to disk everything that was applied since the last commit, regardless of the log.
+
+        Returns a job for the commit thread. A job that was requested, or failed for lack of disk space, comes first.
+
+        Returns None if there is nothing to commit, if the job would contain a part of an entry, or if the previous job
+        has not been passed to `finish_commit` yet.
+        """
+        if self._job is not None:
+            return None
+        self._freeze()
+        self._job, self._waiting = self._waiting, None
+        self.is_commit_requested = False
+        return self._job
+
+    def _freeze(self) -> None:
+        """Turn the uncommitted changes into the waiting job, unless there is a job or an entry is partly applied."""
         mvcc, state = self._mvcc, self._state
         if mvcc.frozen is not None:
-            assert self._failed is not None, (
-                "a frozen overlay without a running job belongs to one that found no disk space"
-            )
-            self._job, self._failed = self._failed, None
-            return self._job
-        if self.applied_index == self._durable_applied_index and not self._compaction.has_changes:
-            return None
+            assert self._waiting is not None, "a frozen overlay without a running job belongs to the waiting one"
+            return
+        has_changes = self.applied_index > self._durable_applied_index or self._compaction.has_changes
+        if self._steps is not None or not has_changes:
+            return
         overlay = mvcc.active
         overlay.sort_keys()
         mvcc.frozen, mvcc.active = overlay, Overlay()
         changed, gone = state.sessions.take_changes()
         self._freezing_compact_revision = mvcc.compact_revision
-        self._job = CommitJob(
+        self._waiting = CommitJob(
             self.keyspace,
             overlay,
             self.applied_index,
@@ -590,7 +615,6 @@ class Store:
             compaction=self._compaction.take_changes(),
         )
         state.cluster_changed = False
-        return self._job
 
     def finish_commit(self, job: CommitJob) -> None:
         """Finish a job that has run.
@@ -600,7 +624,7 @@ class Store:
         assert job is self._job, "the job that start_commit returned"
         self._job = None
         if not job.committed:
-            self._failed = job
+            self._waiting = job
             return
         assert job.applied_index >= self._durable_applied_index, "commits move forward"
         self.keyspace.renew()
