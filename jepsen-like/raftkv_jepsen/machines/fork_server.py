@@ -50,12 +50,14 @@ class ForkedProcess:
         self.returncode: int | None = None
         self._server = server
         self._descriptor = _open_pidfd(pid)  # readable once the process has exited
+        self._lock = threading.Lock()  # One thread may send a signal while another one reaps the process.
 
     def poll(self) -> int | None:
         """The exit code; None while it runs."""
-        if self.returncode is None and self._has_ended(0):
-            self.returncode = self._server.reap(self.pid)
-            os.close(self._descriptor)
+        with self._lock:
+            if self.returncode is None and self._has_ended(0):
+                self.returncode = self._server.reap(self.pid)
+                os.close(self._descriptor)
         return self.returncode
 
     def wait(self, timeout: float) -> int:
@@ -76,8 +78,9 @@ class ForkedProcess:
 
     def send_signal(self, signal_number: int) -> None:
         """Ignored when the process has exited."""
-        if self.poll() is None:
-            os.kill(self.pid, signal_number)  # the id is not used again before `poll` has reaped the process
+        with self._lock:
+            if self.returncode is None and not self._has_ended(0):
+                os.kill(self.pid, signal_number)  # the id is not used again before `poll` has reaped the process
 
 
 class ForkServer:

@@ -13,6 +13,7 @@ from raftkv_jepsen.nemesis import (
     membership,
     partitions,
     processes,
+    slowness,
 )
 from raftkv_jepsen.nemesis.context import FaultType
 
@@ -27,6 +28,7 @@ KINDS: Final[tuple[FaultType, ...]] = (
     *damage.KINDS,
     *crashes.KINDS,
     *copies.KINDS,
+    *slowness.KINDS,
 )
 GROUPS: Final = tuple(dict.fromkeys(kind.group for kind in KINDS))
 DISK_GROUPS: Final = frozenset({"disk", "power"})

@@ -53,6 +53,8 @@ class FaultType(NamedTuple):
     """Only for raftkv: it uses the server's files, command line or protocol."""
     alone: bool = False
     """Never at the same time as another fault: it needs the rest of the cluster intact."""
+    may_last: bool = False
+    """At times it is held alone, and for so long that a slow leader transfers leadership."""
 
 
 @dataclass(slots=True)

@@ -18,6 +18,8 @@ from raftkv_jepsen.recorder import Recorder
 
 REST_S: Final = (1.0, 3.0)
 HOLD_S: Final = (1.5, 6.0)
+LONG_HOLD_S: Final = (15.0, 25.0)
+LONG_HOLD_SHARE: Final = 0.5
 LOOK_S: Final = 0.25
 READY_S: Final = 10.0  # for one answer of a member on a busy machine; the bound for its recovery is another one
 TOGETHER: Final = (1, 1, 1, 2, 2, 3)
@@ -58,8 +60,8 @@ class Schedule:
             self._hold(min(left_s, draw.uniform(*REST_S)))
             if not self._kinds or ends_s - time.monotonic() < INJECTED_S / 4:
                 continue
-            self._inject_some(draw.choice(TOGETHER))
-            self._hold(max(0.0, min(ends_s - time.monotonic(), draw.uniform(*HOLD_S))))
+            hold_s = self._inject_some(draw.choice(TOGETHER))
+            self._hold(max(0.0, min(ends_s - time.monotonic(), draw.uniform(*hold_s))))
             self.heal()
             self.wait_healthy()
 
@@ -107,11 +109,16 @@ class Schedule:
         slowest_s = max(self.recoveries_s)
         self.recovery.detail = f"{len(self.recoveries_s)} healings, at most {slowest_s:.1f} s to health"
 
-    def _inject_some(self, count: int) -> None:
-        for _ in range(count):
+    def _inject_some(self, count: int) -> tuple[float, float]:
+        """Injects up to `count` faults, and returns the range of seconds for which to hold them."""
+        for number in range(count):
             self._inject_one()
             if not self._on or self._on[-1][0].alone:
-                return
+                break
+            # Other faults stay short: a long outage leaves the checkers too many operations with unknown outcomes.
+            if number == 0 and self._on[0][0].may_last and self._context.draw.random() < LONG_HOLD_SHARE:
+                return LONG_HOLD_S
+        return HOLD_S
 
     def _inject_one(self) -> None:
         context, history = self._context, self._recorder.history

@@ -14,7 +14,7 @@ from raftkv_jepsen.history import HistoryWriter
 from raftkv_jepsen.nemesis import context as arena_module
 from raftkv_jepsen.nemesis import processes
 from raftkv_jepsen.nemesis.context import FaultType, FaultUnavailable, Injection, NemesisContext, NoFreeNode
-from raftkv_jepsen.nemesis.schedule import Schedule
+from raftkv_jepsen.nemesis.schedule import LONG_HOLD_S, Schedule
 from raftkv_jepsen.recorder import Recorder
 
 
@@ -145,6 +145,18 @@ def test_an_exclusive_fault_is_injected_alone(context, history):
         names = [on[0].name for on in schedule._on]
         assert names == ["lonely"] or "lonely" not in names
         schedule.heal()
+
+
+def test_a_slow_fault_is_held_long_and_alone_or_briefly_beside_others(context, history):
+    slow = FaultType("slow", "fake", lambda context: Injection("", lambda: None), may_last=True)
+    schedule = scheduled(context, history, slow, slow._replace(name="other", may_last=False))
+    long, brief = set(), set()
+    for _ in range(40):
+        held = long if schedule._inject_some(2) == LONG_HOLD_S else brief
+        held.add(tuple(on[0].name for on in schedule._on))
+        schedule.heal()
+    assert long == {("slow",)}
+    assert brief >= {("slow", "other"), ("other", "slow")}
 
 
 def test_unavailable_faults_are_skipped_with_their_reason(context, history):
