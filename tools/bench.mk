@@ -21,6 +21,10 @@ bench-locks: $(DEV) $(VENV)/peers/.installed
 	@tools/install_packages.sh zookeeper
 	$(BIN)/python bench/locks.py --peers-python $(VENV)/peers/bin/python $(FLAGS)
 
+# One slow member, beside etcd (FLAGS="--only leader-sync"); two minutes, as root.
+bench-slow-member: $(DEV) network-tools
+	$(BIN)/python bench/slow_member.py $(FLAGS)
+
 # Compiled with the optimizations of C, unlike the build for the tests. BASE is compiled once.
 BENCH := $(VENV)/bench
 BASE ?= 4482de43
