@@ -16,6 +16,7 @@ from raftkv.server.raft.messages import Entry, InstallSnapshot, Message, Snapsho
 from raftkv.server.raft.node import Raft
 from raftkv.server.replica.digests import Digests
 from raftkv.server.replica.ports import Journal, Network, SnapshotReader, StateMachine
+from raftkv.server.store.steps import WORK_PER_STEP
 from raftkv.wire.commands import Answer
 
 LEASES: Final = 1
@@ -113,6 +114,7 @@ class Replica:
         "_run_queue",
         "_snapshot",
         "_unsaved",
+        "_work_left",
         "digests",
         "raft",
         "snapshot_bytes_received",
@@ -140,6 +142,8 @@ class Replica:
         self._run_queue = listener.run_queue
         # Only this many bytes are applied at a time, so that a follower that is catching up does not block the loop.
         self._apply_budget_bytes = apply_budget_bytes
+        # Small entries can be expensive, too. This much work (store/steps.py) is left until requests are served again.
+        self._work_left = 0
         self._applies_in_parts = False  # True while the first entry of the backlog is partly applied.
         self._defers_apply = False  # True while applying the backlog is deferred, see `_may_defer_apply`.
         self._has_steps = False  # True if the running call of `turn` began with work scheduled in the RunQueue.
@@ -226,6 +230,7 @@ class Replica:
         # A second iteration is needed if applying entries has unblocked the next proposal or ReadIndex round.
         for _ in range(2):
             self._listener.step(now_ms)
+            self._work_left = WORK_PER_STEP
             self._carry_out_all()
             if self._backlog and not self._defers_apply:
                 self._apply_backlog()
@@ -349,7 +354,7 @@ class Replica:
         )
 
     def _apply_backlog(self) -> None:
-        """Apply committed entries, up to `apply_budget_bytes` per call.
+        """Apply committed entries, up to `apply_budget_bytes` per call, and until `_work_left` is used up.
 
         Applying pauses while a snapshot is being installed, or while the store has too much data that is not on disk
         yet. The main loop is woken when either condition clears. A large entry is applied in parts, one per call, so
@@ -359,15 +364,17 @@ class Replica:
             return
         backlog, store, budget = self._backlog, self.state_machine.store, self._apply_budget_bytes
         while backlog and store.has_room:
-            if budget <= 0:
+            if budget <= 0 or self._work_left <= 0:
                 self._run_queue.schedule(APPLY)
                 return
             entry = backlog[0]
             assert entry.index == store.applied_index + 1, "entries are applied in order, once (3.5)"
             # Clients wait only at the member that has proposed the entry, and only while it leads.
             answers = store.apply_step(entry, self.raft.is_leader and entry.term == self.raft.term)
+            self._work_left -= store.step_work
             if answers is None:
                 self._applies_in_parts = True
+                self._work_left = 0
                 self._run_queue.schedule(APPLY)
                 return
             backlog.popleft()
@@ -377,6 +384,7 @@ class Replica:
             if self._applies_in_parts:
                 self._applies_in_parts = False
                 self._run_queue.schedule()  # Reads and watches were blocked until the whole entry was applied.
+                self._work_left = 0  # They run first, because the next entry may block them again.
 
     # Sending and receiving snapshots.
 

@@ -38,8 +38,9 @@ from raftkv.server.store.mvcc.records import create_revision_of, lease_of, value
 from raftkv.server.store.mvcc.transactions import apply_txn
 from raftkv.server.store.pools.commands import POOL_HANDLERS, schedule_pools
 from raftkv.server.store.sessions import StoredSession, kept_bytes_max
+from raftkv.server.store.sorted_keys import SortedKeys
 from raftkv.server.store.state import State
-from raftkv.server.store.steps import TXNS_PER_STEP, Steps
+from raftkv.server.store.steps import POOL_REQUESTS_PER_STEP, TXNS_PER_STEP, WORK_PER_STEP, Steps
 from raftkv.wire.admin_layouts import AlarmCommand, DowngradeCommand
 from raftkv.wire.commands import (
     ALARM,
@@ -104,6 +105,8 @@ def apply_batch(state: State, time_ms: Milliseconds, groups: list[Any]) -> Steps
     if pools.requests.by_id or pools.dirty:
         # If this entry freed capacity in a resource pool, grant it to waiting requests.
         yield from schedule_pools(state)
+    if pools.requests.pace.done:  # Pools end their own steps, but the replica adds up the work of several entries.
+        state.mvcc.work += pools.requests.pace.done * WORK_PER_STEP // POOL_REQUESTS_PER_STEP
     return answers
 
 
@@ -141,6 +144,8 @@ def _apply_group(state: State, group: Any) -> Steps[list[Answer]]:
             puts = _next_plain_puts(state, commands, len(answers))
             if puts:
                 answers += _put_all(state, puts)
+                if state.mvcc.has_worked_a_step():
+                    yield
                 continue
             answer = _run(state, commands[len(answers)])
             if type(answer) is not list:
@@ -229,8 +234,10 @@ def _run_once(state: State, session: StoredSession, commands: list[Any]) -> Step
             sequences = [command[1] for command in puts]
             if session.are_new(sequences, settings):
                 new = _put_all(state, puts)
-                session.keep_small(sequences, new)
+                session.keep_small(sequences[: len(new)], new)
                 answers += new
+                if state.mvcc.has_worked_a_step():
+                    yield
                 continue
         for command in puts or (commands[len(answers)],):
             sequence = _sequence_of(command)
@@ -281,7 +288,10 @@ def _next_plain_puts(state: State, commands: list[Any], start: int) -> list[Comm
 
 
 def _put_all(state: State, puts: list[Command]) -> list[Answer]:
-    """Apply plain puts. This is the hot path; `_run` would give the same answers, events and digest."""
+    """Apply plain puts, or as many of the first ones as fit into a step.
+
+    This is the hot path; `_run` would give the same answers, events and digest.
+    """
     return [[OK, revision, None] for revision in state.mvcc.put_all(puts)]
 
 
@@ -424,12 +434,15 @@ def _lease_after(mvcc: Mvcc, old: bytes | None, command: IncrementCommand | Appe
     return command.lease
 
 
-def _guarded(state: State, command: Command) -> Answer | Steps[Answer]:
+def _guarded(state: State, command: Command) -> Steps[Answer]:
     """GUARDED: run the inner write only if every guard key still exists and was created at the given revision."""
     validate(command, state.cluster.settings)
     _, _, guards, inner = command  # GuardedCommand
-    _check_guards(state.mvcc, guards)
-    return _HANDLERS[inner[0]](state, inner)
+    yield from _check_guards(state.mvcc, guards)
+    answer = _HANDLERS[inner[0]](state, inner)
+    if isinstance(answer, list):
+        return answer
+    return (yield from _run_steps(state, answer))
 
 
 def _reserved(state: State, command: Command) -> Answer | Steps[Answer]:
@@ -445,7 +458,7 @@ def _reserved(state: State, command: Command) -> Answer | Steps[Answer]:
 def _take(state: State, command: Command) -> Steps[Answer]:
     settings = state.cluster.settings
     validate(command, settings)
-    _check_guards(state.mvcc, TakeCommand(*command).guards)
+    yield from _check_guards(state.mvcc, TakeCommand(*command).guards)
     # The answer must fit in the session's cache of answers. Otherwise a client that retries could not learn which keys
     # its first attempt has removed.
     bytes_max = min(settings.range_reply_bytes_max, settings.session_answer_bytes_max // 4)
@@ -454,9 +467,11 @@ def _take(state: State, command: Command) -> Steps[Answer]:
     return [OK, state.mvcc.finish(), taken]
 
 
-def _check_guards(mvcc: Mvcc, guards: list[Any]) -> None:
+def _check_guards(mvcc: Mvcc, guards: list[Any]) -> Steps[None]:
     """Raise FencingTokenStale unless each guard key has the given create revision (0: the key is absent)."""
     for key, create_revision in guards:
+        if mvcc.has_worked_a_step():
+            yield
         record = mvcc.get(key)
         actual = 0 if record is None else create_revision_of(record)
         if actual != create_revision:
@@ -531,9 +546,13 @@ def _downgrade(state: State, command: Command) -> Answer:
     return [OK, state.mvcc.revision, changed]
 
 
-def _expire_sessions(state: State, command: Command) -> Answer:
-    expired = state.sessions.expire(state.clock_ms)
-    state.effects += expired
+def _expire_sessions(state: State, command: Command) -> Steps[Answer]:
+    expired = SortedKeys()
+    while (session_id := state.sessions.expire_next(state.clock_ms)) is not None:
+        expired.add(session_id)
+        if state.mvcc.has_worked_a_step():
+            yield
+    state.effects.extend(expired)
     return [OK, state.mvcc.revision, len(expired)]
 
 

@@ -155,17 +155,15 @@ class Sessions:
         self.by_id.move_to_end(session_id)
         self._dirty.add(session_id)
 
-    def expire(self, now_ms: Milliseconds) -> list[bytes]:
-        """Delete the sessions whose deadline has passed. Returns their ids, sorted."""
-        expired: list[bytes] = []
-        for session_id, session in self.by_id.items():
-            if session.deadline_ms > now_ms:
-                break
-            expired.append(session_id)
-        for session_id in expired:
-            self.by_user.add(self.by_id.pop(session_id).user, -1)
-        self._dirty.update(expired)
-        return sorted(expired)
+    def expire_next(self, now_ms: Milliseconds) -> bytes | None:
+        """Delete the session that expires first, if its deadline has passed. Returns its id, or None."""
+        deadline_ms = self.earliest_deadline_ms()
+        if deadline_ms is None or deadline_ms > now_ms:
+            return None
+        session_id, session = self.by_id.popitem(last=False)
+        self.by_user.add(session.user, -1)
+        self._dirty.add(session_id)
+        return session_id
 
     def earliest_deadline_ms(self) -> Milliseconds | None:
         """The replicated time at which the next session expires. None without sessions."""

@@ -20,7 +20,8 @@ TXNS_PER_STEP: Final = 64
 WORK_PER_STEP = 4096
 OPERATION_WORK: Final = 2
 RANGE_WORK: Final = 24  # A range costs this much beside its keys. It may read a MiB of values to find them.
-BYTES_PER_WORK: Final = 1024
+BYTES_PER_WORK: Final = 1024  # `Mvcc` counts bytes where it reads them, so refused commands count, too.
+CHECKED_READ_WORK: Final = 16  # The cost of each of `Keyspace.checked_reads`, so that a step has KEYS_PER_STEP of them.
 # The number of pool requests that one step examines, grants or drops. Each takes up to a few tenths of a millisecond.
 POOL_REQUESTS_PER_STEP = 32
 

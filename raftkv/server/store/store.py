@@ -42,7 +42,7 @@ from raftkv.server.store.pools.pools import load_pools
 from raftkv.server.store.pools.reads import QueueCursor, read_pools
 from raftkv.server.store.sessions import load_sessions
 from raftkv.server.store.state import State
-from raftkv.server.store.steps import KEYS_PER_STEP, Steps
+from raftkv.server.store.steps import BYTES_PER_WORK, KEYS_PER_STEP, WORK_PER_STEP, Steps
 from raftkv.server.store.watch.delivery import WatchHub
 from raftkv.server.support.checksums import crc32
 from raftkv.wire.admin_layouts import PoolQueueCommand
@@ -107,6 +107,7 @@ class Store:
         self._steps: Steps[list[list[Answer]]] | None = None  # The generator that continues a partly applied entry.
         # True while an entry is partly applied. The store must not be read then, because commands are atomic.
         self.is_applying = False
+        self.step_work = 0  # The work of the last `apply_step`, in the unit of steps.py.
         # Called after each step of apply, with the entry and the step's duration in seconds.
         self.on_step: Callable[[Entry, float], None] | None = None
         self._watches: WatchHub | None = None
@@ -333,6 +334,7 @@ class Store:
             answers = end.value
         self._steps = steps if answers is None else None
         self.is_applying = self._mvcc.is_applying = answers is None
+        self.step_work = self._mvcc.step_work()
         if self.is_commit_requested:
             self._freeze()
         if self.on_step is not None:
@@ -371,8 +373,16 @@ class Store:
         state, mvcc = self._state, self._mvcc
         events, digest = mvcc.events, self.digest
         start = 0
-        while len(events) - start > _STEPS_AT_END * mvcc.keys_per_step:
-            piece = events[start : start + mvcc.keys_per_step]
+        while True:
+            count = left = len(events) - start
+            if left > _STEPS_AT_END * mvcc.keys_per_step:
+                count = mvcc.keys_per_step
+            if self.is_applying:  # Only an entry that needed several steps can have written so many bytes.
+                while count > 1 and sum(map(len, events[start : start + count])) > WORK_PER_STEP * BYTES_PER_WORK:
+                    count //= 2
+            if count == left:
+                break
+            piece = events[start : start + count]
             self._report_events(piece, more=True)
             digest = crc32(b"".join(piece), digest)
             start += len(piece)

@@ -284,6 +284,9 @@ def _done(state: "State", *keys: bytes, raises_revision: bool = True) -> Answer:
     state.effects.append(state.auth.record_change(*keys, raises_revision=raises_revision))
     state.auth_enabled = state.auth.enabled
     state.quota_use.update()
+    # Deleting a role and updating the quotas visit every user.
+    state.mvcc.work += len(state.auth.users) + len(state.auth.quotas)
+    state.mvcc.count_bytes(len(state.effects[-1]))
     return [OK, state.mvcc.revision]
 
 

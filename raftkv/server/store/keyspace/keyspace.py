@@ -64,6 +64,8 @@ class Keyspace(Protocol):
 
     # Set this before a series of reads. The first read then checks whether another program has written to the file.
     may_be_changed: bool
+    # The number of reads whose pages were verified, mostly because they came from disk. Such reads are slow.
+    checked_reads: int
 
     def get(self, table: int, key: bytes) -> bytes | None: ...
 

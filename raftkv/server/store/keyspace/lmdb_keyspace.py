@@ -114,6 +114,7 @@ class LmdbKeyspace:
         self._copy_lock = Lock()
         self._closed = False
         self.may_be_changed = False
+        self.checked_reads = 0
         self._sums: PageSums | None = None
         self.was_unchecked = False  # True if the store was opened although its checksums were unusable.
         self._trees: Trees = {}  # LMDB's B-trees by name, as the read transaction sees them.
@@ -301,6 +302,7 @@ class LmdbKeyspace:
         except OSError as error:
             raise disk_error(error, self.path) from error
         self._disk_reads = disk_reads
+        self.checked_reads += 1
 
     @_reading
     def window(self, table: int, start: bytes, end: bytes | None, items_max: int, bytes_max: int) -> Window:

@@ -54,6 +54,7 @@ class MemoryKeyspace:
     """A keyspace in memory. It starts empty, or with the state that an earlier `dump` returned."""
 
     may_be_changed = False  # The Keyspace interface requires this flag. This class never reads it.
+    checked_reads = 0
 
     def __init__(self, dumped: bytes | None = None) -> None:
         self._tables = [_Table() for _ in TABLE_NAMES]

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.errors import InvalidRequest, LeaseExists, LeaseNotFound, TooManyLeases
 from raftkv.errors.base import how_to_raise
-from raftkv.server.store.steps import Steps
+from raftkv.server.store.steps import OPERATION_WORK, Steps
 from raftkv.wire.admin_layouts import LeaderLeasesCommand
 from raftkv.wire.commands import OK, Answer, Command
 from raftkv.wire.layouts import LeaseRevokeCommand
@@ -113,6 +113,7 @@ def checkpoint(state: "State", command: Command) -> Answer:
                 leases.set_remaining(lease_id, remaining_ms)
                 state.effects.append(_EFFECT.pack(b"c", lease_id, remaining_ms))
                 changed += 1
+    state.mvcc.work += len(rows) * OPERATION_WORK
     return [OK, state.mvcc.revision, changed]
 
 
@@ -141,6 +142,7 @@ def _end(state: "State", lease_id: int) -> Steps[int]:
             mvcc.delete_key(key, record)
             mvcc.leases.lost_keys.append((key, lease.user))
     mvcc.leases.end(lease_id)
+    mvcc.work += OPERATION_WORK
     mvcc.stats.leases_revoked += 1
     state.effects.append(_EFFECT.pack(b"e", lease_id, count))
     mvcc.finish()

@@ -35,7 +35,7 @@ from raftkv.server.store.mvcc.records import (
     revision_of,
 )
 from raftkv.server.store.stats import StoreStats
-from raftkv.server.store.steps import BYTES_PER_WORK, KEYS_PER_STEP, OPERATION_WORK, WORK_PER_STEP
+from raftkv.server.store.steps import BYTES_PER_WORK, CHECKED_READ_WORK, KEYS_PER_STEP, OPERATION_WORK, WORK_PER_STEP
 from raftkv.wire.commands import Command
 
 _SLICE_BYTES_MAX = 1024 * 1024  # One step of a scan reads about this much from the keyspace at most.
@@ -91,7 +91,7 @@ class Mvcc:
     __slots__ = (
         "_committed_history_bytes",
         "_deleted_revision",
-        "_step_ends_at",
+        "_step_began_at",
         "active",
         "bytes_scanned",
         "compact_revision",
@@ -131,7 +131,7 @@ class Mvcc:
         self.keys_per_step = KEYS_PER_STEP
         self.keys_scanned = 0  # The keys that range reads have scanned so far. It approximates the time they took.
         self.work = 0  # All other work of commands so far, in the same unit (steps.py).
-        self._step_ends_at = WORK_PER_STEP
+        self._step_began_at = 0
         # The size of the committed records that scans have moved past so far, whether they returned them or not.
         self.bytes_scanned = 0
         # The events of the log entry that is being applied. They are added to the store's digest, the running checksum
@@ -148,12 +148,16 @@ class Mvcc:
 
     def begin_step(self) -> None:
         """Call this before a command or a read is started or continued."""
-        self._step_ends_at = self.keys_scanned + self.work + WORK_PER_STEP
+        self._step_began_at += self.step_work()
+
+    def step_work(self) -> int:
+        """The work since `begin_step`."""
+        return self.keys_scanned + self.work + self.keyspace.checked_reads * CHECKED_READ_WORK - self._step_began_at
 
     def has_worked_a_step(self) -> bool:
         """Count one more operation. Returns True if it is time to yield."""
         self.work += OPERATION_WORK
-        return self.keys_scanned + self.work >= self._step_ends_at
+        return self.step_work() >= WORK_PER_STEP
 
     def count_bytes(self, size_bytes: int) -> None:
         """Count the work of copying this many bytes."""
@@ -186,7 +190,9 @@ class Mvcc:
             if self.frozen is not None:
                 record = self.frozen.head.get(key, MISSING)
             if record is MISSING:
-                return self.keyspace.get(HEAD, key)
+                record = self.keyspace.get(HEAD, key)
+        if record is not None:
+            self.work += len(record) // BYTES_PER_WORK
         return record
 
     def value_bytes(self, key: bytes) -> int:
@@ -198,22 +204,29 @@ class Mvcc:
     def put_all(self, commands: Sequence[Command]) -> range:
         """Apply puts that have no lease and no flags, each as a complete command. Returns their revisions.
 
-        This equals calling `put_over` and `finish` for each put, but one loop is faster.
+        This equals calling `put_over` and `finish` for each put, but one loop is faster. It stops early once the old
+        records were a step's work, so it may return fewer revisions. The new records do not count, because the size of
+        an entry bounds them.
         """
         assert not self.sub, "no other command is in progress"
         active = self.active
-        head, past, log, events = active.head, active.past, active.log, self.events
+        head, past = active.head, active.past
+        records: list[bytes] = []
         frozen = _NO_KEYS if self.frozen is None else self.frozen.head
         first = revision = self.revision + 1
         size_bytes = superseded_bytes = 0
-        sizes = self.sizes
+        sizes, keyspace = self.sizes, self.keyspace
+        superseded_bytes_max, checked_reads = WORK_PER_STEP * BYTES_PER_WORK, keyspace.checked_reads
         for _, _, key, value, _, _ in commands:  # PutCommand
             old = head.get(key, MISSING)
             if old is MISSING:
                 active.unsorted.append(key)
                 old = frozen.get(key, MISSING)
                 if old is MISSING:
-                    old = self.keyspace.get(HEAD, key)
+                    old = keyspace.get(HEAD, key)
+                    if keyspace.checked_reads != checked_reads:
+                        checked_reads = keyspace.checked_reads
+                        superseded_bytes_max -= CHECKED_READ_WORK * BYTES_PER_WORK
             if old is None:
                 if self.indexes is not None:
                     self.indexes.created(key, revision)
@@ -234,11 +247,15 @@ class Mvcc:
             if sizes is not None:
                 sizes.change(key, old, record)
             head[key] = record
-            log.append(record)
-            events.append(record)
-            size_bytes += len(record) + RECORD_OVERHEAD_BYTES
+            records.append(record)
+            size_bytes += len(record)
             revision += 1
-        active.size_bytes += size_bytes
+            if superseded_bytes >= superseded_bytes_max:
+                break
+        self.work += superseded_bytes // BYTES_PER_WORK
+        active.log += records
+        self.events += records
+        active.size_bytes += size_bytes + len(records) * RECORD_OVERHEAD_BYTES
         active.superseded_bytes += superseded_bytes
         self.revision = revision - 1
         return range(first, revision)
@@ -247,7 +264,7 @@ class Mvcc:
         """Put a key whose previous record `old` the caller has just read (None: the key does not exist)."""
         active = self.active
         revision = self.revision + 1
-        held_by = old_bytes = 0
+        held_by = 0
         header: bytes
         if old is None:
             if self.indexes is not None:
@@ -257,10 +274,9 @@ class Mvcc:
             create_revision, version, held_by = _unpack_generation(old, POINTER_BYTES)
             header = _pack_header(revision, self.sub, PUT_EVENT, create_revision, version + 1, lease, len(key))
             active.supersede(key, old[:POINTER_BYTES])
-            old_bytes = len(old)
-            active.superseded_bytes += old_bytes
+            active.superseded_bytes += len(old)
         record = header + key + value
-        self.work += (len(record) + old_bytes) // BYTES_PER_WORK
+        self.work += len(record) // BYTES_PER_WORK
         if self.sizes is not None:
             self.sizes.change(key, old, record)
         active.add(key, record, record)
@@ -276,6 +292,7 @@ class Mvcc:
 
     def delete(self, records: Sequence[bytes]) -> None:
         """Delete keys that exist, given by their newest records."""
+        self.count_bytes(sum(map(len, records)))
         for record in records:
             self.delete_key(key_of(record), record)
 
@@ -286,7 +303,6 @@ class Mvcc:
         create_revision, _, lease = _unpack_generation(record, POINTER_BYTES)
         header: bytes = _pack_header(revision, self.sub, DELETE_EVENT, 0, 0, 0, len(key))
         tombstone = header + key
-        self.count_bytes(len(record))
         pointers = [record[:POINTER_BYTES], header[:POINTER_BYTES]]
         older = active.past.get(key)
         if older is None:
@@ -369,8 +385,11 @@ class Mvcc:
             records, unread = self._records_at(revision, keys, newest)
             if unread is not None:
                 cut = unread
-        passed = window.items if cut is None else window.items[: bisect_left(window.items, (cut, b""))]
-        self.bytes_scanned += sum(map(len, map(_record_of, passed)))
+        size_bytes = sum(map(len, map(_record_of, window.items)))
+        self.count_bytes(size_bytes)
+        if cut is not None:
+            size_bytes -= sum(map(len, map(_record_of, window.items[bisect_left(window.items, (cut, b"")) :])))
+        self.bytes_scanned += size_bytes
         return records, window.resume if cut is None else cut
 
     def _records_at(
@@ -519,10 +538,12 @@ class Mvcc:
         for layer in (self.active, self.frozen):
             record = layer.event_at(position) if layer is not None else None
             if record is not None:
+                self.count_bytes(len(record))
                 return record
         page = self.keyspace.floor(LOG, position)
         record = find_event(page[1], position) if page is not None else None
         assert record is not None, "an event stays in LOG as long as PAST points to it"
+        self.count_bytes(len(record))
         return record
 
     def _past_keys(self, start: bytes, end: bytes | None, keys_max: int) -> tuple[list[bytes], bytes | None]:

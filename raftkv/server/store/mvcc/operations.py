@@ -68,7 +68,6 @@ def read_key(mvcc: Mvcc, command: Command) -> list[Any]:
     record = mvcc.get(key)
     if record is None:
         return [RANGE, mvcc.revision_in_progress(), [], False, 0]
-    mvcc.count_bytes(len(record))
     found = key_value(without_value(record) if flags & KEYS_ONLY else record)
     return [RANGE, mvcc.revision_in_progress(), [found], False, 1]
 
@@ -121,6 +120,8 @@ def take(mvcc: Mvcc, command: Sequence[Any], bytes_max: int, key_bytes_max: int)
         )
     mvcc.delete(records)
     for key, record in zip(new_keys, records, strict=True):
+        if mvcc.has_worked_a_step():  # The keys that are overwritten may have large values.
+            yield
         mvcc.put_over(mvcc.get(key), key, value_of(record), 0)
     return list(map(key_value, mvcc.events[len(mvcc.events) - len(records) :]))
 

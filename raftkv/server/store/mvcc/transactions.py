@@ -110,8 +110,6 @@ def _plan(mvcc: Mvcc, command: Command, revision: Revision | None = None) -> Ste
             is_now = revision is None or revision == mvcc.revision
             if not range_end:
                 record = mvcc.get(key) if revision is None else mvcc.get_at(key, revision)
-                if record is not None:
-                    mvcc.count_bytes(len(record))
                 succeeded = _holds(compare, record)
             elif is_now and mvcc.is_unused(key, range_bound(key, range_end)):
                 # This is a fast path: most range compares ask whether a prefix has no keys.
@@ -187,7 +185,6 @@ def _check_puts(mvcc: Mvcc, plan: Plan) -> Steps[None]:
                 record = None if _is_deleted(key, deletes) else mvcc.get(key)
                 if record is None:
                     raise KeyNotFound("ignore_value and ignore_lease need an existing key")
-                mvcc.count_bytes(len(record))  # The whole value was read, perhaps from disk.
                 if mvcc.has_worked_a_step():
                     yield
             if lease:
