@@ -180,7 +180,7 @@ class WalJournal:
         self._reported_held_since = 0.0
         self._loop_wait = ProcessorWait()
         self._thread_stall, self._loop_stall = StallTimer(), StallTimer()
-        # The saves that are not durable yet, each with the monotonic time at which it was queued.
+        # The saves that are not durable yet, each with the monotonic time at which its wait began.
         self._unsaved: deque[tuple[Save, float]] = deque()
         self.pending_bytes = 0  # The size of the entries that are not durable yet.
         self._saved_index = durable_index  # The last index of the log on disk.
@@ -237,7 +237,7 @@ class WalJournal:
             self.check_files()
 
     def oldest_save_seconds(self) -> float:
-        """How long the oldest pending save has been waiting for the disk.
+        """How long the oldest pending save has been waiting for the disk, since the last completed sync.
 
         Call it about twice a second: `StallTimer` assumes that the process was suspended during a long gap.
         """
@@ -292,6 +292,9 @@ class WalJournal:
                 self._saved_index = save.entries[-1].index
             elif save.snapshot is not None:
                 self._saved_index = save.snapshot.index
+        if unsaved:
+            # The next sync begins now. Counting the wait for this one would make a slow disk look stalled.
+            unsaved[0] = unsaved[0][0], time.monotonic()
         assert self.pending_bytes >= 0, "a save is counted once"
         self.on_saved(ticket)
 

@@ -4,6 +4,7 @@ import asyncio
 import errno
 import threading
 from collections.abc import Callable, Sequence
+from types import SimpleNamespace
 
 import pytest
 
@@ -385,5 +386,36 @@ def test_entries_that_a_pending_save_replaces_are_not_durable(run: Run) -> None:
         await bench.until(lambda: second in bench.saved)
         await bench.journal.stop()
         assert (meanwhile, bench.journal.durable_index) == (1, 2)
+
+    run(scenario())
+
+
+@pytest.mark.plain_build
+def test_two_slow_syncs_in_a_row_are_not_one_stall(run: Run, monkeypatch) -> None:
+    """Under steady writes, each save waits for the running sync and then for its own."""
+    clock = SimpleNamespace(now=100.0, monotonic=lambda: clock.now, perf_counter=lambda: clock.now)
+    monkeypatch.setattr(journal, "time", clock)
+    has_begun, may_finish, sync = threading.Semaphore(0), threading.Semaphore(0), Wal.sync
+
+    def slow_sync(wal: Wal) -> int:
+        has_begun.release()
+        may_finish.acquire(timeout=20)
+        return sync(wal)
+
+    async def scenario() -> None:
+        bench, seen = Bench(FakeDisk()), []
+        monkeypatch.setattr(Wal, "sync", slow_sync)
+        bench.save(HardState(1, 1, 0), [entry(1)], None)
+        assert has_begun.acquire(timeout=20)
+        bench.save(None, [entry(2)], None)
+        for ticket, checks in (1, 3), (2, 5):
+            for _ in range(checks):
+                clock.now += 0.5
+                seen.append(bench.journal.oldest_save_seconds())
+            may_finish.release()
+            await bench.until(lambda ticket=ticket: ticket in bench.saved)
+        monkeypatch.undo()
+        await bench.journal.stop()
+        assert seen == [0.5, 1.0, 1.5, 0.5, 1.0, 1.5, 2.0, 2.5]
 
     run(scenario())
