@@ -6,6 +6,7 @@ settings do not change.
 """
 
 import faulthandler
+import fcntl
 import gc
 import importlib.util
 import os
@@ -13,7 +14,7 @@ import random
 import signal
 import socket
 import sys
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Callable, Iterator
 
@@ -103,6 +104,17 @@ def pytest_collection():
     finally:
         gc.freeze()
         gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector):
+    """The workers of xdist import a test file in turn, so that only the first one compiles it."""
+    if not (isinstance(collector, pytest.Module) and hasattr(collector.config, "workerinput")):
+        return (yield)
+    with collector.path.open("rb") as source:
+        with suppress(OSError):  # NFS locks only files that are open for writing
+            fcntl.flock(source, fcntl.LOCK_EX)
+        return (yield)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
