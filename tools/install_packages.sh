@@ -64,7 +64,8 @@ for group; do
             { has ip nft strace iptables haproxy && exists /usr/lib/*/faketime/libfaketime.so.1; } ||
                 install "the tests with faults" iproute2 nftables strace iptables haproxy libfaketime || true ;;
         browser)
-            has chromium || install "the tests of the console" chromium || true ;;
+            has chromium-headless-shell || has chromium ||
+                install "the tests of the console" --no-install-recommends chromium-headless-shell fonts-liberation || true ;;
         promtool)
             has promtool || exists .venv/bin/promtool || unpack_promtool ;;
         postgresql)

@@ -11,6 +11,7 @@ from raftkv_jepsen.machines.cluster import Cluster
 EXPECT_TIMEOUT_MS = 20_000
 # The browser reaches nothing but this machine, whatever it would like to look up.
 FLAGS = (
+    "--disable-gpu",
     "--disable-quic",
     "--disable-sync",
     "--host-resolver-rules=MAP *.test 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
@@ -19,7 +20,7 @@ FLAGS = (
 
 @pytest.fixture(scope="module")
 def browser():
-    program = shutil.which("chromium")
+    program = shutil.which("chromium-headless-shell") or shutil.which("chromium")  # the first needs half the CPU time
     if program is None:
         assert "CI" not in os.environ, "chromium is not installed: make browser"
         pytest.skip("chromium is not installed: make browser")

@@ -35,7 +35,11 @@ def install(project, tmp_path):
 
 def test_the_script_waits_for_another_apt_get(install):
     done, calls = install("browser", 3, "Could not get lock /var/lib/apt/lists/lock. It is held by process 7")
-    assert (done.returncode, done.stderr, calls) == (0, "", [*["-qq update"] * 4, "-qq install -y chromium"])
+    assert (done.returncode, done.stderr) == (0, "")
+    assert calls == [
+        *["-qq update"] * 4,
+        "-qq install -y --no-install-recommends chromium-headless-shell fonts-liberation",
+    ]
 
 
 @pytest.mark.parametrize(("group", "code"), [("browser", 0), ("--only", 1)])
