@@ -2,6 +2,7 @@
 and the member votes again by itself.
 """
 
+import asyncio
 import os
 import random
 
@@ -24,10 +25,12 @@ def seed(request):
     return request.param + request.config.option.seed
 
 
-def run_trials(make_cluster: StartCluster, seed: int, flips: int, ways: tuple[str, ...] = WAYS) -> None:
+def run_trials(
+    make_cluster: StartCluster, seed: int, flips: int, ways: tuple[str, ...] = WAYS, pause_s: float = 0.002
+) -> None:
     cluster = make_cluster(environment=SMALL_LOG).start()
-    load = Load(cluster, seed)
-    load.fill()
+    load = Load(cluster, seed, pause_s)
+    asyncio.run(load.fill())
     trials = Trials(cluster, load, random.Random(seed))
     while trials.flips < flips:
         done = trials.run(trials.draw.choice(ways))
@@ -37,7 +40,7 @@ def run_trials(make_cluster: StartCluster, seed: int, flips: int, ways: tuple[st
 
 
 def test_a_few_flipped_bits(make_cluster):
-    run_trials(make_cluster, 1, 5)
+    run_trials(make_cluster, 1, 5, pause_s=0.03)
 
 
 @pytest.mark.long

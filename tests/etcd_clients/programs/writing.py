@@ -9,7 +9,7 @@ import sys
 import threading
 import time
 
-PAUSE_SECONDS = 0.01
+PAUSE_SECONDS = 0.05
 
 
 def raised(call, *words):

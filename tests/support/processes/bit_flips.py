@@ -1,5 +1,6 @@
 """One bit flipped at a random place in use of a member's files, and clients that notice any wrong answer."""
 
+import asyncio
 import json
 import random
 import threading
@@ -28,7 +29,6 @@ STORE = "store/store.lmdb"
 STEADY_KEYS = 1500
 COUNTED_KEYS = 12
 WRITERS = 2
-PAUSE_S = 0.002
 QUIET_S = 0.5
 SCRUB_SECONDS_MAX = 60
 FILES = (
@@ -98,6 +98,7 @@ class Load:
 
     cluster: Cluster
     seed: int
+    pause_s: float
     wrong: list[str] = field(default_factory=list)
     acknowledged: dict[bytes, int] = field(default_factory=dict)
     begun: dict[bytes, int] = field(default_factory=dict)
@@ -105,15 +106,18 @@ class Load:
     writes: int = 0
     only_reads: bool = False
 
-    def fill(self) -> None:
+    async def fill(self) -> None:
         """Steady keys, with history and deleted ones, and a lease."""
-        with raftkv.Client(self.cluster.endpoints) as kv:
+
+        async def write(number: int) -> None:
+            await kv.put(b"steady/%05d" % number, b"older" * (number % 7))
+            await kv.put(b"steady/%05d" % number, steady_value(number))
+            if number % 3 == 0:
+                await kv.delete(b"steady/%05d" % number)
+
+        async with raftkv.connect(self.cluster.endpoints) as kv:
             for start in range(0, STEADY_KEYS, 50):
-                for number in range(start, start + 50):
-                    kv.put(b"steady/%05d" % number, b"older" * (number % 7))
-                    kv.put(b"steady/%05d" % number, steady_value(number))
-            for number in range(0, STEADY_KEYS, 3):
-                kv.delete(b"steady/%05d" % number)
+                await asyncio.gather(*map(write, range(start, start + 50)))
 
     def __enter__(self) -> "Load":
         self._stopped = threading.Event()
@@ -131,7 +135,7 @@ class Load:
         draw = random.Random(f"{self.seed}/{number}")
         own = [b"counted/%d/%d" % (number, key) for key in range(COUNTED_KEYS)]
         with raftkv.Client(self.cluster.endpoints, timeout=3) as kv:
-            while not self._stopped.wait(PAUSE_S):
+            while not self._stopped.wait(self.pause_s):
                 try:
                     if not self.only_reads:
                         self._write(kv, draw.choice(own))

@@ -153,7 +153,7 @@ async function write(kv, prefix) {
     } catch (error) {
       console.log(`failed ${key} ${error.constructor.name} ${JSON.stringify(String(error.message).slice(0, 200))}`);
     }
-    await pause(10);
+    await pause(50);
   }
 }
 
