@@ -1,9 +1,11 @@
-"""Every example in the help of an action, run by a shell against real members. Each must end with 0."""
+"""Every example in the help of an action, run against real members. Each must end with 0."""
 
 import os
+import re
 import shlex
 import signal
 import subprocess
+from contextlib import chdir
 
 import pytest
 from kombu import Connection
@@ -11,13 +13,16 @@ from kombu import Connection
 import raftkv
 from raftkv.integrations.celery.transport import Transport
 from raftkv_cli.verbs import VERBS, load_verb
-from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment
+from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment, run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.users import ENVIRONMENT
+from tests.support.systems import IS_LINUX
 
 pytestmark = pytest.mark.integration
 
 STORIES = {}
+# A shell would only split such a line into words, so the fork server can start it.
+PLAIN_COMMAND = re.compile(r"raftkv [\w ./:=,-]+")
 
 
 class Shell:
@@ -50,19 +55,24 @@ class Shell:
         """Runs the examples of these actions, and returns their output."""
         output = ""
         for line in [line for action in actions for line in self.examples(action)]:
-            done = subprocess.run(
-                ["bash", "-o", "pipefail", "-c", line.replace(*replacing)],
-                cwd=self.folder,
-                env=self.environment | variables,
-                input="secret\n",
-                capture_output=True,
-                text=True,
-                timeout=120,
-                start_new_session=True,  # without a terminal, a password is read from standard input
-            )
+            done = self.run_line(line.replace(*replacing), self.environment | variables)
             assert done.returncode == 0, (line, done.stderr)
-            output += done.stdout
+            output += done.stdout.decode()
         return output
+
+    def run_line(self, line, environment):
+        if IS_LINUX and PLAIN_COMMAND.fullmatch(line):
+            with chdir(self.folder):
+                return run_raftkv(*line.split()[1:], environment=environment, standard_input=b"secret\n")
+        return subprocess.run(
+            ["bash", "-o", "pipefail", "-c", line],
+            cwd=self.folder,
+            env=environment,
+            input=b"secret\n",
+            capture_output=True,
+            timeout=120,
+            start_new_session=True,  # without a terminal, a password is read from standard input
+        )
 
     def start(self, line):
         log = self.folder / f"started{len(self.started)}"
