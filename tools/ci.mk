@@ -57,11 +57,12 @@ test-old-data: $(DEV)
 	$(PYTEST) --tier slow tests/compatibility
 
 TORCH_PYTEST := PYTHONPATH="$(CURDIR)/$(TORCH)" $(PYTEST) -rfEs
+# Each worker imports torch twice, for itself and for its fork server.
 test-short-torch: torch network-tools
-	$(TORCH_PYTEST) $(PROCESSES) --tier slow -m "not crowd" tests/pytorch
+	$(TORCH_PYTEST) $(PARALLEL) --tier slow -m "not crowd" tests/pytorch
 
 # What a signal handler can interrupt, what a stack frame holds and what an annotation means change with the interpreter.
-# test-newest adds all recipes. NEWEST=python3.13 chooses another Python than 3.14.
+# test-newest adds the replica and all recipes. NEWEST=python3.13 chooses another Python than 3.14.
 test-interpreter:
 	@$(MAKE) test-newest ON_NEWEST="-m interpreter"
 test-newest: newest

@@ -29,11 +29,11 @@ $(TORCH)/.unpacked: | venv
 
 # Most of its modules are never imported, so only the others are compiled.
 $(TORCH)/.installed: $(TORCH)/.unpacked $(DEV)
-	@PYTHONPATH=$(TORCH) nice $(BIN)/python -c "import torch.distributed.run"
+	@PYTHONPATH=$(TORCH) nice $(BIN)/python -c "import torch._dynamo, torch.distributed.run"
 	@touch $@
 
 # With an older opentelemetry: torchft cannot be imported with 1.46. Nightly versions may be removed from PyPI.
-INTO_TORCHFT := $(BIN)/pip install $(PIP_OPTIONS) --upgrade --target $(TORCHFT)
+INTO_TORCHFT := $(BIN)/pip install $(PIP_OPTIONS) --no-compile --upgrade --target $(TORCHFT)
 $(TORCHFT)/.installed: | venv
 	$(INTO_TORCHFT)/torchft --no-deps torchft==0.2.0
 	-$(INTO_TORCHFT)/torchft-nightly --no-deps torchft-nightly==2026.10.26
@@ -48,7 +48,7 @@ compiled: $(COMPILED)/.installed
 $(COMPILED)/.installed: $(DEV) setup.py $(shell find raftkv cli -name '*.py')
 	@rm -rf $(COMPILED) && mkdir $(COMPILED)
 	@if cc --version >/dev/null 2>&1; then RAFTKV_COMPILE=1 RAFTKV_COMPILE_LEVEL=0 \
-		nice $(BIN)/pip install $(PIP_OPTIONS) --no-deps --no-build-isolation --target $(COMPILED) .; \
+		nice $(BIN)/pip install $(PIP_OPTIONS) --no-compile --no-deps --no-build-isolation --target $(COMPILED) .; \
 	else echo "no C compiler (cc) here: the tests of the compiled build run on the plain one"; fi
 	@touch $@
 

@@ -38,7 +38,6 @@ MARKERS_OF_PATH = {
     "unit/client": ("interpreter",),
     "unit/client/recipes": (),
     "unit/common": ("interpreter",),
-    "unit/server/replica": ("interpreter",),
     "unit/wire": ("interpreter",),
 }
 
@@ -48,6 +47,7 @@ FIRST_FILES = (
     "integration/test_celery.py",
     "integration/test_chaos.py",
     "integration/test_flipped_bits.py",
+    "pytorch/test_docs.py",
     "pytorch/test_outages.py",
     "pytorch/test_sequences.py",
 )
