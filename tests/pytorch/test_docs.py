@@ -42,8 +42,11 @@ def commands():
     for heading, text in blocks("sh"):
         yield pytest.param(heading, text, id=heading, marks=() if heading in QUICK else pytest.mark.long)
     readme = dict(blocks("sh", [DOCS.parent / "README.md"]))
+    quick = [text for heading, text in blocks("sh") if heading in QUICK]
     for heading in ("A job", "A rendezvous for torchrun"):
-        yield pytest.param(heading, readme[heading], id=f"README: {heading}")
+        is_repeated = readme[heading].replace("--rdzv-id=hello", "--rdzv-id=first") in quick
+        marks = pytest.mark.long if is_repeated else ()
+        yield pytest.param(heading, readme[heading], id=f"README: {heading}", marks=marks)
 
 
 @pytest.fixture

@@ -236,7 +236,14 @@ def test_the_listener_is_bound_to_the_address_that_others_use(monkeypatch, addre
     assert bind_address(address) == bound
 
 
-@pytest.mark.parametrize("first", ["raftkv.torch.elastic", "raftkv.torch", "torch.distributed.elastic.rendezvous"])
+@pytest.mark.parametrize(
+    "first",
+    [
+        "raftkv.torch.elastic",
+        pytest.param("raftkv.torch", marks=pytest.mark.long),
+        pytest.param("torch.distributed.elastic.rendezvous", marks=pytest.mark.long),
+    ],
+)
 def test_torch_registers_the_backend_whichever_module_is_imported_first(first):
     program = f"""
 import {first}, raftkv.torch.elastic, socket

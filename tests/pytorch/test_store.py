@@ -173,7 +173,7 @@ def test_groups_and_agents_that_have_ended_leave_nothing(shared_cluster, start):
     assert "the round has ended: its process group was destroyed" in said
 
 
-@pytest.mark.parametrize("method", ["fork", "spawn"])
+@pytest.mark.parametrize("method", ["fork", pytest.param("spawn", marks=pytest.mark.long)])
 def test_workers_of_a_data_loader_use_the_store(shared_cluster, start, method):
     assert finish(start(*script("loader.py", shared_cluster.endpoints, f"loader-{method}", method))).endswith(
         "loaded\n"
