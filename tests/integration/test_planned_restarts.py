@@ -44,8 +44,9 @@ def real_cluster(five, request):
     return five.start()
 
 
+@pytest.mark.long
 def test_each_member_in_turn(real_cluster, is_timed):
-    """Members differ only in their role, so CI restarts one follower and the leader."""
+    """Members differ only in their role, so a run that is not timed restarts one follower and the leader."""
     for node in real_cluster.nodes if is_timed else (real_cluster.followers()[0], real_cluster.leader()):
         restart(real_cluster, node, is_timed=is_timed)
 
