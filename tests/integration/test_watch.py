@@ -15,7 +15,7 @@ import pytest
 import raftkv
 from raftkv.common.limits import MIB
 from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
-from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment
+from raftkv_jepsen.machines.process import RAFTKV, Process, log_tail, raftkv_environment
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.terms import move_leader
 from tests.support.processes.watchers import Watcher, history, put
@@ -118,6 +118,7 @@ def test_a_watch_on_a_member_that_stands_still_moves_on(real_cluster, watchers):
     leader.resume()
 
 
+@pytest.mark.long
 def test_a_stopped_watcher_costs_no_memory_and_delays_nobody(make_cluster, watchers, tmp_path, is_timed):
     # The log that is kept for followers would hide what is kept for the watcher, and so would freed memory in the heap:
     # the values get memory of their own, which the kernel takes back.
@@ -160,7 +161,7 @@ def test_a_stopped_watcher_costs_no_memory_and_delays_nobody(make_cluster, watch
         if is_timed:
             assert median(delays_s) < 1.0, "a delay by the slow watcher would be in each"
         slow.send(signal.SIGCONT)
-        wait_until(lambda: b"big/last" in output.read_bytes()[-1000:], "the slow watcher to catch up", deadline_s=30)
+        wait_until(lambda: "big/last" in log_tail(output), "the slow watcher to catch up", deadline_s=30)
         heard = [json.loads(line) for line in output.read_bytes().splitlines()]
         revisions = [event["mod_revision"] for event in heard]
         assert revisions == list(range(revisions[0], revisions[0] + len(revisions))), "no gap, no duplicate"
