@@ -365,8 +365,14 @@ async def test_a_short_idle_timeout_outlasts_the_election_of_a_placer(site):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("idle_timeout", [1, 30, 60])
-@pytest.mark.parametrize("seconds", [3, 8, 20, 45, 59, 140])
+@pytest.mark.parametrize(
+    ("seconds", "idle_timeout"),
+    [
+        pytest.param(seconds, idle_timeout, marks=() if seconds in nearest else pytest.mark.long)
+        for idle_timeout, nearest in {1: (3, 8), 30: (20, 45), 60: (59, 140)}.items()
+        for seconds in (3, 8, 20, 45, 59, 140)
+    ],
+)
 def test_an_outage_does_not_end_an_idle_machine_while_jobs_are_queued(monkeypatch, seconds, idle_timeout):
     @in_virtual_time
     async def scenario(site):
