@@ -180,10 +180,10 @@ class PeerRegistry:
     def conflicts(self, peers: PeerTransport) -> list[str]:
         """The errors that this member's status shows about its peers.
 
-        They report a second cluster, and two processes that run as the same member. While there is no leader, they also
-        report unreachable peers.
+        They report a second cluster, two processes that run as the same member, and unstable connections. While there
+        is no leader, they also report unreachable peers.
         """
-        found = [f"duplicate_member: {reason}" for reason in peers.conflicts.copies()]
+        found = peers.conflicts.errors()
         store = self._storage.store
         recent = {hello.node_id: hello for hello in peers.conflicts.foreign_members()}
         if older := [hello for hello in (self._older | recent).values() if self._has_older_data(hello)]:

@@ -5,10 +5,15 @@ whose old cluster still runs. The old members keep connecting to that address.
 
 A member runs twice when its data directory was copied. The two processes keep displacing each other's connection. They
 could also vote twice, so the later process is refused.
+
+A single process that loses packets also replaces its connection again and again. So only process ids prove a copy: one
+process answers, then another, and then the first again. Without that proof, no message advises deleting data.
 """
 
 import logging
-from dataclasses import dataclass
+import math
+from collections import defaultdict, deque
+from dataclasses import dataclass, field
 from typing import Callable, Final
 
 from raftkv.common.units import NodeId
@@ -20,16 +25,22 @@ logger = logging.getLogger("raftkv.transport.conflicts")
 # persists, the refused process connects again within this time.
 FOREIGN_SECONDS: Final = 30.0
 # A member's new connection displaces its old one. If the displaced connection's Origin (host and peer address) connects
-# again within this time, two processes are running as that member. A second process always reconnects in time, because
+# again within this time, two processes probably run as that member. A second process always reconnects in time, because
 # the longest backoff is shorter. A single process that changes its address is not mistaken for two: it needs longer
 # than this to notice the broken connection and reconnect (LinkSettings).
 RETURN_SECONDS: Final = 2.0
+# The same limit if the process ids differ. A process that returns later, as on a resumed machine, has outdated data. It
+# must count as the second process, and not as the first.
+PROVEN_RETURN_SECONDS: Final = 15.0
 
-
+# A connection is reported as unstable if a member replaces it RECONNECTS_MAX times within RECONNECTS_SECONDS.
 RECONNECTS_MAX: Final = 4
-# If a member replaces its own open connection RECONNECTS_MAX times within this time, two processes on one host are
-# assumed to run as that member. A single process replaces its connection only after a network failure, and less often.
 RECONNECTS_SECONDS: Final = 15.0
+
+# The codes of the errors in a member's status.
+DUPLICATE: Final = "duplicate_member"
+SUSPECTED: Final = "suspected_duplicate"
+UNSTABLE: Final = "unstable_connection"
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +54,27 @@ class Origin:
         return f"{self.host} (peer address {self.peer_address or 'unknown'})"
 
 
+@dataclass(frozen=True, slots=True)
+class _Process:
+    origin: Origin
+    id: str  # It is empty for version 0.6.0 or older.
+
+
+@dataclass(slots=True)
+class _Peer:
+    """What the connections of one member have shown."""
+
+    # The process whose Hello was accepted last, and whether it has replaced an open connection.
+    unconfirmed: tuple[_Process, bool] | None = None
+    latest: _Process | None = None
+    displaced: _Process | None = None  # The process whose open connection `latest` has replaced.
+    displaced_at: float = 0.0
+    refused: _Process | None = None
+    proof: str = ""  # The error message, if `refused` is proven to be a second process.
+    reconnects: deque[float] = field(default_factory=lambda: deque(maxlen=RECONNECTS_MAX))
+    errors: dict[str, tuple[str, float]] = field(default_factory=dict)  # By code: the message, and when it last held.
+
+
 class Conflicts:
     """The conflicts that the listener has seen. `now` returns monotonic seconds."""
 
@@ -52,15 +84,7 @@ class Conflicts:
         # the refusal.
         self.explain_foreign: Callable[[Hello], str] = lambda hello: ""
         self._foreign: dict[NodeId, tuple[float, Hello]] = {}
-        self._displaced: dict[NodeId, tuple[Origin, float]] = {}
-        # For each member that runs twice: the Origin of the process that is refused, and the reason.
-        self._copies: dict[NodeId, tuple[Origin, str]] = {}
-        # The times at which each member replaced its open connection with a new one from the same origin.
-        self._reconnects: dict[NodeId, list[float]] = {}
-        # For each member whose two processes have the same Origin: the error message, and when the conflict was last
-        # seen.
-        self._twins: dict[NodeId, tuple[str, float]] = {}
-        self._refused_at: dict[NodeId, float] = {}  # When each member's second process was last refused.
+        self._peers: defaultdict[NodeId, _Peer] = defaultdict(_Peer)
 
     def note_foreign(self, hello: Hello) -> None:
         """A member of another cluster with the same name has connected."""
@@ -72,12 +96,15 @@ class Conflicts:
         self._foreign = {node_id: seen for node_id, seen in self._foreign.items() if seen[0] > after}
         return [hello for _, hello in self._foreign.values()]
 
-    def copies(self) -> list[str]:
-        """One message for each member that was seen running twice within the last FOREIGN_SECONDS."""
+    def errors(self) -> list[str]:
+        """The second processes and unstable connections of the last FOREIGN_SECONDS, each as `code: message`."""
         after = self._now() - FOREIGN_SECONDS
-        refused = [reason for node_id, (_, reason) in self._copies.items() if self._refused_at[node_id] > after]
-        self._twins = {node_id: seen for node_id, seen in self._twins.items() if seen[1] > after}
-        return refused + [reason for reason, _ in self._twins.values()]
+        return [
+            f"{code}: {message}"
+            for peer in self._peers.values()
+            for code, (message, seen_at) in peer.errors.items()
+            if seen_at > after
+        ]
 
     def check_copy(self, hello: Hello, origin: Origin, connected: Origin | None) -> str | None:
         """The reason to refuse this connection of an accepted member; None to accept it.
@@ -85,47 +112,72 @@ class Conflicts:
         `connected` is the origin of the member's open connection, if it has one. A new connection displaces the open
         one. That happens once if the member has moved, but repeatedly if it runs twice.
         """
-        node_id = hello.node_id
-        if connected == origin:
-            self._note_reconnect(hello, origin)
-        if connected is None or connected == origin:
-            if connected is None and self._copies.get(node_id, (origin, ""))[0] == origin:
+        peer, process = self._peers[hello.node_id], _Process(origin, hello.process_id)
+        if peer.refused is not None and peer.refused.origin == origin:
+            if connected is None:
                 # The member has no open connection, so at most one process still runs as it. Forget any conflict.
-                self._copies.pop(node_id, None)
-                self._displaced.pop(node_id, None)
-            return None
-        copy, reason = self._copies.get(node_id, (None, ""))
-        if copy == origin:
-            # This connection comes from the member's second process, which was detected earlier.
-            self._refused_at[node_id] = self._now()
-            return reason
-        displaced, displaced_at = self._displaced.get(node_id, (None, 0.0))
-        # The process whose connection was just displaced has reconnected, so the member runs twice. Accept this
-        # process, and refuse the other one from now on.
-        if displaced == origin and self._now() - displaced_at < RETURN_SECONDS:
-            reason = (
-                f"member {hello.name!r} runs twice, at {origin} and at {connected}, "
-                "with copies of one data directory: stop the second one and delete its copy"
-            )
-            self._copies[node_id], self._refused_at[node_id] = (connected, reason), self._now()
-            logger.error("%s", reason)
-        self._displaced[node_id] = connected, self._now()
+                peer = self._peers[hello.node_id] = _Peer()
+            elif peer.proof and peer.refused == process:
+                return self._report(peer, DUPLICATE, peer.proof)
+            else:
+                # A new process at that origin may be the restarted copy, or the member itself after a move.
+                return self._report(peer, SUSPECTED, _suspicion(hello, connected, origin))
+        peer.unconfirmed = process, connected is not None
+        if not process.id:
+            self.confirm(hello)  # An older version may send nothing after its Hello.
         return None
 
-    def _note_reconnect(self, hello: Hello, origin: Origin) -> None:
-        """Record that a member reconnected while its connection was still open.
+    def confirm(self, hello: Hello) -> None:
+        """The connection that was accepted last has sent data, so its process was running after the handshake.
 
-        If that happens often, two processes run as this member, and an error is reported. Neither is refused: they have
-        the same host and peer address, so they cannot be told apart.
+        A Hello alone does not show that. It may have waited in the network or in the backlog while its process exited.
         """
-        now, node_id = self._now(), hello.node_id
-        reconnects = [at for at in self._reconnects.get(node_id, ()) if now - at < RECONNECTS_SECONDS] + [now]
-        self._reconnects[node_id] = reconnects
-        if len(reconnects) >= RECONNECTS_MAX:
-            reason = (
-                f"member {hello.name!r} runs twice at {origin.host}, with copies of one data directory: "
+        peer, now = self._peers[hello.node_id], self._now()
+        if peer.unconfirmed is None:
+            return
+        (process, has_replaced), peer.unconfirmed = peer.unconfirmed, None
+        other = peer.latest if has_replaced else None
+        away_seconds = now - peer.displaced_at if peer.displaced == process else math.inf
+        peer.latest, peer.displaced, peer.displaced_at = process, other, now
+        if other is None:
+            return
+        if process.id and process.id != other.id and away_seconds < PROVEN_RETURN_SECONDS:
+            is_apart = process.origin != other.origin
+            places = f", at {process.origin} and at {other.origin}" if is_apart else f" at {process.origin.host}"
+            proof = (
+                f"member {hello.name!r} runs twice{places}, with copies of one data directory: "
                 "stop the second one and delete its copy"
             )
-            if node_id not in self._twins:
-                logger.error("%s", reason)
-            self._twins[node_id] = reason, now
+            self._report(peer, DUPLICATE, proof)
+            # With one origin, neither is refused: it is unknown which of them receives at their common peer address.
+            if is_apart:
+                peer.refused, peer.proof = other, proof
+        elif process.origin != other.origin and away_seconds < RETURN_SECONDS:
+            # Older versions have no ids, and the clone of a running machine has the same id. Both could vote twice.
+            peer.refused, peer.proof = other, ""
+            self._report(peer, SUSPECTED, _suspicion(hello, process.origin, other.origin))
+        elif process.id == other.id:
+            peer.reconnects.append(now)
+            if len(peer.reconnects) == RECONNECTS_MAX and now - peer.reconnects[0] < RECONNECTS_SECONDS:
+                message = (
+                    f"the connection from member {hello.name!r} at {process.origin.host} breaks again and again: "
+                    "check the network for packet loss and a wrong MTU"
+                )
+                if not process.id:
+                    message += ", and whether a second process runs as that member"
+                self._report(peer, UNSTABLE, message)
+
+    def _report(self, peer: _Peer, code: str, message: str) -> str:
+        """Show an error in the status, and log it unless it is shown already. Returns `message`."""
+        now = self._now()
+        if code not in peer.errors or now - peer.errors[code][1] >= FOREIGN_SECONDS:
+            logger.error("%s", message)
+        peer.errors[code] = message, now
+        return message
+
+
+def _suspicion(hello: Hello, accepted: Origin, refused: Origin) -> str:
+    return (
+        f"member {hello.name!r} connects from {accepted} and from {refused}: if it runs twice, stop the second "
+        "process. Otherwise check the network for packet loss and a wrong MTU"
+    )

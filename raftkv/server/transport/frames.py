@@ -23,6 +23,7 @@ from raftkv.server.support.checksums import crc32
 
 PROTOCOL_VERSION: Final = 1
 HELLO_FRAME_BYTES_MAX: Final = 4096
+PROCESS_MARK: Final = "+process."
 
 _HEADER: Final = struct.Struct(">II")
 FRAME_OVERHEAD_BYTES: Final = 5  # The maximum size of the msgpack array header that precedes a frame's messages.
@@ -41,6 +42,9 @@ class Hello:
 
     `address` is where the sender listens for peers. It may be new to the receiver, because the sender has moved or just
     joined.
+
+    `version` ends with PROCESS_MARK and a random id of the sender's process. The id has no field of its own, because
+    versions up to 0.6.0 reject a Hello with more fields.
     """
 
     protocol_version: int
@@ -51,6 +55,11 @@ class Hello:
     incarnation: int
     version: str
     address: str = ""
+
+    @property
+    def process_id(self) -> str:
+        """The id of the sender's process. It is empty if the sender has version 0.6.0 or older."""
+        return self.version.partition(PROCESS_MARK)[2]
 
 
 @dataclass(slots=True)

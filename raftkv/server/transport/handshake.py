@@ -5,11 +5,12 @@ would count their votes and acknowledgements. A refusal has a code, on which the
 message for operators that names both sides.
 """
 
-from dataclasses import dataclass
+import secrets
+from dataclasses import dataclass, field
 from typing import Callable, Final, NamedTuple, Protocol, TypeAlias
 
 from raftkv.common.units import NO_NODE, NodeId
-from raftkv.server.transport.frames import PROTOCOL_VERSION, Hello, Refusal, RoutedMessage
+from raftkv.server.transport.frames import PROCESS_MARK, PROTOCOL_VERSION, Hello, Refusal, RoutedMessage
 
 # The codes of refusals.
 REMOVED: Final = "removed"  # The peer was removed from this cluster, and stops permanently.
@@ -106,6 +107,7 @@ class Identity:
     incarnation: int
     version: str
     address: str = ""  # The address at which this member listens for peers.
+    process_id: str = field(default_factory=lambda: secrets.token_hex(8))
 
     def __post_init__(self) -> None:
         assert self.node_id != NO_NODE, "0 is not a member id"
@@ -119,7 +121,7 @@ class Identity:
             self.node_id,
             self.name,
             self.incarnation,
-            self.version,
+            self.version + PROCESS_MARK + self.process_id,
             self.address,
         )
 

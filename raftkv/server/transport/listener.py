@@ -166,6 +166,7 @@ class IncomingConnection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._deadline: asyncio.TimerHandle | None = None
         self._ended_on_purpose = False
+        self._is_confirmed = False  # Whether data has arrived after the handshake.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         settings = self._owner.settings
@@ -191,6 +192,9 @@ class IncomingConnection(asyncio.Protocol):
             if self.hello is None:
                 self._receive_hello(data)
                 return
+            if not self._is_confirmed:
+                self._is_confirmed = True
+                self._listener.conflicts.confirm(self.hello)
             routed: list[RoutedMessage] = []
             own_id = self._owner.identity.node_id
             for message in self._reader.feed(data):

@@ -226,7 +226,7 @@ class Link:
         """Connect and complete the handshake. Raises OSError, TimeoutError, UnicodeError or RaftKVError."""
         # An outdated membership can list two members at one address. Do not connect if another link already has: the
         # peer keeps one connection per member, so the two links would keep disconnecting each other. The peer would
-        # then report that this member runs twice.
+        # then report an unstable connection.
         if (other := self._owner.link_connected_to(self.statistics.address)) is not None:
             raise ClusterMismatch(self._mismatch(other.answered_name, other.node_id))
         sock = await self._dial()
@@ -444,6 +444,10 @@ class LinkConnection(asyncio.Protocol):
             refusal = self._link.check_hello(message, self.transport)
             if refusal is not None:
                 raise ClusterMismatch(refusal)
+            # An empty frame shows the peer that this process still runs, which a delayed Hello does not (conflicts.py).
+            frame = encode_frame([])
+            self._link.statistics.bytes_sent += len(frame)
+            self.transport.write(frame)
             self.handshake_done.set_result(None)
         elif isinstance(message, Refusal) and not self.handshake_done.done():
             refused = read_refusal(message)

@@ -185,6 +185,34 @@ def test_answers_overtake_a_backlog_of_forwarded_requests_which_keep_their_order
     run(scenario())
 
 
+def test_nothing_that_waited_for_a_lost_connection_is_sent_on_the_next(run: Run) -> None:
+    """The owner is told that these messages are lost, and may have answered or repeated the requests."""
+
+    async def scenario() -> None:
+        one, two = Member(1, LinkSettings(stall_timeout_ms=60_000)), Member(2)
+        async with members(one, two):
+            one.transport.send([append(1, 2, 1), Forward(1, 1, 2, bytes(1 << 20)), Forward(2, 1, 2, b"old")])
+            one.transport._links[2]._connection.abort()
+            await eventually(lambda: one.events.log.count(("connected", 2)) == 2)
+            one.transport.send([new := Forward(3, 1, 2, b"new")])
+            await eventually(lambda: two.events.messages)
+            assert two.events.messages == [new]
+            statistics = one.transport.statistics()[2]
+            assert (statistics.messages_dropped, statistics.queued_bytes) == (3, 0)
+
+    run(scenario())
+
+
+def test_two_idle_processes_of_one_member_are_told_apart(run: Run) -> None:
+    async def scenario() -> None:
+        one, two, copy = Member(1), Member(2), Member(2)
+        async with members(one, two), members(copy):
+            copy.transport.set_peers({1: one.address})
+            await eventually(lambda: "duplicate_member" in str(one.transport.conflicts.errors()))
+
+    run(scenario())
+
+
 def test_probes_keep_their_place_and_are_dropped_silently_for_old_or_absent_peers(run: Run) -> None:
     async def scenario() -> None:
         one, new, old = Member(1), Member(2, version=raftkv.__version__), Member(3, version="0.6.0")
