@@ -11,6 +11,7 @@ from raftkv.client.results import Member
 from raftkv.wire import causes
 from raftkv.wire.exposures import describe_exposure
 from raftkv.wire.status import LogEnd, StatusRow
+from raftkv.wire.versions import FIRST_RELEASE, read_version
 
 WithLog = TypeVar("WithLog", bound=LogEnd)
 
@@ -33,6 +34,10 @@ UNCHECKED = "has a store that cannot be checked for earlier damage, because it h
 ONE_OF_TWO = (
     "find out which cluster has the current data; stop the members of the other, move their data directories aside, and"
     " start them with --join"
+)
+CHECK_PACKETS = (
+    "check the network between the two members for packet loss and a wrong MTU: with an MTU of 1500, "
+    "`ping -M do -s 1472 HOST` must work in both directions"
 )
 
 REPAIRS = {
@@ -61,6 +66,15 @@ REPAIRS = {
         "start the members that it waits for. If the cluster has had data, check that their volumes are mounted. If the"
         " cluster is new and a member cannot be started: start the others with --found-without NAME"
     ),
+    "unstable_connection": CHECK_PACKETS,
+    "suspected_duplicate": (
+        f"keep all data directories. If a second process runs as that member, stop it. Otherwise {CHECK_PACKETS}"
+    ),
+    # The leader reports each store that differs from its own, but its own may be the wrong one.
+    "diverged": (
+        "keep all data directories, and start the members that are down. A member whose store differs from that of a "
+        "quorum repairs itself, or exits and logs how to replace it"
+    ),
     "no_connection": (
         "the members must reach each other at their announced addresses (advertise_peer), for which their "
         "certificates must be valid (docs/tls.md). If one of them does not run, start it"
@@ -68,12 +82,10 @@ REPAIRS = {
 }
 """The repair for each cause that a member can report in its status."""
 
-REPAIRS_WITH_MAJORITY = {
-    "diverged": "stop that member, run `raftkv member remove NAME`, delete its data directory and start it again",
-    "duplicate_member": "stop the second process and delete its data directory",
-}
+REPAIRS_WITH_MAJORITY = {"duplicate_member": "stop the second process and delete its data directory"}
 """Repairs that delete data. They are suggested only while a healthy majority has that data."""
-REPAIRS_WITHOUT_MAJORITY = {"diverged": KEEP_DATA, "duplicate_member": f"stop the second process; {KEEP_DATA}"}
+REPAIRS_WITHOUT_MAJORITY = {"duplicate_member": f"stop the second process; {KEEP_DATA}"}
+DUPLICATES_PROVEN_SINCE = (0, 6, 1)  # Older members also report `duplicate_member` when packets are lost.
 
 NAME_CERTIFICATE = "name a certificate with --cert and --key (RAFTKV_CERT, RAFTKV_KEY)"
 CORRECT_CA = "correct --cacert: it must have the CA of the member's certificate"
@@ -211,7 +223,7 @@ def _has_healthy_majority(rows: Sequence[StatusRow], members: Sequence[Member]) 
     has_rival = any(_causes(row) & {"older_data", causes.SECOND_CLUSTER, causes.OTHER_CLUSTER} for row in rows)
     if has_rival or _clusters(answering) or not _has_leader(answering):
         return False
-    unhealthy = {"no_leader", "no_quorum", "repairing", "founding"}
+    unhealthy = {"no_leader", "no_quorum", "repairing", "founding", "diverged"}
     healthy = {
         row["id"] for row in answering if not (row.get("lacks") or _is_unchecked(row) or _causes(row) & unhealthy)
     }
@@ -515,6 +527,8 @@ def _clusters(answering: Sequence[StatusRow]) -> list[Finding]:
 def _errors(row: StatusRow, has_majority: bool) -> list[Finding]:
     """Findings for the errors that a member reports in its own status."""
     repairs = REPAIRS | (REPAIRS_WITH_MAJORITY if has_majority else REPAIRS_WITHOUT_MAJORITY)
+    if (read_version(row.get("version") or "") or FIRST_RELEASE) < DUPLICATES_PROVEN_SINCE:
+        repairs["duplicate_member"] = REPAIRS["suspected_duplicate"]
     found = []
     for cause, error in zip(causes.causes_of_row(row), map(str, row["errors"]), strict=True):
         if cause in ("no_leader", "no_quorum"):

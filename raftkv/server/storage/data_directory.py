@@ -123,7 +123,7 @@ class DataDirectory:
             raise WrongDataDirectory(
                 f"the data directory {self.path} belongs to node id {stored.node_id:x} (member {stored.name!r} of "
                 f"cluster {stored.cluster_name!r}), not to node id {node_id:x}: "
-                "the member was removed and added again, so delete the directory or choose another --data-dir"
+                f"its log and its member.json do not match, so put the right one back; or {REPLACE_MEMBER}"
             )
 
     def check_parts(self, membership: Membership, log: Identity | None, store_cluster_id: int) -> None:

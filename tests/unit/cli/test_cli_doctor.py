@@ -210,6 +210,7 @@ def test_without_a_quorum_no_member_can_be_removed():
 WAITS = unreachable(causes.WAITS_TO_JOIN, f"{WAITS_TO_JOIN}: n3:2379: no quorum")
 LOST = unreachable(causes.DIRECTORY_LOST, f"{DIRECTORY_LOST}: /d was deleted")
 SECOND = unreachable(causes.SECOND_CLUSTER, f"{SECOND_CLUSTER} at n1:2379")
+TWICE = {"errors": ["duplicate_member: x"]}
 OLDER = {"errors": ["older_data: The older data is on n3"]}
 FOUNDING = {"cluster_id": "0", "errors": ["no_connection: to a:3", "founding: It waits for n3", "no_quorum"]}
 OTHER_CLUSTER = unreachable(causes.OTHER_CLUSTER, "n4:2379 belongs to cluster 'a' (b2)")
@@ -230,6 +231,8 @@ OTHER_CLUSTER = unreachable(causes.OTHER_CLUSTER, "n4:2379 belongs to cluster 'a
         ([*HEALTHY[:2], row(3, **SILENT), row(4, **OTHER_CLUSTER)], MEMBERS, "does not answer", "start it"),
         ([row(1, errors=["diverged: x"]), row(2, **SILENT)], MEMBERS, "diverged", "keep all data"),
         ([row(1, errors=["duplicate_member: x"]), row(2, **SILENT)], MEMBERS, "duplicate_member", "keep all data"),
+        ([row(1, **TWICE, version="0.6.1"), row(2, **SILENT)], MEMBERS, "duplicate_member", "keep all data"),
+        ([row(1, "leader", errors=["diverged: x"]), row(2), row(3, **SILENT)], MEMBERS, "diverged", "keep all data"),
     ],
 )
 def test_no_data_is_given_up_without_a_healthy_majority_of_the_same_cluster(rows, members, text, repair):
@@ -237,6 +240,23 @@ def test_no_data_is_given_up_without_a_healthy_majority_of_the_same_cluster(rows
     assert any(text in finding.text and repair in finding.repair for finding in found), found
     assert not [finding for finding in found if re.search("member remove|delete|an empty data", finding.repair)]
     assert len(set(found)) == len(found)
+
+
+@pytest.mark.parametrize(
+    ("code", "version", "repair"),
+    [
+        ("duplicate_member", "0.6.1", "delete"),
+        ("duplicate_member", "0.6.0", "MTU"),
+        ("suspected_duplicate", "0.6.1", "MTU"),
+        ("unstable_connection", "0.6.1", "MTU"),
+        ("diverged", "0.6.1", "quorum"),
+    ],
+)
+def test_deleting_data_is_advised_only_with_proof(code, version, repair):
+    rows = [row(1, "leader", errors=[f"{code}: x"]), row(2), row(3)]
+    (found,) = diagnose([one | {"version": version} for one in rows], MEMBERS)
+    assert repair in found.repair
+    assert ("delete" in found.repair) == (repair == "delete")
 
 
 def test_members_that_wait_to_found_a_cluster_are_not_told_to_wait_for_an_election():

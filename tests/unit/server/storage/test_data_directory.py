@@ -164,3 +164,4 @@ def test_another_node_id_is_refused(tmp_path: Path) -> None:
         directory.check_identity(STORED, cluster_name="prod", name="n1", node_id=255)
     assert "belongs to node id 7" in one_line(raised.value)
     assert "not to node id ff" in raised.value.message
+    assert "keep this data directory unless" in raised.value.message
