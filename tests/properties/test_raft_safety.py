@@ -3,16 +3,23 @@
 On every step: election safety, leader completeness, state machine safety, linearizable reads; now and then log
 matching. Then all faults end and progress is demanded: every member must apply a new write and hold the same log. A
 failing seed replays with `pytest tests/properties/test_raft_safety.py -k "walk and SEED"`.
+
+The walks call every public method of `Raft`. A new one usually needs only a row in HOOKS.
 """
 
 import random
+from collections.abc import Callable
+from contextlib import suppress
 
 import pytest
 
 from raftkv.common.limits import Limits
-from raftkv.errors import InvalidRequest, NotLeader, TransferRefused
+from raftkv.errors import InvalidRequest, MembershipBusy, MembershipRefused, NotLeader, TransferRefused
+from raftkv.server.raft.changes import Change
 from raftkv.server.raft.configurations import encode_configuration
 from raftkv.server.raft.messages import ENTRY_COMMANDS, ENTRY_CONFIGURATION, Configuration
+from raftkv.server.raft.node import Raft
+from raftkv.server.raft.state import FOLLOWER
 from tests.support.cases import first_quick
 from tests.unit.server.raft.cluster import TIMEOUT, Cluster, Node
 
@@ -29,6 +36,29 @@ TINY = Limits(
 WALKS = 80
 STEPS = 4000
 TICK_MS = 25
+
+HOOKS: list[Callable[[Raft, int, random.Random], object]] = [
+    lambda raft, peer, draw: raft.on_peer_sending(peer),
+    lambda raft, peer, draw: raft.on_ticks_missed(draw.randint(1, 3 * TIMEOUT)),
+    lambda raft, peer, draw: raft.on_peer_connected(),
+    lambda raft, peer, draw: raft.on_peer_stopping(peer) if draw.random() < 0.2 else raft.on_peer_started(peer),
+    lambda raft, peer, draw: raft.report_unhealthy(draw.random() < 0.2),
+    lambda raft, peer, draw: raft.report_digest(raft.delivered_index, 1),
+    lambda raft, peer, draw: raft.is_leader and raft.announce_digest(raft.delivered_index, 1),
+    lambda raft, peer, draw: draw.random() < 0.2 and raft.withdraw_snapshot(),
+    lambda raft, peer, draw: raft.progress_of(peer),
+    lambda raft, peer, draw: raft.compactable_index(retained_entries_max=draw.randrange(9), retained_bytes_max=200),
+    lambda raft, peer, draw: raft.held_entries(draw.randint(0, raft.log.last_index), raft.log.last_index, 200),
+]
+"""Calls that may come at any time. They carry no message of a peer, so they must not change `acknowledged`."""
+
+
+def acknowledged(raft: Raft) -> object:
+    """What a member may learn only from complete messages and finished saves."""
+    peers = {peer: (one.match_index, one.acked_round, one.lease_until_ms) for peer, one in raft.progress.items()}
+    # A single voter confirms reads by itself.
+    confirmed_reads = len(raft.effects.reads) if peers else 0
+    return raft.commit_index, peers, confirmed_reads
 
 
 class Walk:
@@ -56,6 +86,7 @@ class Walk:
         self.contexts = 0
         self.read_floors: dict[int, int] = {}
         self.reads_served = 0
+        self.reset_followers: set[int] = set()  # They have received no message since their leader's connection reset.
         self.trouble = self.random.choice((0.005, 0.015, 0.04))
         self.lossy = self.random.choice((0.0, 0.02, 0.1))
 
@@ -82,8 +113,31 @@ class Walk:
             self.disturb(node)
         elif node is not None:
             self.ask(node)
+        if node is not None and node.alive and self.random.random() < 0.1:
+            self.call_hooks(node.raft, 1)
         for served in self.nodes:
             self.check_reads(served)
+
+    def any_peer(self, raft: Raft) -> int:
+        """Most events matter to a follower only if they concern its leader."""
+        if raft.leader and not raft.is_leader and self.random.random() < 0.7:
+            return raft.leader
+        return self.random.choice(list(self.cluster.nodes))
+
+    def call_hooks(self, raft: Raft, count: int) -> None:
+        for hook in self.random.sample(HOOKS, count):
+            before, was_leader = acknowledged(raft), raft.is_leader
+            hook(raft, self.any_peer(raft), self.random)
+            if raft.is_leader or not was_leader:
+                assert acknowledged(raft) == before, "an entry or a read round was acknowledged without a message"
+            if raft.node_id in self.reset_followers:
+                assert not raft.has_leader_contact(), "after a reset, only a complete message shows that a peer leads"
+
+    def reset(self, raft: Raft, peer: int) -> None:
+        if raft.config.fast_failover and raft.role == FOLLOWER and raft.leader == peer:
+            self.reset_followers.add(raft.node_id)
+        raft.on_peer_reset(peer)
+        self.call_hooks(raft, len(HOOKS))  # By chance alone, the next message would nearly always come first.
 
     def deliver_any(self) -> None:
         wire = self.cluster.wire
@@ -93,6 +147,7 @@ class Walk:
         position = 0 if self.random.random() < 0.9 else self.random.randrange(len(wire))
         message = wire[position] if self.random.random() < 0.03 else wire.pop(position)
         if self.random.random() >= self.lossy:
+            self.reset_followers.discard(message.target)
             self.cluster.deliver(message)
 
     def tick(self, node: Node | None) -> None:
@@ -133,6 +188,11 @@ class Walk:
         voters = frozenset(self.random.sample(sorted(self.cluster.nodes), self.random.randint(3, 5)))
         learners = frozenset(self.cluster.nodes) - voters - old.voters
         leaving = old.voters - voters
+        if self.random.random() < 0.3:
+            change = Change(promote=voters - old.voters, demote=leaving)
+            with suppress(NotLeader, MembershipBusy, MembershipRefused):
+                self.random.choice((node.raft.check_change, node.raft.propose_change))(change)
+            return
         joint = Configuration(voters, old.voters, learners, leaving, auto_leave=True)
         try:
             node.raft.propose(ENTRY_CONFIGURATION, encode_configuration(joint))
@@ -152,17 +212,23 @@ class Walk:
             cluster.isolate(*self.random.sample(ids, self.random.randint(1, len(ids))))
         elif dice < 0.68:
             cluster.cuts.add((self.random.choice(ids), self.random.choice(ids)))
-        elif dice < 0.92:
+        elif dice < 0.7:
+            node.raft.begin_shutdown()
+        elif dice < 0.76:
+            for alive in (one for one in self.nodes if one.alive):  # Each member that lags then needs a snapshot.
+                alive.compact(alive.raft.delivered_index)
+        elif dice < 0.9:
             node.compact(self.random.randint(0, node.raft.delivered_index))
+        elif dice < 0.96:
+            self.reset(node.raft, self.any_peer(node.raft))
         else:
-            peer = self.random.choice(ids)
-            self.random.choice((node.raft.on_peer_reset, node.raft.on_peer_unreachable))(peer)
+            node.raft.on_peer_unreachable(self.random.choice(ids))
 
     def repair(self) -> None:
         self.cluster.cuts.clear()
-        for dead in self.nodes:
-            if not dead.alive:
-                self.cluster.restart(dead.config.node_id)
+        for node in self.nodes:
+            if not node.alive or node.raft.is_stopping:
+                self.cluster.restart(node.config.node_id)
 
     def check_reads(self, node: Node) -> None:
         for ready in node.reads:
@@ -172,10 +238,7 @@ class Walk:
 
     def heal_and_demand_progress(self) -> None:
         cluster = self.cluster
-        cluster.heal()
-        for node in self.nodes:
-            if not node.alive:
-                cluster.restart(node.config.node_id)
+        self.repair()
         cluster.settle()
 
         def tick_together() -> None:
@@ -214,6 +277,31 @@ def test_a_random_walk_is_safe_and_makes_progress_afterwards(number: int, reques
     for node in walk.nodes:
         walk.check_reads(node)
     assert walk.cluster.nodes[walk.cluster.leader().node_id].data, "something was written"
+
+
+@pytest.mark.slow
+def test_the_walks_call_every_public_method_of_the_core(monkeypatch: pytest.MonkeyPatch) -> None:
+    uncalled = {name for name, value in vars(Raft).items() if callable(value) and not name.startswith("_")}
+    assert "step" in uncalled
+
+    class Recording:
+        """A wrapper, because the compiled class can be neither patched nor subclassed."""
+
+        def __init__(self, *arguments: object) -> None:
+            self._raft = Raft(*arguments)
+
+        def __getattr__(self, name: str) -> object:
+            uncalled.discard(name)
+            return getattr(self._raft, name)
+
+    monkeypatch.setattr("tests.unit.server.raft.cluster.Raft", Recording)
+    for seed in range(WALKS):
+        walk = Walk(seed)
+        for _ in range(STEPS):
+            walk.step()
+        if not uncalled:
+            return
+    pytest.fail(f"no walk calls {sorted(uncalled)}: add a row to HOOKS")
 
 
 def test_a_walk_replays_identically() -> None:
