@@ -192,11 +192,13 @@ def test_nothing_that_waited_for_a_lost_connection_is_sent_on_the_next(run: Run)
         one, two = Member(1, LinkSettings(stall_timeout_ms=60_000)), Member(2)
         async with members(one, two):
             one.transport.send([append(1, 2, 1), Forward(1, 1, 2, bytes(1 << 20)), Forward(2, 1, 2, b"old")])
-            one.transport._links[2]._connection.abort()
-            await eventually(lambda: one.events.log.count(("connected", 2)) == 2)
-            one.transport.send([new := Forward(3, 1, 2, b"new")])
+            for count in (2, 3):
+                one.transport._links[2]._connection.abort()
+                await eventually(lambda count=count: one.events.log.count(("connected", 2)) == count)
+                assert one.transport.statistics()[2].messages_dropped == 3, "each message is dropped once"
+            one.transport.send([Forward(3, 1, 2, b"new")])
             await eventually(lambda: two.events.messages)
-            assert two.events.messages == [new]
+            assert [message.request_id for message in two.events.messages] == [3]
             statistics = one.transport.statistics()[2]
             assert (statistics.messages_dropped, statistics.queued_bytes) == (3, 0)
 
