@@ -57,6 +57,7 @@ class SimJournal:
         self._busy = False
         self._disk_full = False
         self._next_ticket = 1
+        self._vote = process.raft.delivered_hard_state
 
     def save(self, hard_state: HardState | None, entries: Sequence[Entry], snapshot: SnapshotMeta | None) -> int:
         save = Save(self._next_ticket, hard_state, entries, snapshot, self._world.now_us)
@@ -98,7 +99,10 @@ class SimJournal:
 
     def _sync_us(self) -> int:
         low, high = self._world.knobs.sync_us
-        return self._machine.extra_sync_us + low + int(self._random.random() * (high - low + 1))
+        votes = [(item.hard_state.term, item.hard_state.vote) for item in self._batch if getattr(item, "hard_state", 0)]
+        before, self._vote = self._vote, votes[-1] if votes else self._vote
+        syncs = 1 if self._vote == before else 2  # A new term or vote is first written to a file of its own.
+        return syncs * self._machine.extra_sync_us + low + int(self._random.random() * (high - low + 1))
 
     def write_batch(self) -> None:
         """The disk's part of what is under way. Raises NoSpace, DiskFailure."""

@@ -52,6 +52,7 @@ class Machine:
         self.disk_is_full = False
         self.failing_syncs = False
         self.extra_sync_us = 0
+        self.cpu_us = 0
         self.keyspace = SimKeyspace(self)
         self.observed = world.checks.observed(node_id)
         self.process: Process | None = None
@@ -212,11 +213,12 @@ class Machine:
     def paused(self) -> bool:
         return self._paused_until_us > self.world.now_us
 
-    def pause(self, pause_us: int) -> None:
-        """The process is not scheduled (SIGSTOP, a stalled hypervisor); its clock goes on."""
+    def pause(self, pause_us: int, *, is_busy: bool = False) -> None:
+        """The process is not scheduled (SIGSTOP, a stalled hypervisor), or it `is_busy` computing; its clock goes on."""
         if self.process is None or self.paused:
             return
         self._paused_until_us = self.world.now_us + pause_us
+        self.cpu_us += pause_us if is_busy else 0
         self.world.after(pause_us, self._on_pause_over, (self.process,))
 
     def resume(self) -> None:
@@ -232,7 +234,7 @@ class Machine:
                 callback(*arguments)
         if process.alive and self.ticks_late:
             self.ticks_late = False
-            process.tick()
+            process.tick_late()
 
     def input(self, process: Process, callback: Callable[..., None], *arguments: Any) -> None:
         """Something that this life of the process waits for: its disk, its loop."""

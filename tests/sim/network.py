@@ -70,15 +70,19 @@ class Network:
             machine = world.machines.get(message.target)
             if machine is None:
                 continue
-            world.push(self._arrival_us(way), self._deliver, (machine, message))
+            self.transmit(way, self._deliver, (machine, message))
             if self.duplication and random() < self.duplication:
-                world.push(self._arrival_us(way), self._deliver, (machine, message))
+                self.transmit(way, self._deliver, (machine, message))
 
     def post(self, source: NodeId, target: NodeId, callback: Callable[..., None], *arguments: Any) -> None:
         """Something else between two machines (a forwarded write, a reset connection); lost like a message."""
         way = (source, target)
         if way in self.cuts or (self.loss and self._random.random() < self.loss):
             return
+        self.transmit(way, callback, arguments)
+
+    def transmit(self, way: tuple[Place, Place], callback: Callable[..., None], arguments: tuple[Any, ...]) -> None:
+        """Call back when the message has arrived. slow/links.py adds a bandwidth."""
         self._world.push(self._arrival_us(way), callback, arguments)
 
     def latency(self, source: Place, target: Place) -> int:

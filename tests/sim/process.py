@@ -73,7 +73,7 @@ class Process:
         self._waiting_for_space: NoSpace | None = None
         self._unhealthy_leader = UnhealthyLeaderPolicy(self.raft)
         self._leader_priority = LeaderPriorityPolicy(self.raft)
-        self._ticks = 0
+        self._ticks = self._tick_due_us = 0
         self._busy_until_us = 0
         self._pump_scheduled = False
         self._shutdown_deadline_us: int | None = None
@@ -180,6 +180,11 @@ class Process:
         self.service.on_peer_connected(node_id)  # the simulated network needs no time to connect again
         self.turn()
 
+    def on_peer_sending(self, node_id: NodeId) -> None:
+        self.raft.on_peer_sending(node_id)
+        if self.raft.has_effects:
+            self.turn()
+
     def on_saved(self, ticket: int) -> None:
         self.replica.on_journal_saved(ticket)
         self.turn()
@@ -257,7 +262,15 @@ class Process:
             return
         if self.machine.paused:
             self.machine.ticks_late = True  # the inbox is drained first, then comes one tick
+            self._tick_due_us = self.world.now_us
             return
+        self.tick()
+
+    def tick_late(self) -> None:
+        """The tick that was due during a pause."""
+        missed = (self.world.now_us - self._tick_due_us) // self._tick_us
+        if missed >= 2:
+            self.raft.on_ticks_missed(missed)
         self.tick()
 
     def tick(self) -> None:
