@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftkv.server.raft import election
 from raftkv.server.raft.messages import AppendEntries, AppendEntriesResponse, RequestVote, RequestVoteResponse
 from tests.unit.server.raft.cluster import TIMEOUT, Cluster
 from tests.unit.server.raft.solo import Solo, of_kind
@@ -182,8 +183,7 @@ def test_the_save_of_an_earlier_term_does_not_make_the_own_vote_count() -> None:
     """3.8: the disk may lag behind by an election."""
     solo = Solo(size=1, pre_vote=False)
     for term in (1, 2):
-        for _ in range(TIMEOUT):
-            solo.raft.tick()
+        election.campaign(solo.raft)
         solo.take()
         assert solo.raft.term == term
     solo.save()

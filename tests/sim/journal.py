@@ -44,7 +44,7 @@ class SimJournal:
 
     def __init__(self, process: "Process", wal: Wal, durable_index: Index) -> None:
         self.wal = wal
-        self.durable_index = durable_index
+        self._saved_index = durable_index
         self.pending_bytes = 0
         self._process = process
         self._world = process.world
@@ -80,6 +80,11 @@ class SimJournal:
     def oldest_save_us(self) -> int:
         """How long the oldest save has been waiting for the disk."""
         return self._world.now_us - self._unsaved[0].since_us if self._unsaved else 0
+
+    @property
+    def durable_index(self) -> Index:
+        """Entries on disk that a pending save replaces do not count."""
+        return min([self._saved_index, *(save.entries[0].index - 1 for save in self._unsaved if save.entries)])
 
     @property
     def has_space(self) -> bool:
@@ -162,9 +167,11 @@ class SimJournal:
             ticket = save.ticket
             self.pending_bytes -= save.size_bytes
             if save.entries:
-                self.durable_index = save.entries[-1].index
+                self._saved_index = save.entries[-1].index
             elif save.snapshot is not None:
-                self.durable_index = save.snapshot.index
+                self._saved_index = save.snapshot.index
+        if ticket and unsaved:
+            unsaved[0].since_us = self._world.now_us  # Its own sync begins now.
         if ticket:
             self._process.on_saved(ticket)
 

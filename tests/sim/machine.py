@@ -214,7 +214,7 @@ class Machine:
         return self._paused_until_us > self.world.now_us
 
     def pause(self, pause_us: int, *, is_busy: bool = False) -> None:
-        """The process is not scheduled (SIGSTOP, a stalled hypervisor), or it `is_busy` computing; its clock goes on."""
+        """The process is not scheduled (SIGSTOP, a stalled hypervisor), or it `is_busy`; its clock goes on."""
         if self.process is None or self.paused:
             return
         self._paused_until_us = self.world.now_us + pause_us

@@ -20,6 +20,7 @@ from raftkv.server.replica.leader_transfer import LeaderPriorityPolicy, Unhealth
 from raftkv.server.replica.ports import SnapshotReader
 from raftkv.server.replica.replica import Replica
 from raftkv.server.replica.service import LEADER, Service
+from raftkv.server.replica.slowness import Slowness
 from raftkv.server.replica.system_proposals import BootstrapRecord
 from raftkv.wire.settings import settings_of
 from tests.sim import trace
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
     from .machine import Machine
 
 HOUSEKEEPING_TICKS = 20
-FSYNC_STALL_US_MAX = 2_000_000
+FSYNC_STALL_MS_MAX = 2_000
 SHUTDOWN_GRACE_US = 3_000_000
 
 
@@ -71,6 +72,7 @@ class Process:
         self.client_port = ClientPort(self)
         self.service.on_leader_change = self._on_leader_change
         self._waiting_for_space: NoSpace | None = None
+        self.slowness = Slowness(self.raft, self._probe)
         self._unhealthy_leader = UnhealthyLeaderPolicy(self.raft)
         self._leader_priority = LeaderPriorityPolicy(self.raft)
         self._ticks = self._tick_due_us = 0
@@ -148,6 +150,10 @@ class Process:
     def answer(self, request_id: int, target: NodeId, payload: bytes) -> None:
         self._carry(target, "on_forward_answer", request_id, payload)
 
+    def _probe(self, target: NodeId, payload: bytes) -> None:
+        if not self.machine.runs_old_version:
+            self._carry(target, "on_probe", self.machine.node_id, payload)
+
     def _carry(self, target: NodeId, method: str, *arguments: Any) -> None:
         machine = self.world.machines.get(target)
         if machine is not None:
@@ -171,6 +177,9 @@ class Process:
     def on_forward_answer(self, request_id: int, payload: bytes) -> None:
         self.service.on_forward_answer(request_id, payload)
         self.turn()
+
+    def on_probe(self, source: NodeId, payload: bytes) -> None:
+        self.slowness.on_probe(source, payload, self.now_ms())
 
     def on_peer_reset(self, node_id: NodeId) -> None:
         """An established connection from that peer broke."""
@@ -286,6 +295,9 @@ class Process:
             # No store should diverge here, so either one did, or the comparison is wrong.
             self.world.checks.violate(f"{self.machine.name} stops as diverged (5.3): {error.message}")
         self.raft.tick()
+        if self.slowness.tick(self.now_ms(), self.machine.cpu_us // 1000):
+            self._unhealthy_leader.on_measured(self.slowness.report.slow)
+            self._check_space()
         self.service.tick(self.now_ms())
         if self._shutdown_deadline_us is not None:
             self._watch_shutdown()
@@ -303,7 +315,7 @@ class Process:
         if error is None and not self.journal.has_space:
             error = NoSpace("the disk has no room for the next segment of the log")
         self.service.write_block = error
-        is_stalled = self.journal.oldest_save_us > FSYNC_STALL_US_MAX
+        is_stalled = self.journal.oldest_save_us > 1000 * self.slowness.stall_ms_max(FSYNC_STALL_MS_MAX)
         self.service.on_disk_checked(
             "full" if error is not None else "stalled" if is_stalled else "",
             takes_entries=self._waiting_for_space is None and not is_stalled,
@@ -316,6 +328,7 @@ class Process:
         except TransferRefused as refusal:
             self.world.tell(f"{self.machine.name} cannot hand over although {reason}: {refusal.message}")
         priorities = {member["id"]: member["priority"] for member in self.storage.store.members()}
+        priorities = self.slowness.without_suspects(priorities)
         preferred = self._leader_priority.transfer_to_preferred(self.now_ms(), priorities, is_healthy=not reason)
         if preferred is not None:
             self.world.tell(f"{self.machine.name} hands over to {preferred}, which is preferred")

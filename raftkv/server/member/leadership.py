@@ -1,4 +1,4 @@
-"""Transfers leadership: on request, at shutdown, if the disk is full or stalled, or to a member with higher priority.
+"""Transfers leadership: on request, at shutdown, if this member is unhealthy, or to a member with higher priority.
 
 raft/transfer.py carries out a transfer and decides when it is refused. This module starts transfers and answers the
 requests for them: with the new leader, or with an error that says what happened.
@@ -8,7 +8,7 @@ import asyncio
 import logging
 from typing import Callable, NamedTuple, Sequence
 
-from raftkv.common.units import NO_NODE, NodeId
+from raftkv.common.units import NO_NODE, Milliseconds, NodeId
 from raftkv.errors import OutcomeUnknown, RaftKVError, TransferRefused
 from raftkv.server.raft.effects import RoleChange
 from raftkv.server.raft.node import Raft
@@ -16,6 +16,7 @@ from raftkv.server.raft.state import CANDIDATE
 from raftkv.server.replica.leader_transfer import LeaderPriorityPolicy, UnhealthyLeaderPolicy
 from raftkv.server.replica.reconfiguration import name_of
 from raftkv.server.replica.service import LEADER, Service
+from raftkv.server.replica.slowness import RESOURCE_NAMES, Slowness
 from raftkv.wire.commands import OK, Answer, failure
 from raftkv.wire.rows import MemberRecord
 
@@ -46,6 +47,7 @@ class Leadership:
         now: Callable[[], float],
         members: Callable[[], Sequence[MemberRecord]],
         is_stopped: Callable[[], bool],
+        send_probe: Callable[[NodeId, bytes], None],
     ) -> None:
         self._raft = raft
         self._service = service
@@ -55,6 +57,7 @@ class Leadership:
         # This callback returns True after a fatal error. A shutdown then stops waiting, because Raft no longer runs.
         self._is_stopped = is_stopped
         self._requests: list[TransferRequest] = []
+        self.slowness = Slowness(raft, send_probe)
         self._unhealthy_leader = UnhealthyLeaderPolicy(raft)
         self._leader_priority = LeaderPriorityPolicy(raft)
         # True if this member still led when its shutdown began, or won an election during it.
@@ -127,10 +130,26 @@ class Leadership:
         self._on_started()
         return True
 
+    def measure(self, now_ms: Milliseconds, cpu_ms: Milliseconds) -> bool:
+        """Call it after the core's tick. Returns True if `check_resources` has a result to act on."""
+        before = self.slowness.report.slow
+        if not self.slowness.tick(now_ms, cpu_ms):
+            return False
+        report = self.slowness.report
+        if report.slow and report.slow != before:
+            text = "the %s of this member is much slower than those of the others: it adds about %d ms"
+            log.warning(text, RESOURCE_NAMES[report.slow], report.delay_ms(report.slow))
+        elif before and not report.slow:
+            log.warning(
+                "the %s of this member is no longer much slower than those of the others", RESOURCE_NAMES[before]
+            )
+        self._unhealthy_leader.on_measured(report.slow)
+        return bool(before or report.slow)
+
     def check_resources(
         self, oldest_save_seconds: float, seconds_max: float, *, is_full: bool, is_short_of_memory: bool = False
     ) -> None:
-        """Transfer leadership while the disk is full, an fsync is stalled, or memory is short.
+        """Transfer leadership while the disk is full, an fsync is stalled, memory is short, or this member is slow.
 
         A leader that is short of disk space or memory refuses writes. A leader with a stalled fsync cannot vote, and
         entries are committed only once a majority without it has saved them.
@@ -159,7 +178,7 @@ class Leadership:
 
         Call it after each `check_resources`.
         """
-        priorities = {member["id"]: member["priority"] for member in self._members()}
+        priorities = self.slowness.without_suspects({member["id"]: member["priority"] for member in self._members()})
         target = self._leader_priority.transfer_to_preferred(int(self._now() * 1000), priorities, is_healthy=is_healthy)
         if target is not None:
             log.info(

@@ -31,7 +31,7 @@ from raftkv.server.storage.storage import StoreDriver
 from raftkv.server.support.histograms import Counters
 from raftkv.server.support.logs import LogLimiter
 from raftkv.server.support.repairs import without_repair
-from raftkv.server.transport.frames import Forward, ForwardAnswer
+from raftkv.server.transport.frames import Forward, ForwardAnswer, Probe
 from raftkv.server.transport.peers import PeerTransport
 
 log = logging.getLogger("raftkv.loop")
@@ -91,6 +91,11 @@ class PeerNetwork:
         if self.transport is not None:
             self.transport.send([ForwardAnswer(request_id, self._node_id, target, payload)])
 
+    def probe(self, target: NodeId, payload: bytes) -> None:
+        """Send a ping or its answer at once, because its time is measured."""
+        if self.transport is not None:
+            self.transport.send([Probe(self._node_id, target, payload)], at_once=True)
+
 
 class ReplicaLoop:
     """Handles the events of one member. `failed` is resolved with the first fatal error."""
@@ -109,6 +114,7 @@ class ReplicaLoop:
         journal_bytes_max: int,
         counters: Counters,
         memory: MemoryCheck,
+        send_probe: Callable[[NodeId, bytes], None],
     ) -> None:
         self._loop = loop
         self._raft = raft
@@ -116,7 +122,7 @@ class ReplicaLoop:
         self._service = service
         self._storage = storage
         self._tick_seconds = tick_ms / 1000
-        self._fsync_stall_seconds_max = fsync_stall_ms_max / 1000
+        self._fsync_stall_ms_max = fsync_stall_ms_max
         self._journal_bytes_max = journal_bytes_max
         self._counters = counters
         self._memory = memory
@@ -137,6 +143,7 @@ class ReplicaLoop:
             # The store is looked up on each call, because a snapshot or a defragmentation replaces it.
             members=lambda: storage.store.members(),
             is_stopped=lambda: self._stopped,
+            send_probe=send_probe,
         )
         self.divergence = DivergenceReporter(raft, replica.digests, lambda: storage.store.members())
         self.on_housekeeping: Callable[[], None] = lambda: None
@@ -198,6 +205,8 @@ class ReplicaLoop:
                     self._service.on_forward(message.request_id, message.source, message.payload)
                 elif type(message) is ForwardAnswer:
                     self._service.on_forward_answer(message.request_id, message.payload)
+                elif type(message) is Probe:
+                    self.leadership.slowness.on_probe(message.source, message.payload, monotonic_ms())
                 else:
                     core.append(message)
             if core:
@@ -371,6 +380,8 @@ class ReplicaLoop:
             self._replica.compare_digests()
             if self.founding is None and self.may_elect:
                 self._raft.tick()
+            if self.leadership.measure(monotonic_ms(), time.process_time_ns() // 1_000_000):
+                self._check_resources()  # A starved member gets too few ticks to wait for its housekeeping.
             self.leadership.tick()
             self._service.tick(monotonic_ms())
         except BaseException as error:
@@ -404,12 +415,11 @@ class ReplicaLoop:
         elif error is not None and before is None:
             log.error("writes are refused: %s", error.message)
         oldest_save_seconds = self._journal.oldest_save_seconds()
-        self._check_catching_up(
-            is_full=full is not None, is_stalled=oldest_save_seconds > self._fsync_stall_seconds_max
-        )
+        stall_seconds_max = self.leadership.slowness.stall_ms_max(self._fsync_stall_ms_max) / 1000
+        self._check_catching_up(is_full=full is not None, is_stalled=oldest_save_seconds > stall_seconds_max)
         self.leadership.check_resources(
             oldest_save_seconds,
-            self._fsync_stall_seconds_max,
+            stall_seconds_max,
             is_full=full is not None,
             is_short_of_memory=self._memory.shortage is not None,
         )

@@ -230,6 +230,7 @@ class Member:
             journal_bytes_max=config.limits.pending_writes_bytes_max,
             counters=self.counters,
             memory=self.memory,
+            send_probe=self._network.probe,
         )
         self.replica_loop.before_first_election = self._check_founding
 

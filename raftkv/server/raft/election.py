@@ -26,6 +26,7 @@ from raftkv.server.raft.quorum import VOTE_LOST, VOTE_WON, joint_vote
 from raftkv.server.raft.state import CANDIDATE, FOLLOWER, NEVER, PRE_CANDIDATE, State
 
 FROM_LEADERS: Final = frozenset({AppendEntries, Heartbeat, InstallSnapshot})
+SAVE_TIMEOUTS_MAX: Final = 6  # A slow save of the vote adds at most this many election timeouts.
 
 
 def check_term(state: State, message: Message) -> bool:
@@ -82,9 +83,17 @@ def _answer_older_term(state: State, message: Message) -> bool:
 
 def tick(state: State) -> None:
     """Advance the election timer of a non-leader by one tick, and handle its expiry."""
+    if state.leader == NO_NODE and (state.durable_term, state.durable_vote) != (state.term, state.vote):
+        # Nobody can answer before this member's vote is durable, and the voters then need about as long for theirs. So
+        # the timer runs backwards, and afterwards allows them twice the time of this save.
+        earliest = -SAVE_TIMEOUTS_MAX * state.config.election_timeout_ticks
+        state.election_elapsed = max(state.election_elapsed - 2, earliest)
+        return
     state.election_elapsed += 1
     if state.election_elapsed < state.election_timeout:
         return
+    if state.role == CANDIDATE:
+        state.failed_elections += 1
     if state.may_campaign() and not state.is_stopping:
         campaign(state)
         return

@@ -163,7 +163,8 @@ class HeartbeatResponse:
     """The answer to a Heartbeat.
 
     `digest` is the checksum of the sender's store at `digest_index`; index 0 means that there is none. `unhealthy`
-    means that the sender's disk is full or stalled, its store is lost or its log is damaged, so it should not lead.
+    means that the sender's disk is full or stalled, its store is lost, its log is damaged, or it is much slower than
+    the others, so it should not lead.
     """
 
     term: Term

@@ -87,6 +87,7 @@ class Raft(State):
     def tick(self) -> None:
         """Advance the core's time by one tick. The caller does this every `RaftConfig.tick_ms` milliseconds."""
         self.ticks += 1
+        _time_saves(self)
         if self.is_leader:
             _tick_leader(self)
         else:
@@ -97,9 +98,10 @@ class Raft(State):
         """The caller was too busy for `count` ticks. They count towards a leader's next heartbeat, and no timeout.
 
         The followers' election timers kept running. So a leader that counted only the ticks it gets would lose its
-        leadership in a series of stalls that are each far shorter than an election timeout.
+        leadership in a series of stalls that are each far shorter than an election timeout. A leader that is known to
+        be slow does not get this help, so the followers can replace it if its transfer fails.
         """
-        if self.is_leader:
+        if self.is_leader and not self.is_slow:
             _advance_heartbeat(self, count)
 
     def propose(self, kind: int, data: bytes) -> tuple[Index, Term]:
@@ -152,7 +154,7 @@ class Raft(State):
         save = self.log.save_finished(save_id)
         if save is None:
             return
-        self.durable_term, self.durable_vote = save.term, save.vote
+        self.saved_id, self.durable_term, self.durable_vote = save.save_id, save.term, save.vote
         if self.lacks_before:
             self.note_durable()
         if self.is_leader and self.log.durable_index > self.commit_index:
@@ -224,12 +226,12 @@ class Raft(State):
         """
         self.digest_report = (index, digest)
 
-    def report_unhealthy(self, unhealthy: bool) -> None:
-        """Record whether this member's disk is full or stalled. Its heartbeat responses report this to the leader.
+    def report_unhealthy(self, unhealthy: bool, *, is_slow: bool = False) -> None:
+        """Record whether this member should not lead. Its heartbeat responses report this to the leader.
 
         A leader does not promote an unhealthy learner, and it prefers healthy voters as transfer targets.
         """
-        self.unhealthy = unhealthy
+        self.unhealthy, self.is_slow = unhealthy, is_slow
 
     @property
     def wants_digest(self) -> bool:
@@ -336,6 +338,14 @@ class Raft(State):
             self.may_take_over(progress),
             progress.unhealthy,
         )
+
+
+def _time_saves(state: State) -> None:
+    """Count the ticks from one completed save to the next, while any is pending."""
+    if state.saved_id != state.ticked_saved_id:
+        state.ticked_saved_id, state.last_save_ticks, state.save_ticks = state.saved_id, state.save_ticks, 0
+    if state.saved_id < state.save_id:
+        state.save_ticks += 1
 
 
 def _tick_leader(state: State) -> None:

@@ -111,7 +111,7 @@ class Progress:
         self.answered_tick = tick
         # The last tick at which match_index advanced or the leader checked for missing acknowledgements.
         self.moved_tick = tick
-        self.unhealthy = False  # The follower reported a full or stalled disk, a lost store or a damaged log.
+        self.unhealthy = False  # The follower reported that it should not lead (see HeartbeatResponse).
         self.acked_round = 0
         self.lease_until_ms: Milliseconds = 0
         self.transfer: SnapshotTransfer | None = None

@@ -383,18 +383,20 @@ def _is_unhealthy(state: State) -> bool:
 def on_peer_sending(state: State, peer: NodeId) -> None:
     """A part of a large message has arrived. It counts as contact, because heartbeats and answers wait behind it.
 
-    This only postpones timeouts. It acknowledges no entry, confirms no read, and extends no leader lease.
+    This only postpones timeouts, within the SendingLimit. It acknowledges no entry, confirms no read, and extends no
+    leader lease.
     """
+    began_tick = state.received_tick.get(peer, 0)
     if state.is_leader:
         progress = state.progress.get(peer)
-        if progress is not None and state.is_active(progress):
+        if progress is not None and state.is_active(progress) and state.sending_limit.allows(began_tick, state.ticks):
             progress.answered_tick = state.ticks
         return
     # After a connection reset, only a complete message shows that the peer still leads.
     if peer != state.leader or state.contact_tick == NEVER:
         return
-    if state.ticks - state.contact_tick > state.config.heartbeat_ticks:
+    is_due = state.ticks - state.contact_tick > state.config.heartbeat_ticks
+    if is_due and state.sending_limit.allows(began_tick, state.ticks):
         state.follow(peer)
-        state.received_tick[peer] = state.ticks
         # Without answers the leader would step down (6.2). No heartbeat has round 0, so this one confirms nothing.
         state.answer(HeartbeatResponse(state.term, state.node_id, peer, 0, unhealthy=_is_unhealthy(state)))

@@ -22,6 +22,7 @@ from raftkv.server.raft.messages import (
 from raftkv.server.raft.progress import Progress
 from raftkv.server.raft.quorum import has_quorum
 from raftkv.server.raft.reads import ReadRounds
+from raftkv.server.raft.sending_limit import SendingLimit
 from raftkv.server.raft.transfer import Transfer
 
 FOLLOWER: Final = "follower"
@@ -38,6 +39,8 @@ TIMEOUTS_WITHOUT_STORE: Final = 3
 
 After that it campaigns, because it may be the only member that can win.
 """
+
+ELECTION_DOUBLINGS_MAX: Final = 3
 
 NO_DIGEST: Final[tuple[Index, int]] = (0, 0)
 
@@ -64,14 +67,17 @@ class State:
         "effects",
         "election_elapsed",
         "election_timeout",
+        "failed_elections",
         "has_effects",
         "heartbeat_elapsed",
         "history",
         "is_leader",
+        "is_slow",
         "is_stopping",
         "is_timeout_shortened",
         "lacks_before",
         "lacks_store",
+        "last_save_ticks",
         "leader",
         "limits",
         "log",
@@ -82,10 +88,14 @@ class State:
         "received_tick",
         "role",
         "save_id",
+        "save_ticks",
+        "saved_id",
+        "sending_limit",
         "snapshot_budget_bytes",
         "snapshot_wanted",
         "stopping",
         "term",
+        "ticked_saved_id",
         "ticks",
         "timeouts_waited",
         "trace",
@@ -103,6 +113,10 @@ class State:
         self._draw_ticks = draw_ticks
         self.ticks = 0
         self.save_id = 0
+        self.saved_id = self.ticked_saved_id = 0  # The last save that is durable: now, and at the last tick.
+        self.save_ticks = self.last_save_ticks = 0  # The time at the disk of the running save, and of the last one.
+        self.failed_elections = 0  # This member's elections that have timed out since it last knew a leader.
+        self.sending_limit = SendingLimit(config.election_timeout_ticks)
         self.effects = Effects()
         self.has_effects = False  # `Raft.take_effects` has something to return
         self._restart_from(saved)
@@ -117,7 +131,7 @@ class State:
         # Leader leases rely on a follower's promise not to vote soon after contact with the leader (6.4.1). That
         # promise must survive a restart, so a restarted member behaves as if it had just had such contact.
         self.contact_tick = 0 if self.promise_ms else NEVER
-        self.received_tick: dict[NodeId, int] = {}
+        self.received_tick: dict[NodeId, int] = {}  # When the last complete message of each peer has arrived.
         # True if fast failover has shortened the running election timeout. It does so when the connection from the
         # leader is reset, or when a peer connects before the cluster's first election.
         self.is_timeout_shortened = False
@@ -141,7 +155,7 @@ class State:
         # heartbeats carry `digest_agreed`, the digest that a quorum has. A follower sends its own digest,
         # `digest_report`, to the leader, each report only once.
         self.digest_agreed = self.digest_report = NO_DIGEST
-        self.unhealthy = False
+        self.unhealthy = self.is_slow = False
         self.is_stopping = False
         self.stopping: set[NodeId] = set()  # The other members that have announced their shutdown.
         # The number of snapshot bytes that may still be sent in this tick. It is negative if the last chunk overdrew
@@ -250,6 +264,8 @@ class State:
         assert self.may_campaign(), "a learner never starts an election (4.2.1)"
         self.term, self.vote = self.term + 1, self.node_id
         self._leave_role(CANDIDATE, NO_NODE)
+        # A voter's disk may need longer to save its vote than the last election has waited.
+        self.election_timeout *= 1 << min(self.failed_elections, ELECTION_DOUBLINGS_MAX)
 
     def become_leader(self) -> None:
         """The election is won. The caller appends the first entry of the term (3.6.2)."""
@@ -270,7 +286,7 @@ class State:
         self.role, self.leader = role, leader
         self.is_leader = False
         if leader != NO_NODE:
-            self.timeouts_waited = 0
+            self.timeouts_waited = self.failed_elections = 0
         self.votes = {}
         self.progress = {}
         self.committed_in_term = False
@@ -337,6 +353,8 @@ class State:
             present = {peer for peer, progress in self.progress.items() if progress.answered_tick > since}
         else:
             present = {peer for peer, tick in self.received_tick.items() if tick > since}
+            if self.leader != NO_NODE and self.contact_tick > since:
+                present.add(self.leader)  # Its message may still be arriving.
         return present | {self.node_id}
 
     def draw_ticks(self, low: int, high: int) -> int:

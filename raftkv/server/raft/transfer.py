@@ -1,13 +1,13 @@
 """Leadership transfer (3.10): stop taking proposals, bring the target up to date, tell it to start an election at once.
 
 Nothing is proposed during a transfer. So the leader refuses a target that would keep the cluster waiting: one that
-cannot lead, does not answer, or is far behind. A transfer is aborted after an election timeout, and the leader then
+cannot lead, does not answer, or is far behind. A transfer that takes too long is aborted, and the leader then
 accepts proposals again. The leader gives up its read lease before it sends TimeoutNow. It takes no new lease in this
 term, because a delayed TimeoutNow could still start an election.
 """
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Collection
+from typing import TYPE_CHECKING, Collection, Final
 
 from raftkv.common.units import NodeId
 from raftkv.errors import TransferRefused
@@ -16,6 +16,9 @@ from raftkv.server.raft.progress import PROBE, SNAPSHOT, Progress
 
 if TYPE_CHECKING:
     from raftkv.server.raft.state import State
+
+TARGET_SYNCS: Final = 4  # The target needs up to two syncs for the last entries, and two for its vote.
+TIMEOUTS_MAX: Final = 10
 
 
 @dataclass(slots=True)
@@ -151,9 +154,19 @@ def hand_over_without_store(state: "State") -> None:
                 return
 
 
+def _timeout_ticks(state: "State", transfer: Transfer) -> int:
+    """An election timeout, or longer if this leader knows why a target that answers needs more time."""
+    ticks, progress = state.config.election_timeout_ticks, state.progress.get(transfer.target)
+    if progress is None or not state.is_active(progress):
+        return ticks
+    if state.is_slow:
+        return TIMEOUTS_MAX * ticks  # The last entries may wait on this leader's own link.
+    return min(ticks + TARGET_SYNCS * state.last_save_ticks, TIMEOUTS_MAX * ticks)
+
+
 def tick(state: "State") -> None:
     """One tick of a leader: abort a transfer that takes too long."""
     transfer = state.transfer
-    if transfer is not None and state.ticks - transfer.started_tick >= state.config.election_timeout_ticks:
+    if transfer is not None and state.ticks - transfer.started_tick >= _timeout_ticks(state, transfer):
         state.transfer = None
         state.has_effects = True

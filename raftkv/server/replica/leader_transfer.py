@@ -9,6 +9,7 @@ from raftkv.common.units import Index, Milliseconds, NodeId, Term
 from raftkv.errors import TransferRefused
 from raftkv.server.raft.node import Raft
 from raftkv.server.raft.progress import REPLICATE
+from raftkv.server.replica.slowness import RESOURCE_NAMES
 
 RETRY_MS: Final = 5_000  # An unhealthy leader waits this long before it retries a failed transfer.
 # A member that fails to make a snapshot is unhealthy for this long. If a follower still needs the snapshot, the member
@@ -21,9 +22,9 @@ ALL_TRIED_PAUSE_MS: Final = 30_000
 class UnhealthyLeaderPolicy:
     """Transfers leadership away from an unhealthy member.
 
-    A member is unhealthy if it lacks disk space or memory, has a stalled disk, or cannot make a snapshot. Without a
-    snapshot, a leader cannot catch up a follower that is far behind. If the quorum depends on that follower, the leader
-    accepts writes but cannot commit them.
+    A member is unhealthy if it lacks disk space or memory, has a stalled disk, is much slower than a majority
+    (slowness.py), or cannot make a snapshot. Without a snapshot, a leader cannot catch up a follower that is far
+    behind. If the quorum depends on that follower, the leader accepts writes but cannot commit them.
 
     One attempt is not enough: the target may have the same problem and transfer back, the transfer may fail, and a
     member with a bad disk may be elected. So while the problem lasts, the leader tries each voter in turn. A voter that
@@ -36,6 +37,11 @@ class UnhealthyLeaderPolicy:
         self._not_before_ms: Milliseconds = 0
         self._no_snapshots_until_ms: Milliseconds = 0
         self._tried: set[NodeId] = set()
+        self._slow = ""
+
+    def on_measured(self, slow: str) -> None:
+        """Record in which resource this member is slow, if in any. A learner may be promoted although it is slow."""
+        self._slow = slow if self._raft.is_voter(self._raft.node_id) else ""
 
     def on_snapshot_failed(self, now_ms: Milliseconds) -> None:
         """This member could not make the snapshot that a follower needs."""
@@ -53,6 +59,8 @@ class UnhealthyLeaderPolicy:
             return "its disk is stalled"
         if is_short_of_memory:
             return "it is short of memory"
+        if self._slow:
+            return f"its {RESOURCE_NAMES[self._slow]} is much slower than those of the other members"
         return "it cannot make the snapshot that a follower needs" if now_ms < self._no_snapshots_until_ms else ""
 
     def transfer_if_unhealthy(self, now_ms: Milliseconds, reason: str) -> bool:
@@ -61,7 +69,7 @@ class UnhealthyLeaderPolicy:
         Raises TransferRefused if no other voter can take over. Only a later call shows whether the transfer succeeded.
         """
         raft = self._raft
-        raft.report_unhealthy(bool(reason))
+        raft.report_unhealthy(bool(reason), is_slow=bool(self._slow))
         others = raft.configuration.voters - {raft.node_id}
         if not reason:
             self._not_before_ms = 0

@@ -43,6 +43,9 @@ CHECKPOINT_INTERVAL_MS = 300_000  # An unrenewed lease's remaining time is logge
 LEASES_PER_STEP_MAX = 2_000  # The most leases in one log entry, and the most that one tick checks.
 RETRY_MS: Final = 200  # The pause after a refused proposal, for example on a full disk.
 ROW_BYTES: Final = 24
+# A pause of this member is short for a lease if this many fit into its TTL, and it is below the next limit.
+SHORT_PAUSES_PER_TTL: Final = 8
+LONG_PAUSE_MS: Final = 2_000
 
 EXPIRE, CHECKPOINT, RESET = "expire", "checkpoint", "reset"
 
@@ -130,7 +133,7 @@ class Lessor:
         Clients may need a while to reconnect. So, as after an election, each lease restarts with the remaining time
         recorded in the log. For a regularly renewed lease, that is the full TTL. A lease gets this extension only once
         between renewals, or it would never expire on a machine that stalls repeatedly. A further pause only moves its
-        deadline by `pause_ms`.
+        deadline by `pause_ms`, and not even that if it is so short that a holder renews in time despite it.
         """
         self._now_ms = now_ms
         if not self.is_leading:
@@ -139,13 +142,13 @@ class Lessor:
         for lease_id in leases:
             if lease_id in self._expired:
                 continue  # The lease had expired before the pause.
-            if lease_id in self._prolonged:
-                self._deadlines[lease_id] = self._deadline_ms(lease_id) + pause_ms
-            else:
-                lease = leases.get(lease_id)
-                assert lease is not None, "the lease exists"
+            lease = leases.get(lease_id)
+            assert lease is not None, "the lease exists"
+            if lease_id not in self._prolonged:
                 self._deadlines[lease_id] = now_ms + lease.remaining_ms
                 self._prolonged.add(lease_id)
+            elif pause_ms >= min(lease.ttl_ms // SHORT_PAUSES_PER_TTL, LONG_PAUSE_MS):
+                self._deadlines[lease_id] = self._deadline_ms(lease_id) + pause_ms
 
     # Answering KEEP_ALIVE and LEASE_TTL requests.
 

@@ -48,6 +48,7 @@ OBSERVED_S = 20
 ELECTION_S = 30
 TTL_S = 10
 LATENCY_S_MAX = 0.15
+LARGE_S_MAX = 1.0
 LARGE = bytes(1_000_000)
 
 
@@ -58,6 +59,8 @@ class Scenario:
         random = self._random = World.stream_of(seed, "scenario")
         self.fault, self.whom = CASES[seed % len(CASES)]
         drawn_s = math.exp(random.uniform(*map(math.log, STRENGTHS[self.fault])))
+        if self.whom == "any leader":
+            drawn_s = min(drawn_s, 0.8)  # A leader that pauses for an election timeout counts as failed.
         self.strength_s = strength_s or drawn_s
         knobs = Knobs(
             members=random.choice((3, 3, 3, 5)),
@@ -73,6 +76,7 @@ class Scenario:
         self._calls = []  # when each began, and how long it took
         self._terms = set()  # those that had a leader
         self._victims = []
+        self._write_s = 0.0  # how long the other writer's last call took
 
     def __str__(self):
         return f"{self.fault} {self.whom} of {len(self._machines)}, {self.strength_s:.3f} s"
@@ -125,7 +129,10 @@ class Scenario:
         if is_one_slow:
             mean_s = fmean([took_s for began, took_s in self._calls if began + took_s > recovered_at] or [math.inf])
             require(mean_s <= LATENCY_S_MAX, f"latency: calls take {mean_s:.3f} s")
+            require(self._write_s <= LARGE_S_MAX, f"latency: a large write takes {self._write_s:.3f} s")
         require(len(self._terms) - 1 <= self._changes_max(), f"leader: the terms {sorted(self._terms)} had one")
+        has_returned = is_one_slow and len(self._terms) > 1 and self._leader() in self._victims
+        require(not has_returned, "leader: the slow member leads again")
         durable = [store.durable_applied_index for store in self._stores()]
         require(all(map(int.__le__, applied, durable)), f"commit: {applied} was applied, and {durable} is committed")
         if self.fault in ("disk", "late"):
@@ -134,6 +141,8 @@ class Scenario:
     def _changes_max(self):
         if (self.fault, self.whom) == ("thin", "all"):
             return int(self.strength_s > 2.5)  # The followers try one other leader before they wait longer.
+        if self.whom == "preferred":
+            return 2  # The successor may pass leadership on to the healthy member with the highest priority.
         return int(self.fault in RESOURCES and self.whom not in ("follower", "all"))
 
     async def _abandon_lease(self, kv):
@@ -166,7 +175,9 @@ class Scenario:
         """Large values for a thin link. For a disk, writes that arrive while it syncs."""
         while self.fault in ("thin", "disk"):
             await asyncio.sleep(4 if self.fault == "thin" else 0.125)
+            began = self._loop.time()
             await kv.put("other", LARGE if self.fault == "thin" else "value")
+            self._write_s = self._loop.time() - began
 
     async def _observe(self):
         while True:
@@ -174,6 +185,9 @@ class Scenario:
             for machine in self._machines:
                 if machine.process and machine.process.raft.is_leader:
                     self._terms.add(machine.process.raft.term)
+                if machine.process and (slow := machine.process.slowness.report.slow):
+                    is_right = machine in self._victims and self.whom != "all" and slow == RESOURCES.get(self.fault)
+                    require(is_right, f"named: {machine.name} has {machine.process.slowness.reports()}")
 
     def _stores(self):
         return [machine.process.storage.store for machine in self._machines]
@@ -184,7 +198,9 @@ class Scenario:
     def _begin_fault(self):
         world, leader, strength_us = self._world, self._leader(), int(self.strength_s * 1e6)
         follower = self._random.choice([machine for machine in self._machines if machine is not leader])
-        self._victims = {"leader": [leader], "preferred": [leader], "follower": [follower]}.get(self.whom, self._machines)
+        self._victims = {"leader": [leader], "preferred": [leader], "follower": [follower]}.get(
+            self.whom, self._machines
+        )
         self._terms.add(leader.process.raft.term)
         world.tell(f"the fault begins: {self}: {[machine.name for machine in self._victims]}")
         for machine in self._victims:

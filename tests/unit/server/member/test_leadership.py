@@ -52,6 +52,7 @@ class Bench:
             now=lambda: self.now,
             members=lambda: [{"id": number, "name": f"n{number}"} for number in (1, 2, 3, 4)],
             is_stopped=lambda: self.stopped,
+            send_probe=lambda target, payload: None,
         )
 
     def pump(self):

@@ -42,6 +42,7 @@ def heartbeats_in_a_busy_loop(solo: Solo, iterations: int) -> list[int]:
         journal_bytes_max=1,
         counters=MagicMock(),
         memory=MagicMock(check=lambda: False),
+        send_probe=MagicMock(),
     )
     member.start()
     for number in range(iterations):

@@ -17,8 +17,9 @@ from tests.unit.server.raft.solo import Solo, of_kind, to
 
 
 def receive_slowly(solo: Solo, peer: int) -> list[Message]:
+    """For longer than any election timeout, and just within the first limit for one message."""
     sent = []
-    for _ in range(3 * TIMEOUT):
+    for _ in range(5 * TIMEOUT // 2):
         solo.raft.on_peer_sending(peer)
         sent += solo.tick()
     return sent
@@ -96,3 +97,27 @@ def test_a_follower_waits_longer_for_a_read_index_only_after_a_late_answer():
             solo.step(heartbeat)
         solo.step(ReadIndexResponse(1, 2, 1, context, 1))
     assert [ready.context for effects in solo.effects for ready in effects.reads] == [2, 3]
+
+
+def test_a_trickle_postpones_an_election_briefly_and_for_the_next_leader_longer():
+    solo = Solo()
+    for term, is_replaced in ((1, True), (2, False)):
+        solo.step(solo.heartbeat(term))
+        assert bool(of_kind(RequestVote, receive_slowly(solo, 2) + receive_slowly(solo, 2))) == is_replaced
+
+
+def test_a_trickle_does_not_keep_a_leader_for_ever():
+    solo = Solo()
+    solo.lead()
+    receive_slowly(solo, 2)
+    receive_slowly(solo, 2)
+    assert not solo.raft.is_leader
+
+
+def test_missed_ticks_bring_no_heartbeat_forward_on_a_slow_leader():
+    solo = Solo()
+    solo.lead()
+    for is_slow in (False, True):
+        solo.raft.report_unhealthy(is_slow, is_slow=is_slow)
+        solo.raft.on_ticks_missed(TIMEOUT)
+        assert bool(of_kind(Heartbeat, solo.drain())) != is_slow

@@ -1,0 +1,61 @@
+"""The promises about slow members hold, and each rule that they need is missed when it is taken out."""
+
+import pytest
+
+from raftkv.server.raft import election, sending_limit, state
+from raftkv.server.replica import lessor, slowness
+from tests.sim.networks.scenario import Broken
+from tests.sim.slow.scenario import CASES, Scenario
+from tests.support.cases import first_quick
+
+NEVER = 10**9
+
+
+@pytest.mark.parametrize(
+    ("fault", "whom", "strength_s"),
+    first_quick(
+        [
+            ("starved", "leader", 0.6),
+            ("starved", "all", 0.6),
+            ("starved", "any leader", 0.3),
+            ("disk", "preferred", 0.3),
+            ("disk", "all", 1.5),
+            ("thin", "preferred", 8.0),
+            ("thin", "leader", 1.6),
+            ("thin", "all", 2.0),
+            ("thin", "all", 8.0),
+            ("late", "leader", 0.4),
+            ("busy", "leader", 0.5),
+            ("paused", "all", 15.0),
+        ]
+    ),
+)
+def test_the_promises_hold(fault, whom, strength_s):
+    Scenario(CASES.index((fault, whom)), strength_s=strength_s).run()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(4 * len(CASES)))
+def test_the_promises_hold_over_the_range_of_strengths(seed):
+    Scenario(seed).run()
+
+
+@pytest.mark.long
+@pytest.mark.plain_build
+@pytest.mark.parametrize(
+    ("promise", "case", "strength_s", "changes"),
+    [
+        ("latency", ("starved", "leader"), 0.6, [(slowness, "CONFIRMATIONS", NEVER)]),
+        ("expiry", ("starved", "all"), 0.6, [(lessor, "LONG_PAUSE_MS", 0)]),
+        ("leader", ("starved", "any leader"), 0.3, [(slowness, "SUCCESSION_MS", 0)]),
+        ("leader|named", ("busy", "leader"), 0.5, [(slowness, "STARVED_SHARE", 0)]),
+        ("leader|named", ("thin", "all"), 2.0, [(slowness, "PADDING_BYTES", NEVER)]),
+        ("expiry|lease|latency", ("thin", "leader"), 10.0, [(sending_limit, "FIRST_LIMIT", NEVER)]),
+        ("elects", ("disk", "all"), 1.5, [(election, "SAVE_TIMEOUTS_MAX", 0), (state, "ELECTION_DOUBLINGS_MAX", 0)]),
+    ],
+)
+def test_a_missing_rule_is_caught(monkeypatch, promise, case, strength_s, changes):
+    for change in changes:
+        monkeypatch.setattr(*change)
+    with pytest.raises(Broken, match=f"^({promise}):"):
+        Scenario(CASES.index(case), strength_s=strength_s).run()
