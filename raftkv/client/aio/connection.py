@@ -15,7 +15,7 @@ from raftkv.client.aio.home_loop import detach_from_parent
 from raftkv.client.aio.stall_timeout import StallTolerantTimeout
 from raftkv.client.options import Options
 from raftkv.client.process.name_lookup import note_accepting, resolve_async
-from raftkv.client.sansio.endpoints import Handshake, Route, split_address
+from raftkv.client.sansio.endpoints import LATE_READ_S, Handshake, Route, split_address
 from raftkv.client.sansio.protocol import (
     HELLO_ID,
     LOGIN_TIMEOUT_S,
@@ -25,7 +25,7 @@ from raftkv.client.sansio.protocol import (
     ClientProtocol,
     oversize,
 )
-from raftkv.client.sansio.retry import Retry, connect_error, connection_lost_error, no_handshake_error
+from raftkv.client.sansio.retry import READ, Retry, connect_error, connection_lost_error, no_handshake_error
 from raftkv.client.sansio.session import ClientSession
 from raftkv.client.sansio.tracing import RetryListener
 from raftkv.errors import RaftKVError
@@ -217,6 +217,9 @@ class ConnectionOwner(Protocol):
     def on_outdated_limits(self, connection: "Connection", call: AsyncCall) -> None:
         """The call exceeds the size limit from this connection's handshake, which may have been raised since."""
 
+    def on_late_read(self, took_s: float) -> None:
+        """A linearizable read was answered after more than LATE_READ_S."""
+
     def on_writable(self, connection: "Connection") -> None:
         """The connection may take calls again."""
 
@@ -339,7 +342,7 @@ class Connection(MemberConnection):
                 suspect.cancel()
                 self._link.on_writable(self)
         failed: list[tuple[AsyncCall, Answer]] | None = None
-        waiters, call = self.waiters, None
+        waiters, call, late_s = self.waiters, None, 0.0
         for message in messages:
             try:
                 request_id, answer = message
@@ -360,6 +363,8 @@ class Connection(MemberConnection):
                 if session is not None:
                     session.registered = True
                     session.finish(call.sequence)
+                elif now - call.started_at > LATE_READ_S and call.kind == READ:
+                    late_s = now - call.started_at
                 if call.retry is not None:
                     call.retry.on_served()
                 future = call.future
@@ -371,6 +376,8 @@ class Connection(MemberConnection):
                 failed.append((call, answer))
         if call is not None and now - call.sent_at < self.route.round_trip_s:
             self.route.round_trip_s = now - call.sent_at
+        if late_s:
+            self._link.on_late_read(late_s)
         self._link.on_answers(self, failed)
         if wire.broken is not None or (self.draining and not waiters):
             self.close()

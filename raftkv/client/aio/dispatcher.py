@@ -393,6 +393,13 @@ class AsyncNativeDispatcher:
         self._fast_connection = None
         self._execute(call, self._retry_of(call, link).on_outdated_limits(now), now)
 
+    def on_link_late(self, link: Link, took_s: float) -> None:
+        """A read was answered late, so check that its member still leads."""
+        self.cluster_view.on_late_read(link.address, self._time(), took_s)
+        self.start_probes()
+        if link.member_id != self.cluster_view.leader_id:
+            self._avoid(link.connection)
+
     def on_link_failed(self, calls: list[AsyncCall], error: RaftKVError) -> None:
         """No connection could be opened. These calls were not sent."""
         now = self._time()

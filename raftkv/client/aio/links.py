@@ -32,6 +32,8 @@ class LinkOwner(Protocol):
 
     def on_link_outdated(self, link: "Link", call: AsyncCall) -> None: ...
 
+    def on_link_late(self, link: "Link", took_s: float) -> None: ...
+
     def on_link_failed(self, calls: list[AsyncCall], error: RaftKVError) -> None: ...
 
     def on_link_lost(self, link: "Link", calls: list[AsyncCall], error: RaftKVError) -> None: ...
@@ -120,6 +122,9 @@ class Link:
     def on_outdated_limits(self, connection: Connection, call: AsyncCall) -> None:
         self.retire(connection)
         self._dispatcher.on_link_outdated(self, call)
+
+    def on_late_read(self, took_s: float) -> None:
+        self._dispatcher.on_link_late(self, took_s)
 
     def on_closed(self, connection: Connection, calls: list[AsyncCall], error: RaftKVError) -> None:
         self.draining.discard(connection)

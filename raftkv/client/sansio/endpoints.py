@@ -30,11 +30,16 @@ ROUND_TRIPS: Final = 3
 """One step takes up to this many round trips: TCP with TLS, or a request and then a ping."""
 GROWTH_MAX: Final = 4
 """Once the cluster was reached, the time to connect grows only by this factor, because it delays recovery."""
+PATIENCE_S_MAX: Final = 10.0
+"""The longest time for one step after calls have timed out without any answer."""
 
 # While calls are forwarded, the pause between probes doubles. A short program finishes before the first one.
 PROBE_PAUSE_S: Final = 2.0
 PROBE_PAUSE_S_MAX: Final = 60.0
 OUTAGE_PROBE_PAUSE_S: Final = 1.0
+LATE_READ_S: Final = 0.05
+"""A read is late if it takes this much longer than the network needs."""
+LATE_PROBE_PAUSE_S: Final = 4.0
 
 
 def parse_endpoints(endpoints: str | Sequence[str]) -> tuple[str, ...]:
@@ -176,6 +181,8 @@ class ClusterView:
         self.members: dict[NodeId, Peer] = {}
         self.was_reached = False
         """Whether a member has ever answered. Until then, the endpoints may be wrong."""
+        self.patience_s = 0.0
+        """The time for one step that unanswered calls suggest. It is 0 again as soon as any member answers."""
         self.replacement = Replacement()
         self._versions: dict[NodeId, str] = {}
         self.cluster_id = 0
@@ -187,6 +194,8 @@ class ClusterView:
         self._sought_leader: NodeId = NO_NODE
         self._probe_pause_s = PROBE_PAUSE_S
         self._probed_at = self._outage_probed_at = float("-inf")
+        self._late_probe_at: float | None = None
+        self._late_probes = 0
 
     def learn_from(self, other: "ClusterView") -> None:
         """Add what another view knows of the cluster and its members. Another thread may be changing `other`."""
@@ -221,7 +230,7 @@ class ClusterView:
             )
         self.cluster_id = self.cluster_id or handshake.cluster_id
         self._cluster_name = self._cluster_name or handshake.cluster_name
-        self.was_reached = True
+        self.was_reached, self.patience_s = True, 0.0
         # Replace the dict instead of changing it, because other threads may be iterating over it.
         self._versions = {**self._versions, handshake.member_id: handshake.version}
         route = self._in_use = self._on_met(address, handshake.member_id, round_trip_s)
@@ -246,8 +255,14 @@ class ClusterView:
     def on_answer(self, address: str) -> None:
         """A connection to this address works, even if another one has failed since its handshake."""
         route = self._in_use = self._routes.get(address, _UNTRIED)
+        self.patience_s = 0.0
         if route.unreachable:
             route.forget_failures()
+
+    def on_unanswered(self, waited_s: float) -> None:
+        """A call has timed out without any answer. All members may have become slow, so the next calls wait longer."""
+        # The factor is large, because a lease has no time for a second request that is too short.
+        self.patience_s = min(PATIENCE_S_MAX, max(self.patience_s, 10 * waited_s))
 
     def on_hint(self, leader: Peer | None, members: Sequence[Peer]) -> None:
         """Record the leader and the members that a member has named. `leader` is None during an election."""
@@ -369,6 +384,11 @@ class ClusterView:
         """The time that the network needs for a call that first has to connect and log in."""
         return 2 * self.network_s()
 
+    @property
+    def patient_call_s(self) -> float:
+        """The timeout with which a call can use all of `patience_s`: to connect, to be greeted, and for its answer."""
+        return 3 * self.patience_s
+
     def connect_timeout_s(self, address: str, timeout_min_s: float, timeouts: int) -> float:
         """The time to connect, and then again to be greeted, after this many timeouts at the address in a row."""
         # An address that has answered before is more likely down than far, so its time grows more slowly.
@@ -384,6 +404,22 @@ class ClusterView:
         elif now >= self._probed_at + self._probe_pause_s:
             self._probed_at, self._probe_pause_s = now, min(2 * self._probe_pause_s, PROBE_PAUSE_S_MAX)
             self._probes = self._addresses()
+
+    def on_late_read(self, address: str, now: float, took_s: float) -> None:
+        """A read took more than LATE_READ_S. If that goes on, probe the other addresses in turn to learn the leader.
+
+        A slow leader transfers its leadership, but goes on answering reads, and those answers carry no hint.
+        """
+        if self._late_probe_at is None:
+            self._late_probe_at = now + PROBE_PAUSE_S
+        if now < self._late_probe_at:
+            return
+        others = [other for other in self._addresses() if other != address and self.is_usable(other)]
+        round_trips_s = [self._routes.get(other, _UNTRIED).round_trip_s for other in others]
+        if others and took_s > LATE_READ_S + ROUND_TRIPS * min(round_trips_s):
+            self._probes.append(others[self._late_probes % len(others)])
+            self._late_probes += 1
+            self._late_probe_at = now + LATE_PROBE_PAUSE_S
 
     def on_all_failed(self, now: float) -> None:
         """No usable address has served a call or a watch, so probe the others."""

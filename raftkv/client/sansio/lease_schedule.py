@@ -231,6 +231,15 @@ class RenewalSchedule:
         firsts = [self._first_change(), *(self._first_planned(ttl_s) for ttl_s in self._planned)]
         return min((first[0] for first in firsts if first), default=NEVER)
 
+    def next_change_at(self) -> float:
+        """The next time at which a lease becomes at risk or lost; NEVER without leases."""
+        first = self._first_change()
+        return first[0] if first else NEVER
+
+    def first_end_at(self) -> float:
+        """The time at which the first lease is lost unless it is renewed. This scans all leases."""
+        return min((each.valid_until for each in self._renewals.values() if not each.released), default=NEVER)
+
     def start_due(self, now: float) -> list[Renewal]:
         """The leases that the next request has to renew. They count as in flight from now on."""
         if not self._ready:

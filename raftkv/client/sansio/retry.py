@@ -6,6 +6,7 @@ Decision: Send, ExtendAttempt, Wait or Stop. Both clients and the simulator run 
 - A request for the leader goes there if it is reachable. Otherwise the member of its connection forwards it.
 - If a member does not answer within the attempt timeout, the call moves on to another member. That time follows the
   measured round trip, grows after timeouts, and does not run while data is transferred.
+- After a call that no member has answered, the next calls wait longer (`ClusterView.patience_s`).
 - A write that was sent and not answered is "uncertain". It is retried only in a session (dissertation 6.3), and
   otherwise fails with OutcomeUnknown.
 - An attempt that the call's deadline cuts short does not replace a member's earlier answer in the call's error.
@@ -342,6 +343,7 @@ class Retry:
         "_errors",
         "_has_paused",
         "_hops",
+        "_is_awaiting_leader",
         "_kind",
         "_listener",
         "_logins",
@@ -355,6 +357,7 @@ class Retry:
         "_timeout_s",
         "_unserved_since",
         "_visited",
+        "_was_answered",
         "current",
         "deadline",
         "leaves_connection",
@@ -402,6 +405,8 @@ class Retry:
         self._may_forward = kind in _FOR_LEADER  # whether the attempt's member can, and was not asked to
         self._presumed_leader = NO_NODE  # the attempt's member, if it can serve the attempt only as the leader
         self._has_paused = False  # in the current round through the members
+        self._was_answered = False  # by a greeting or a refusal
+        self._is_awaiting_leader = False  # the attempt's member is alive, and was given the rest of the call's time
         self._rounds = self._hops = self._logins = self._silences = 0
 
     def attempt_s(self, address: str) -> float:
@@ -436,7 +441,7 @@ class Retry:
     def on_connected(self, now: float) -> Decision:
         """The handshake is complete. A request for the leader is redirected if there is a more direct way."""
         current = self._current_attempt()
-        self.reached = True
+        self.reached = self._was_answered = True
         if now >= self.deadline:
             # The handshake completed just as the deadline passed.
             return self._expired(now)
@@ -508,6 +513,9 @@ class Retry:
             return ExtendAttempt(min(self.deadline, now + attempt_s))
         if progress_at + attempt_s > now + BACKOFF_S_MIN:
             return ExtendAttempt(min(self.deadline, progress_at + attempt_s))
+        self._is_awaiting_leader = is_alive and self._has_no_faster_way(now, address)
+        if self._is_awaiting_leader:
+            return ExtendAttempt(min(self.deadline, now + attempt_s))
         error = no_answer_error(is_alive)
         self._record_failure(now, address, error)
         self.leaves_connection = not is_alive or self._cluster_view.may_be_balancer(address)
@@ -519,7 +527,8 @@ class Retry:
     def on_refused(self, now: float, error: RaftKVError) -> Decision:
         """The member answered with an error."""
         address = self._current_attempt().address
-        self.reached, self.leaves_connection = True, False
+        self.reached = self._was_answered = True
+        self.leaves_connection = self._is_awaiting_leader = False
         self._record_error(address, error)
         self._cluster_view.on_answer(address)
         if self._awaits_start and had_no_leader(error):
@@ -708,6 +717,15 @@ class Retry:
             return None
         return self._first_unvisited(self._cluster_view.ways_to_leader(now, self._attempt_timeout_s))
 
+    def _has_no_faster_way(self, now: float, address: str) -> bool:
+        """Whether another attempt would only make the same leader begin the request again.
+
+        A member that loses its leadership or its leader says so by refusing the request.
+        """
+        view = self._cluster_view
+        is_at_leader = view.leader_id in (view.member_at(address), NO_NODE)
+        return self._kind in _FOR_LEADER and (is_at_leader or view.candidates(now) == [address])
+
     def _first_unvisited(self, addresses: list[str]) -> str | None:
         # An unfinished generator would swallow the exception of a signal handler while it is finalized.
         unvisited = [address for address in addresses if address not in self._visited]
@@ -716,13 +734,15 @@ class Retry:
     def _send(self, now: float, address: str) -> Send:
         assert now < self.deadline, "nothing is sent after the deadline"
         self._visited.add(address)
-        attempt_deadline = min(self.deadline, now + self.attempt_s(address))
+        # The silence may also be an outage. Attempts get shorter towards the deadline, so that its end is noticed.
+        patience_s = min(self._cluster_view.patience_s, (self.deadline - now) / 3)
+        attempt_deadline = min(self.deadline, now + max(patience_s, self.attempt_s(address)))
         if self._kind in (WRITE_WITHOUT_SESSION, CONTROL):
             # Such a request cannot be retried on another member after a silence, so the attempt gets all of the time.
             attempt_deadline = self.deadline
         timeouts = self._connect_timeouts.get(address, 0)
         connect_timeout_s = self._cluster_view.connect_timeout_s(address, self._attempt_timeout_s / 2, timeouts)
-        self.current = Send(address, connect_timeout_s, attempt_deadline)
+        self.current = Send(address, max(patience_s, connect_timeout_s), attempt_deadline)
         return self.current
 
     def _back_off(self, now: float) -> Decision:
@@ -737,7 +757,15 @@ class Retry:
         pause_s = BACKOFF_S_MIN + (ceiling_s - BACKOFF_S_MIN) * self._draw()
         return Wait(now + pause_s if now + pause_s < self.deadline - BACKOFF_S_MIN else self.deadline)
 
+    def _is_unanswered(self) -> bool:
+        """Whether slowness of the whole cluster or network would explain the timeout. One silent member does not."""
+        if self._kind == LEADER_READ and self._is_awaiting_leader:
+            return True
+        return bool(self._connect_timeouts) and not self._was_answered
+
     def _expired(self, now: float) -> Stop:
+        if self._is_unanswered():
+            self._cluster_view.on_unanswered(self._timeout_s)
         error = timeout_error(
             self._errors,
             timeout_s=self.deadline - self._started_at,
@@ -849,6 +877,9 @@ class PinnedRetry(Retry):
         if self.current is None:
             return self._send(now, self._address)
         return Stop(self._errors[self._address])
+
+    def _is_unanswered(self) -> bool:
+        return False  # one member says nothing about the others
 
     def _back_off(self, now: float) -> Decision:
         return self._next_attempt(now)

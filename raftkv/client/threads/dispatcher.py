@@ -26,11 +26,12 @@ from raftkv.client.process.signal_safe_lock import SignalSafeLock
 from raftkv.client.sansio import tracing
 from raftkv.client.sansio.debug_log import debug
 from raftkv.client.sansio.denial import with_subject
-from raftkv.client.sansio.endpoints import ROUND_TRIPS, ClusterView
+from raftkv.client.sansio.endpoints import LATE_READ_S, ROUND_TRIPS, ClusterView
 from raftkv.client.sansio.protocol import failure_of
 from raftkv.client.sansio.requests import check_number, draw
 from raftkv.client.sansio.retry import (
     LONG_READ,
+    READ,
     STALE_LOGINS,
     WRITE,
     WRITE_WITHOUT_SESSION,
@@ -81,6 +82,11 @@ class Dispatcher(Protocol):
     def check_open(self) -> None: ...
 
     def close(self) -> None: ...
+
+
+def patient_call_s(dispatcher: Dispatcher) -> float:
+    """The timeout that a renewal needs after unanswered ones, and otherwise 0. With etcd, the times do not adapt."""
+    return dispatcher.cluster_view.patient_call_s if isinstance(dispatcher, NativeDispatcher) else 0.0
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
@@ -418,6 +424,10 @@ class NativeDispatcher:
             return self._on_refused(call, connection, outcome, attempt_deadline)
         if call.session is not None:
             call.session.registered = True
+        elif call.kind == READ and (took_s := connection.received_at - call.started_at) > LATE_READ_S:
+            with self._lock:
+                self.cluster_view.on_late_read(connection.address, connection.received_at, took_s)
+            self.start_probes()
         return outcome
 
     def _await_late_answer(

@@ -3,8 +3,9 @@
 `Event`s tell the holder of a lease that it is at risk or lost; aio/lease_keepalive.py has the events for asyncio.
 
 The thread has its own connection, so that renewals do not wait behind other calls. Each request times out before the
-next moment at which one of its leases has to be reported as at risk or lost. With the option `lease_process`, a second
-process renews the leases that the thread has not renewed in time (lease_process.py).
+next moment at which one of its leases has to be reported as at risk or lost. Only after a request without any answer
+does the next one take longer, and a second thread reports meanwhile. With the option `lease_process`, a second process
+renews the leases that the thread has not renewed in time (lease_process.py).
 
 A restored cluster may grant a lock again at once. So the leases are lost when only another cluster answers, and not
 only when their time is over.
@@ -27,7 +28,7 @@ from raftkv.client.sansio.endpoints import ClusterView, Replacement
 from raftkv.client.sansio.lease_schedule import CLOCK_POLL_S, Renewal, RenewalSchedule
 from raftkv.client.sansio.retry import LEADER_READ, STALE_READ, WRITE_WITHOUT_SESSION
 from raftkv.client.sansio.stalls import Stalls
-from raftkv.client.threads.dispatcher import Dispatcher, NativeDispatcher
+from raftkv.client.threads.dispatcher import Dispatcher, NativeDispatcher, patient_call_s
 from raftkv.errors import ClientClosed, ClusterMismatch, RaftKVError
 from raftkv.wire.protocol import PING
 
@@ -288,8 +289,11 @@ class LeaseRenewer:
             due = [] if self._is_paused else self._schedule.start_due(now)
             revokes = not due and bool(self._dropped) and now >= self._revokes_at
             checks = not due and bool(len(self._schedule)) and self._replacement.is_suspected
+            patient_s = patient_call_s(self._dispatcher)
             if due:
                 step_s = self._schedule.request_timeout_s(due, now, self._timeout_s)
+                if patient_s > step_s:
+                    step_s = max(step_s, min(patient_s, self._schedule.first_end_at() - now))
             else:
                 step_s = self._until_next_check_s(now)
                 if revokes or checks:
@@ -298,7 +302,9 @@ class LeaseRenewer:
                     step_s = min(step_s, self._revokes_at - now)
             self._stalls.expected_at = now + step_s
         self._log_cause_of_loss(lost)
-        if due:
+        if due and patient_s:
+            self._renew_patiently(due, step_s)
+        elif due:
             self._renew(due, step_s)
         elif checks:
             self._lose_if_replaced(step_s)
@@ -333,6 +339,27 @@ class LeaseRenewer:
             else:
                 self._schedule.on_answer(due, sent_at, now, ttls_ms)
         self._log_cause_of_loss(lost)
+
+    def _renew_patiently(self, due: list[Renewal], timeout_s: float) -> None:
+        """Like `_renew`, while a second thread reports the leases that become at risk or lost."""
+        in_flight = threading.Lock()
+        in_flight.acquire()
+
+        def report() -> None:
+            wait_s = 0.0
+            while not in_flight.acquire(timeout=wait_s) and not self._closed:
+                with self._lock:
+                    now = _now()
+                    lost = self._schedule.update(now)
+                    wait_s = min(CLOCK_POLL_S, self._schedule.next_change_at() - now)
+                self._log_cause_of_loss(lost)
+
+        with suppress(RuntimeError):  # no thread can be started, for example because the program is exiting
+            fork.new_thread("raftkv-lease-times", report).start()
+        try:
+            self._renew(due, timeout_s)
+        finally:
+            in_flight.release()
 
     def _lose_if_replaced(self, timeout_s: float) -> None:
         """Report all leases as lost if no member of their cluster answers, and one of another cluster does."""

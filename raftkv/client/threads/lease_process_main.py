@@ -20,7 +20,7 @@ from raftkv.client.process.lease_table import Lease, LeaseTable
 from raftkv.client.sansio import requests
 from raftkv.client.sansio.lease_schedule import LEASES_PER_REQUEST
 from raftkv.client.sansio.retry import LEADER_READ, STALE_READ, WRITE_WITHOUT_SESSION
-from raftkv.client.threads.dispatcher import Dispatcher
+from raftkv.client.threads.dispatcher import Dispatcher, patient_call_s
 from raftkv.errors import RaftKVError
 from raftkv.wire.protocol import PING
 
@@ -85,7 +85,8 @@ class Keeper:
 
     def _renew(self, due: list[Lease]) -> None:
         sent_at = lease_clock()
-        timeout_s = LanTimeout(min(self._timeout_s, max(REQUEST_S_MIN, due[0].ends_at - sent_at)))
+        timeout_max_s = max(self._timeout_s, patient_call_s(self._dispatcher))
+        timeout_s = LanTimeout(min(timeout_max_s, max(REQUEST_S_MIN, due[0].ends_at - sent_at)))
         try:
             command = requests.keep_alive([lease.lease_id for lease in due])
             ttls_ms = self._dispatcher.call(command, LEADER_READ, timeout_s)[2]
