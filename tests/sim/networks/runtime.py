@@ -104,6 +104,14 @@ class Thread(threading.Thread):
             self._loop.threads.remove(self)
             self._suspended.release()
 
+    def is_alive(self) -> bool:
+        return self in self._loop.threads
+
+    def join(self, timeout: float | None = None) -> None:
+        waiter = threading.current_thread()
+        self.result.add_done_callback(lambda _: waiter.resume())
+        waiter.wait(self.result.done, math.inf if timeout is None else timeout)
+
     def resume(self) -> None:
         """Let the thread run until it waits again."""
         if self in self._loop.threads:
@@ -123,6 +131,36 @@ class Thread(threading.Thread):
 
 def sleep(seconds: float) -> None:
     threading.current_thread().wait(lambda: False, seconds)
+
+
+class Lock:
+    """A lock for which one Thread waits, and which any other releases to wake it."""
+
+    def __init__(self, loop: Loop) -> None:
+        self._loop = loop
+        self._is_locked = False
+        self._waiter: Any = None
+
+    def acquire(self, timeout: float = math.inf) -> bool:
+        self._waiter = threading.current_thread()
+        was_free = self._waiter.wait(lambda: not self._is_locked, max(timeout, 1e-6))
+        self._is_locked, self._waiter = True, None
+        return was_free
+
+    def release(self) -> None:
+        self._is_locked = False
+        if self._waiter is not None:
+            self._loop.call_soon(self._waiter.resume)
+
+
+class Condition(threading.Condition):
+    """Polls, for a Thread that waits for a connection of the pool."""
+
+    def wait(self, timeout: float | None = None) -> bool:
+        self.release()
+        sleep(0.05)
+        self.acquire()
+        return True
 
 
 class Socket(asyncio.Protocol):
@@ -217,6 +255,8 @@ def installed(loop: Loop) -> Iterator[None]:
     urandom = loop.world.stream("client").randbytes
     replacements = {
         "aio.connection.resolve_async": resolve_async,
+        "aio.lease_keepalive.monotonic": loop.time,
+        "process.clock.MACHINE.lease_clock": loop.time,
         "process.clock.MACHINE.monotonic": loop.time,
         "process.fork.new_thread": lambda name, *call, is_brief=False: Thread(loop, partial(*call)),
         "sansio.requests.urandom": urandom,
@@ -224,9 +264,13 @@ def installed(loop: Loop) -> Iterator[None]:
         "threads.connection.monotonic": loop.time,
         "threads.connection.resolve": resolve,
         "threads.connection.socket": SimpleNamespace(**vars(socket) | {"socket": Socket}),
+        "threads.connection.threading": SimpleNamespace(**vars(threading) | {"Condition": Condition}),
         "threads.dispatcher.Pool": partial(Pool, clock=loop.time),
         "threads.dispatcher.monotonic": loop.time,
         "threads.dispatcher.sleep": sleep,
+        "threads.lease_keepalive._now": loop.time,
+        "threads.lease_keepalive.monotonic": loop.time,
+        "threads.lease_keepalive.threading": SimpleNamespace(**vars(threading) | {"Lock": partial(Lock, loop)}),
         "threads.watch.Watch._now": loop.time,
         "threads.watch.monotonic": loop.time,
         "threads.watch.sleep": sleep,

@@ -42,7 +42,9 @@ class MemberPort(asyncio.Protocol):
         self._process = process
 
     def data_received(self, data: bytes) -> None:
-        if self._process.alive:
+        if self._process.alive and self._process.machine.paused:
+            self._process.machine.inbox.append((self.data_received, (data,)))
+        elif self._process.alive:
             self._native.data_received(data)
             self._process.turn()
 
@@ -78,6 +80,7 @@ class Topology:
         )
         self.machines = self._random.sample(list(world.machines.values()), len(world.machines))
         """A tunnel leads to the first one."""
+        self.connect_round_trips = 1  # TLS would add one.
         self.unreachable: set[Machine] = set()
         self.balanced: list[Machine] = []  # the balancer's choices so far
         self.used: set[Machine] = set()  # the members on whose connections something was sent
@@ -88,7 +91,7 @@ class Topology:
 
     def connect(self, address: str, done: Callable[[Stream | None], None]) -> None:
         """Call `done` with the client's end, or with None if the connection is refused, or never."""
-        self._world.after(2 * self.up.delay_us, self._accept, (address, done))
+        self._world.after(2 * self.connect_round_trips * self.up.delay_us, self._accept, (address, done))
 
     def _accept(self, address: str, done: Callable[[Stream | None], None]) -> None:
         found = "reachable" if address in self.endpoints else self._shape.advertised
