@@ -4,8 +4,8 @@ import pytest
 
 from raftkv.client.sansio.endpoints import ClusterView
 from raftkv.client.sansio.retry import Retry
-from tests.replay import replay
 from tests.sim.networks.scenario import CLIENTS, COMBINATIONS, Broken, Scenario, Unlucky
+from tests.support.replay import replay
 
 QUICK_SEEDS = (7, 22, 52)
 # Each network with each fault, with the clients in turns. Seed 55 has a silent leader on a LAN.
