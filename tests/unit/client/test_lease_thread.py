@@ -58,7 +58,7 @@ async def test_at_risk_is_right_before_the_thread_has_run(fake_cluster, suspend)
         suspend(60)
         assert lease.at_risk.is_set() and not lease.lost.is_set()
         fake_cluster.set_mode("serve")
-        await eventually(lambda: not lease.at_risk.is_set(), DEADLINE_S)
+        await eventually(lambda: not lease.at_risk.is_set(), deadline_s=DEADLINE_S)
 
 
 @pytest.mark.slow
@@ -118,7 +118,7 @@ async def test_renewals_go_on_when_the_only_endpoint_has_failed(fake_cluster, fi
     first.stop()
     fake_cluster.leader = fake_cluster.members[1]
     before = renewals(fake_cluster)
-    await eventually(lambda: renewals(fake_cluster) > before + 1, DEADLINE_S)
+    await eventually(lambda: renewals(fake_cluster) > before + 1, deadline_s=DEADLINE_S)
     assert not lease.lost.is_set()
 
 
@@ -133,15 +133,15 @@ async def test_a_lease_that_ends_in_an_outage_is_revoked_when_the_cluster_is_bac
     fake_cluster.stop()
     if is_lost:
         suspend(301)
-        await eventually(lambda: lease._renewal.lost, DEADLINE_S)
+        await eventually(lambda: lease._renewal.lost, deadline_s=DEADLINE_S)
     revoke = client.lease_revoke
     client.lease_revoke = lambda lease_id, **_: revoke(lease_id, timeout=0.1)
     await leave(kv, lease)
-    await eventually(lambda: renewer_of(client)._revokes_fail_since is not None, DEADLINE_S)
+    await eventually(lambda: renewer_of(client)._revokes_fail_since is not None, deadline_s=DEADLINE_S)
     assert fake_cluster.store.leases == [lease.id]
     for member in fake_cluster.members:
         member.start()
-    await eventually(lambda: not fake_cluster.store.leases, DEADLINE_S)
+    await eventually(lambda: not fake_cluster.store.leases, deadline_s=DEADLINE_S)
 
 
 def renewer_of(client):
@@ -156,7 +156,7 @@ async def test_closing_an_asyncio_client_revokes_its_leases_together(fake_cluste
         await kv.lease(300).__aenter__()
     first.mode = "slow"
     await kv.close()
-    await eventually(lambda: len(first.held) >= 20, DEADLINE_S)
+    await eventually(lambda: len(first.held) >= 20, deadline_s=DEADLINE_S)
 
 
 @pytest.mark.slow
