@@ -261,7 +261,6 @@ class ClusterView:
 
     def on_unanswered(self, waited_s: float) -> None:
         """A call has timed out without any answer. All members may have become slow, so the next calls wait longer."""
-        # The factor is large, because a lease has no time for a second request that is too short.
         self.patience_s = min(PATIENCE_S_MAX, max(self.patience_s, 10 * waited_s))
 
     def on_hint(self, leader: Peer | None, members: Sequence[Peer]) -> None:
@@ -386,8 +385,8 @@ class ClusterView:
 
     @property
     def patient_call_s(self) -> float:
-        """The timeout with which a call can use all of `patience_s`: to connect, to be greeted, and for its answer."""
-        return 3 * self.patience_s
+        """The timeout for a renewal after an unanswered call: to connect, to be greeted, and for its answer."""
+        return 3 * PATIENCE_S_MAX if self.patience_s else 0.0
 
     def connect_timeout_s(self, address: str, timeout_min_s: float, timeouts: int) -> float:
         """The time to connect, and then again to be greeted, after this many timeouts at the address in a row."""

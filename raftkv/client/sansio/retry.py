@@ -19,7 +19,7 @@ import os
 from typing import Callable, Final, Mapping, NamedTuple, TypeAlias
 
 from raftkv.client.sansio.debug_log import debug
-from raftkv.client.sansio.endpoints import ClusterView, Handshake, hint_of
+from raftkv.client.sansio.endpoints import PATIENCE_S_MAX, ClusterView, Handshake, hint_of
 from raftkv.client.sansio.session import ENDS_SESSION, ClientSession
 from raftkv.client.sansio.tracing import RetryListener
 from raftkv.common.units import NO_NODE
@@ -406,7 +406,7 @@ class Retry:
         self._presumed_leader = NO_NODE  # the attempt's member, if it can serve the attempt only as the leader
         self._has_paused = False  # in the current round through the members
         self._was_answered = False  # by a greeting or a refusal
-        self._is_awaiting_leader = False  # the attempt's member is alive, and was given the rest of the call's time
+        self._is_awaiting_leader = False  # the attempt's member is alive, and no other could answer sooner
         self._rounds = self._hops = self._logins = self._silences = 0
 
     def attempt_s(self, address: str) -> float:
@@ -514,7 +514,8 @@ class Retry:
         if progress_at + attempt_s > now + BACKOFF_S_MIN:
             return ExtendAttempt(min(self.deadline, progress_at + attempt_s))
         self._is_awaiting_leader = is_alive and self._has_no_faster_way(now, address)
-        if self._is_awaiting_leader:
+        # A long call is repeated in the end, in case its request was lost.
+        if self._is_awaiting_leader and now < self._started_at + PATIENCE_S_MAX:
             return ExtendAttempt(min(self.deadline, now + attempt_s))
         error = no_answer_error(is_alive)
         self._record_failure(now, address, error)
@@ -734,8 +735,11 @@ class Retry:
     def _send(self, now: float, address: str) -> Send:
         assert now < self.deadline, "nothing is sent after the deadline"
         self._visited.add(address)
+        patience_s = self._cluster_view.patience_s
+        if patience_s and self._kind == LEADER_READ:
+            patience_s = PATIENCE_S_MAX  # a lease has no time for a second renewal that is too short
         # The silence may also be an outage. Attempts get shorter towards the deadline, so that its end is noticed.
-        patience_s = min(self._cluster_view.patience_s, (self.deadline - now) / 3)
+        patience_s = min(patience_s, (self.deadline - now) / 3)
         attempt_deadline = min(self.deadline, now + max(patience_s, self.attempt_s(address)))
         if self._kind in (WRITE_WITHOUT_SESSION, CONTROL):
             # Such a request cannot be retried on another member after a silence, so the attempt gets all of the time.

@@ -13,7 +13,7 @@ both_clients = pytest.mark.parametrize("client", CLIENTS)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, 2, 3, 10, 12, 19, 22])
+@pytest.mark.parametrize("seed", [0, 2, 3, 10, 12, 19, 22, 185])
 def test_slow_answers_cost_no_lock(seed):
     Holder(seed).check()
 
