@@ -36,7 +36,7 @@ def run_pytest(project, tmp_path):
         for name, text in {**FILES, **dict(files)}.items():
             (tmp_path / "tests" / name).parent.mkdir(exist_ok=True)
             (tmp_path / "tests" / name).write_text(f"import pytest\n{text}")
-        command = [sys.executable, "-m", "pytest", "-q", "-rp", *words]
+        command = [sys.executable, "-m", "pytest", "-q", "-rp", "--assert=plain", "-p", "no:hypothesispytest", *words]
         done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120)
         return done, sorted(re.findall(r"^PASSED \S+::(\w+)", done.stdout, re.MULTILINE))
 
