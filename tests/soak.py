@@ -68,6 +68,7 @@ COMPUTING = (
     tests("random walks", "tests/properties/test_raft_safety.py"),
     simulator("--users"),
     simulator(module="tests.sim.networks"),
+    simulator(module="tests.sim.slow"),
     simulator(module="tests.sim.fleet"),
     simulator("--leases", "--data", "--pools", "--users"),
     differential(),

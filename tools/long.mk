@@ -31,6 +31,9 @@ sim: $(DEV) ## simulated clusters, from fresh seeds (MINUTES=60 FLAGS=--leases)
 sim-networks: $(DEV) ## both clients on simulated balancers and slow links (MINUTES=60)
 	$(BIN)/python -m tests.sim.networks --minutes $(MINUTES) $(FLAGS)
 
+sim-slow: $(DEV) ## simulated members with a slow CPU, disk or link (MINUTES=60)
+	$(BIN)/python -m tests.sim.slow --minutes $(MINUTES) $(FLAGS)
+
 sim-fleet: $(DEV) ## simulated weeks of `job work` on mixed fleets (MINUTES=60)
 	$(BIN)/python -m tests.sim.fleet --minutes $(MINUTES) $(FLAGS)
 
