@@ -149,6 +149,15 @@ groups:
           summary: "{{ $labels.instance }} stops for up to {{ $value | humanizeDuration }}: leases and elections are at risk"
           description: "Look with `top` for what takes its CPU or memory, and give the member a machine or cores of its own."
 
+      - alert: RaftkvMemberSlow
+        # Every member reports its peers, too, because a slow member may fail to answer a scrape.
+        expr: max without (instance, pod) (raftkv_member_slow) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.resource }} of {{ $labels.member }} is much slower than that of the other members of {{ $labels.job }}"
+          description: "Run `raftkv doctor` for the repair. Check that member's machine: `top` for the CPU, `iotop` for the disk, bandwidth and packet loss for the link."
+
       - alert: RaftkvDamageFound
         expr: raftkv_damage_found > 0
         labels: {severity: warning}

@@ -76,6 +76,19 @@ class PeerLink(TypedDict):
     """Whether the peer has connected to this member."""
 
 
+class MemberDelays(TypedDict):
+    """What a member has measured of itself, and has reported to its peers."""
+
+    id: NodeId
+    name: str
+    cpu_ms: int
+    disk_ms: int
+    link_ms: int
+    last_sync_ms: int
+    slow: str
+    """The resource in which it is much slower than a majority: "cpu", "disk", "link", or "" for none."""
+
+
 class LogEnd(TypedDict, total=False):
     """The last entry of a member's log. Members up to version 0.4.0 do not report its term."""
 
@@ -138,6 +151,8 @@ class StatusRow(LogEnd, Resources, total=False):
     """In hexadecimal."""
     cluster_name: str
     peers: list[PeerLink]
+    delays: list[MemberDelays]
+    """Those of this member, and of each peer that has reported to it in the last ten seconds."""
     usage: UsageReport
 
 

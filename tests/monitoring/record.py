@@ -32,6 +32,8 @@ from raftkv_jepsen.machines.disk import SmallDisk, SyncFault
 from raftkv_jepsen.machines.netns import Network
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import run_raftkv
+from raftkv_jepsen.machines.slowness import starved
+from raftkv_jepsen.machines.waiting import wait_until
 
 PROJECT = Path(__file__).parents[2]
 RECORDINGS = Path(__file__).parent / "recordings"
@@ -404,6 +406,21 @@ def member_busy(trouble: str) -> None:
         recorder.scrape(6 * MINUTE)
 
 
+def member_slow(trouble: str) -> None:
+    """n2 is starved. The members notice each change within seconds, which the scrapes would stretch to minutes."""
+    with recorded(trouble, cluster_with()) as recorder:
+
+        def is_named() -> bool:
+            return "raftkv_member_slow{" in recorder.cluster["n1"].http_get("/metrics")[1]
+
+        with starved(recorder.cluster["n2"], run_ms=20, stop_ms=300):
+            wait_until(is_named, "a slow member", deadline_s=120, interval_s=1)
+            recorder.scrape(4 * MINUTE)
+        recorder.mark()
+        wait_until(lambda: not is_named(), "its recovery", deadline_s=120, interval_s=1)
+        recorder.scrape(3 * MINUTE)
+
+
 def damaged_data(trouble: str) -> None:
     """A bit flips in the store of a member, which repairs itself; then an operator deletes what was kept."""
     with recorded(trouble, cluster_with()) as recorder:
@@ -454,7 +471,7 @@ TROUBLES: dict[str, Callable[[str], None]] = {
         *(rolling_restart, member_killed, quorum_lost, all_killed, member_not_scraped, member_cut_off, many_elections),
         *(slow_fsync, disk_stalled, disk_full, disks_full, quota_nearly_reached, quota_reached, certificate_expires),
         backups_stopped,
-        *(clients_refused, member_busy, damaged_data, second_cluster),
+        *(clients_refused, member_busy, member_slow, damaged_data, second_cluster),
     )
 }
 

@@ -28,6 +28,7 @@ FIRING = {
     "backups-stopped": {"BackupOld"},
     "clients-refused": {"ClientsRefused"},
     "member-busy": {"MemberBusy"},
+    "member-slow": {"MemberSlow"},
     "damaged-data": {"DamageFound"},
     "second-cluster": {"MemberBehind", "Problem"},
 }
@@ -67,6 +68,13 @@ def test_a_cluster_without_any_backup_is_reported_after_two_hours(project, tmp_p
     firing = {} if last_of_n2 else {'{alertname="RaftkvBackupOld"}': 1.0}
     expectations = [expect(FIRING_NOW, 2 * hour, {}), expect(f"group by (alertname) ({FIRING_NOW})", 3 * hour, firing)]
     run_rules_on(project, tmp_path, series, expectations)
+
+
+def test_one_alert_names_a_slow_member_that_answers_no_scrape(project, tmp_path):
+    recording = load("member-slow")
+    series = {name: values for name, values in recording["series"].items() if 'instance="n2"' not in name}
+    firing, named = f"count by (member, resource) ({FIRING_NOW})", {'{member="n2",resource="cpu"}': 1}
+    run_rules_on(project, tmp_path, series, [expect(firing, recording["trouble"][1] - 1, named)])
 
 
 def test_the_examples_of_the_manual(project, tmp_path):

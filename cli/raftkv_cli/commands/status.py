@@ -2,9 +2,10 @@
 
 from typing import Any, Mapping
 
-from raftkv.client.sansio.diagnosis import UNREACHABLE
+from raftkv.client.sansio.diagnosis import UNREACHABLE, slow_members, slowness_text
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
+from raftkv_cli.connection.connect import status_rows
 from raftkv_cli.output import is_terminal, write_message, write_table
 from raftkv_cli.spec import Verb
 
@@ -45,8 +46,14 @@ ALWAYS_KNOWN = ("name", "id", "endpoint", "role", "errors")
 
 
 def run(call: Call) -> int:
-    members = [complete(member) for member in call.client.status()]
+    rows = status_rows(call.client)
+    members = [complete(row) for row in rows]
     if call.output == "table":
+        # Only the table shows slowness among the errors. Programs take a member with `errors` for unhealthy.
+        slow = slow_members(rows)
+        for member in members:
+            if member["id"] in slow:
+                member["errors"] = [slowness_text(slow[member["id"]]), *member["errors"]]
         write_table(HEADINGS, [table_row(member) for member in members], OPTIONAL)
         if is_terminal() and any(member["errors"] for member in members):
             write_message("status", "`raftkv doctor` says what to do about these errors")

@@ -10,7 +10,7 @@ from typing import Literal, NamedTuple, Sequence, TypeVar
 from raftkv.client.results import Member
 from raftkv.wire import causes
 from raftkv.wire.exposures import describe_exposure
-from raftkv.wire.status import LogEnd, StatusRow
+from raftkv.wire.status import LogEnd, MemberDelays, StatusRow
 from raftkv.wire.versions import FIRST_RELEASE, read_version
 
 WithLog = TypeVar("WithLog", bound=LogEnd)
@@ -39,6 +39,15 @@ CHECK_PACKETS = (
     "check the network between the two members for packet loss and a wrong MTU: with an MTU of 1500, "
     "`ping -M do -s 1472 HOST` must work in both directions"
 )
+
+SLOW_REPAIRS = {
+    "cpu": (
+        "look with `top` for what takes the CPU or memory of its machine, and whether it swaps. "
+        "If it has a CPU quota, raise that: docker --cpus, CPUQuota=, limits.cpu"
+    ),
+    "disk": "find what else uses the disk with `iotop`, or move the data directory to a faster one",
+    "link": "check its network link for other traffic, packet loss and a limit on bandwidth, or write smaller values",
+}
 
 REPAIRS = {
     causes.OVER_QUOTA: FREE_SPACE,
@@ -167,18 +176,22 @@ def diagnose(rows: Sequence[StatusRow], members: Sequence[Member]) -> list[Findi
     has_majority = _has_healthy_majority(rows, members)
     # Remove duplicates: every member of a younger cluster reports the same older cluster.
     errors = dict.fromkeys(finding for row in answering for finding in _errors(row, has_majority))
-    hidden = _hidden_members(rows, members)
+    slow = slow_members(rows)
+    # A slow member that times out here still reports to its peers, so it is neither down nor behind a firewall.
+    late = [row for row in rows if row["id"] in slow and _causes(row) & {causes.TIMED_OUT, causes.NO_ANSWER}]
+    hidden = [row for row in _hidden_members(rows, members) if row not in late]
     outage = _quorum(rows, members)
     return [
         *_clusters(answering),
         *outage,
         *_partial_view(hidden),
-        *_unreachable_members([row for row in rows if row not in hidden], members, has_majority),
+        *_unreachable_members([row for row in rows if row not in hidden + late], members, has_majority),
         *errors,
-        *([] if outage else _election(answering)),
+        *(_slow_member(delays, late) for delays in slow.values()),
+        *([] if outage else _election(rows, members)),
         *_cut_off(answering, members),
         *_lag(answering),
-        *(finding for row in answering for finding in _resources(row)),
+        *(finding for row in answering for finding in _resources(row, slow.get(row["id"]))),
         *_damage_found(answering, has_majority),
         *(Finding(NOTICE, row["name"], *found) for row in answering for found in row.get("limit_conflicts", ())),
         *_near_limits(answering),
@@ -419,11 +432,49 @@ def _quorum(rows: Sequence[StatusRow], members: Sequence[Member]) -> list[Findin
     return [Finding(PROBLEM, "cluster", text, repair)]
 
 
-def _election(answering: Sequence[StatusRow]) -> list[Finding]:
+def slow_members(rows: Sequence[StatusRow]) -> dict[int, MemberDelays]:
+    """The slow members by id, according to any row. A slow member may itself have failed to answer."""
+    return {delays["id"]: delays for row in rows for delays in row.get("delays", ()) if delays["slow"]}
+
+
+def slowness_text(delays: MemberDelays) -> str:
+    """The slow resource and its delay, as in "slow disk (300 ms)". A newer member may name an unknown resource."""
+    resource = delays["slow"]
+    delay_ms = delays.get(f"{resource}_ms")
+    return f"slow {'CPU' if resource == 'cpu' else resource}" + (f" ({delay_ms} ms)" if delay_ms else "")
+
+
+def _slow_member(delays: MemberDelays, late: Sequence[StatusRow]) -> Finding:
+    text = f"has a {slowness_text(delays)} compared with the other members"
+    if any(row["id"] == delays["id"] for row in late):
+        text += ", and does not answer in time"
+    return Finding(PROBLEM, delays["name"], text, SLOW_REPAIRS.get(delays["slow"], "see the log of that member"))
+
+
+def _sync_ms(row: StatusRow) -> float:
+    """How long a member's syncs take. `fsync_ms` alone follows a change late, and is missing after a restart."""
+    last_ms = [delays["last_sync_ms"] for delays in row.get("delays", ()) if delays["id"] == row["id"]]
+    return max([row.get("fsync_ms") or 0, *last_ms])
+
+
+def _reaches_majority(row: StatusRow, rows: Sequence[StatusRow], members: Sequence[Member]) -> bool:
+    # Raft's messages wait for syncs, so slow disks can cause `no_quorum`. Reports of delays do not wait.
+    reporting = {delays["id"] for delays in row.get("delays", ())}
+    return "no_leader" in _causes(row) or _is_majority(reporting, rows, members)
+
+
+def _election(rows: Sequence[StatusRow], members: Sequence[Member]) -> list[Finding]:
     """The finding for a cluster that has no leader, although `_quorum` finds nothing missing."""
+    answering = [row for row in rows if row["role"] != UNREACHABLE]
     # Members that are waiting to found a cluster report that as an error of their own.
     if _has_leader(answering) or all("founding" in _causes(row) for row in answering):
         return []
+    connected = {row["id"] for row in answering if _reaches_majority(row, rows, members)}
+    slow = {row["id"]: f"{row['name']} ({_sync_ms(row):.0f} ms)" for row in answering if _sync_ms(row) > FSYNC_MS_MAX}
+    if _is_majority(connected, rows, members) and not _is_majority(connected - slow.keys(), rows, members):
+        text = f"has no leader: the members reach each other, but the disk is slow on {', '.join(slow.values())}"
+        repair = f"wait for the election, which takes several syncs. On each of these members, {SLOW_REPAIRS['disk']}"
+        return [Finding(PROBLEM, "cluster", text, repair)]
     repair = "repair the problems above, if any, and wait for the election; if it repeats, check the network"
     return [Finding(PROBLEM, "cluster", "has no leader", repair)]
 
@@ -590,7 +641,7 @@ def is_short_of_space(row: StatusRow) -> bool:
     return bool(is_near_quota or row.get("history_shortened"))
 
 
-def _resources(row: StatusRow) -> list[Finding]:
+def _resources(row: StatusRow, slow: MemberDelays | None) -> list[Finding]:
     """Findings about one member's disk, quota, certificate, log output and CPU. Version 0.1.0 does not report these."""
     found = []
     free_bytes, days = row.get("disk_free_bytes"), row.get("certificate_days_left")
@@ -612,16 +663,16 @@ def _resources(row: StatusRow) -> list[Finding]:
         repair = "replace its files: the member reads the new ones by itself. For a CA, follow docs/tls.md"
         found.append(Finding(NOTICE, row["name"], text, repair))
     fsync_ms = row.get("fsync_ms") or 0
-    if fsync_ms > FSYNC_MS_MAX:
+    reported = slow["slow"] if slow else ""  # `_slow_member` has the finding for this resource.
+    if fsync_ms > FSYNC_MS_MAX and reported != "disk":
         text = f"has a slow disk: an fsync of its log takes up to {fsync_ms:.0f} ms"
-        repair = "find what else uses the disk with `iotop`, or move the data directory to a faster one"
-        found.append(Finding(NOTICE, row["name"], text, repair))
+        found.append(Finding(NOTICE, row["name"], text, SLOW_REPAIRS["disk"]))
     if dropped := row.get("log_lines_dropped"):
         text = f"has dropped {dropped} lines of its log output since its start"
         repair = "check the program that reads its stderr, or the disk of the file that stderr goes to"
         found.append(Finding(NOTICE, row["name"], text, repair))
     throttled_percent = row.get("cpu_throttled_percent") or 0
-    if throttled_percent >= THROTTLED_PERCENT_MAX:
+    if throttled_percent >= THROTTLED_PERCENT_MAX and reported != "cpu":
         text = (
             f"is stopped by its CPU quota in {throttled_percent} % of the periods, so requests and heartbeats are late"
         )

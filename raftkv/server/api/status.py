@@ -26,7 +26,7 @@ from raftkv.wire.alarms import CORRUPT
 from raftkv.wire.causes import OVER_QUOTA, status_code
 from raftkv.wire.limit_changes import REQUEST_BYTES_CEILING
 from raftkv.wire.protocol import PROTOCOL_VERSION
-from raftkv.wire.status import Greeting, PeerLink, Resources, StatusRow
+from raftkv.wire.status import Greeting, MemberDelays, PeerLink, Resources, StatusRow
 
 
 class MemberStatus(NamedTuple):
@@ -241,6 +241,7 @@ class MemberStatusView:
             "cluster_id": f"{self._cluster_id:x}",
             "cluster_name": self._member.cluster_name,
             "peers": self._peers(),
+            "delays": self.delays(),
             "errors": errors,
             "causes": [OVER_QUOTA if error == over_quota else status_code(error) for error in errors],
         }
@@ -255,6 +256,23 @@ class MemberStatusView:
         return [
             {"id": node_id, "address": link.address, "error": link.last_error, "has_connected": node_id in connected}
             for node_id, link in sorted(peers.statistics().items())
+        ]
+
+    def delays(self) -> list[MemberDelays]:
+        """The delays of this member and its peers. Slowness is not among the `errors`, because a slow member serves."""
+        if self._service.no_store is not None:
+            return []  # The names are in the store. The peers still report this member.
+        return [
+            {
+                "id": node_id,
+                "name": self._storage.store.cluster.name_of(node_id),
+                "cpu_ms": report.cpu_ms,
+                "disk_ms": report.disk_ms,
+                "link_ms": report.link_ms,
+                "last_sync_ms": report.last_sync_ms,
+                "slow": report.slow,
+            }
+            for node_id, report in sorted(self._member.replica_loop.leadership.slowness.reports().items())
         ]
 
     def limit_conflicts(self) -> list[tuple[str, str]]:

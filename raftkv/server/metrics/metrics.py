@@ -110,6 +110,9 @@ def _add_consensus(scrape: Scrape, member: Member, view: MemberStatusView) -> No
     gauge("raftkv_build_info", "Always 1; the labels hold version and cluster name", build, "version", "cluster_name")
     problems = Counter((error.partition(":")[0],) for error in view.errors())
     gauge("raftkv_problems", "Errors in this member's row of `raftkv status`, by code", problems, "code")
+    slow = {(each["name"], each["slow"]): 1 for each in view.delays() if each["slow"]}
+    text = "1 for each member, this one or a peer, whose cpu, disk or link is much slower than a majority's"
+    gauge("raftkv_member_slow", text, slow, "member", "resource")
     gauge("raftkv_has_leader", "1 while a leader is known", view.knows_leader)
     gauge("raftkv_is_leader", "1 on the leader", raft.is_leader)
     gauge("raftkv_is_learner", "1 on a member without a vote", raft.shown_role == LEARNER)
@@ -127,7 +130,7 @@ def _add_consensus(scrape: Scrape, member: Member, view: MemberStatusView) -> No
     counter("raftkv_leader_changes", "Leader changes seen by this member", counters.leader_changes)
     counter(
         "raftkv_leader_handovers",
-        "Leadership transfers started by this member itself, because of a faulty disk, "
+        "Leadership transfers started by this member itself, because of a faulty disk, slowness, "
         "a member with a higher priority, or a shutdown",
         member.replica_loop.leadership.transfers_started,
     )

@@ -511,3 +511,72 @@ def test_the_advice_does_not_depend_on_the_messages(name):
     rows = SITUATIONS[name][0]
     reworded = [one | {"causes": causes.causes_of_row(one), "errors": ["x"] * len(one["errors"])} for one in rows]
     assert advice(reworded) == advice(rows)
+
+
+def delays(*numbers, slow="", last_sync_ms=0):
+    """The reports of these members, of which n3 may be slow."""
+    return [
+        {"id": number, "name": f"n{number}", "slow": slow * (number == 3), "last_sync_ms": last_sync_ms}
+        | {"cpu_ms": 280, "disk_ms": 300, "link_ms": 900}
+        for number in numbers
+    ]
+
+
+def with_slow_n3(resource, **third):
+    seen = {"leader": "n1", "delays": delays(1, 2, 3, slow=resource)}
+    return [row(1, "leader", **seen), row(2, **seen), row(3, **(third or seen))]
+
+
+@pytest.mark.parametrize("third", [{}, TIMED_OUT], ids=["answers", "times out"])
+@pytest.mark.parametrize(
+    ("resource", "text", "repair"),
+    [
+        ("cpu", "slow CPU (280 ms)", "`top`"),
+        ("disk", "slow disk (300 ms)", "`iotop`"),
+        ("link", "slow link (900 ms)", "bandwidth"),
+        ("newer", "slow newer", "log"),
+    ],
+)
+def test_a_slow_member_is_one_problem_with_the_repair_for_its_resource(resource, text, repair, third):
+    (found,) = diagnose(with_slow_n3(resource, **third), MEMBERS)
+    assert (found.level, found.subject, text in found.text, repair in found.repair) == ("problem", "n3", True, True)
+    assert ("does not answer" in found.text) == bool(third)
+
+
+def test_a_slow_leader_that_times_out_is_not_blamed_on_a_firewall():
+    rows = [row(n, leader="n3", delays=delays(1, 2, 3, slow="cpu")) for n in (1, 2)]
+    assert [found.subject for found in diagnose([*rows, row(3, **TIMED_OUT)], MEMBERS)] == ["n3"]
+
+
+def test_a_slow_member_that_has_exited_is_reported_as_down():
+    assert any(diagnosis.START_AGAIN in found.repair for found in diagnose(with_slow_n3("cpu", **SILENT), MEMBERS))
+
+
+@pytest.mark.parametrize(("resource", "other"), [("cpu", "slow disk"), ("disk", "CPU quota")])
+def test_no_notice_repeats_the_slow_resource(resource, other):
+    _, notice = diagnose(with_slow_n3(resource, fsync_ms=400, cpu_throttled_percent=60), MEMBERS)
+    assert other in notice.text
+
+
+def test_status_names_a_slow_member_in_its_table_and_not_among_the_errors(cli, recording_cluster):
+    recording_cluster.instead["status"] = lambda: with_slow_n3("disk", **TIMED_OUT)
+    assert [line.split()[0] for line in cli("status").stdout.splitlines() if b"slow disk" in line] == [b"n3"]
+    assert [one["errors"] for one in cli("status", "-o", "json").document] == [[], [], ["x"]]
+
+
+@pytest.mark.parametrize(
+    ("fields_of", "names_disks"),
+    [
+        (lambda _: {"delays": delays(1, 2, 3, last_sync_ms=600), "errors": ["no_quorum"]}, True),
+        (lambda _: {"fsync_ms": 600, "errors": ["no_leader"]}, True),
+        (lambda n: {"delays": delays(n, last_sync_ms=600)}, False),
+        (lambda _: {"fsync_ms": 600, "errors": ["no_quorum"]}, False),
+        (lambda _: {"delays": delays(1, 2, 3)}, False),
+        (lambda n: {"delays": delays(1, 2, 3), "fsync_ms": 600 * (n == 3)}, False),
+    ],
+    ids=["slow", "slow in 0.6.0", "partitioned", "partitioned in 0.6.0", "fast", "a fast majority"],
+)
+def test_a_failing_election_is_blamed_on_slow_disks_if_the_members_reach_each_other(fields_of, names_disks):
+    found = diagnose([row(n, **fields_of(n)) for n in (1, 2, 3)], MEMBERS)[0]
+    assert "has no leader" in found.text
+    assert ("n2 (600 ms)" in found.text, "network" not in found.repair) == (names_disks, names_disks)
