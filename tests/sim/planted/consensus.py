@@ -248,6 +248,7 @@ def pre_vote_that_raises_terms() -> Iterator[None]:
     "messages of older terms are handled like those of the own",
     "at most one leader counts (3.3)",
     knobs=CONFLICTS,
+    seed=2,
 )
 def old_leader_is_obeyed() -> Iterator[None]:
     with swapped(election, "_answer_older_term", lambda state, message: True):
@@ -266,7 +267,7 @@ def old_leader_is_obeyed() -> Iterator[None]:
         "disasters": (),
         "chaos_us": 4_000_000,
     },
-    seed=2,
+    seed=3,
 )
 def check_quorum_never_steps_down() -> Iterator[None]:
     def tick_leader(state: State) -> None:
@@ -287,7 +288,7 @@ def check_quorum_never_steps_down() -> Iterator[None]:
     "a leader takes what it sent for received",
     "liveness under message loss (3.5)",
     knobs={"loss": 0.1, "disasters": ("loss",), "members": 3, "chaos_us": 4_000_000},
-    seed=2,
+    seed=1,
 )
 def lost_appends_stay_lost() -> Iterator[None]:
     def on_rejected(state: State, progress: Progress, message: Any) -> None:

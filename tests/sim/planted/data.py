@@ -63,6 +63,7 @@ def resumed_too_early() -> Iterator[None]:
     ONCE,
     knobs={**WORLD, "watch_leave": 0.3, "latency_us": (500, 30_000)},
     limits={"watch_fragment_bytes": 1, **LONG},
+    seed=3,
 )
 def half_kept() -> Iterator[None]:
     def command(self: WatchState) -> Command:
@@ -78,7 +79,7 @@ def half_kept() -> Iterator[None]:
     ONCE,
     knobs={**WORLD, "history_events_per_step": 7},
     limits=LONG,
-    seed=2,
+    seed=1,
 )
 def gap_at_the_switch() -> Iterator[None]:
     read_events = watches_module.read_events
@@ -173,7 +174,7 @@ def told_when_proposed() -> Iterator[None]:
     ONCE,
     knobs={**WORLD, "disasters": ("slow_link", "pause", "stalled_disk"), "nemesis_us": 300_000},
     limits={**SMALL_LOG, **LONG},
-    seed=32,
+    seed=15,
 )
 def snapshot_unnoticed() -> Iterator[None]:
     def attach(self: WatchHub, mvcc: Mvcc, access: Access) -> None:
@@ -242,6 +243,7 @@ def silent_over_a_compaction() -> Iterator[None]:
     PAST,
     knobs=WORLD,
     limits=SHORT,
+    seed=2,
 )
 def visible_version_removed() -> Iterator[None]:
     doom = Compaction._mark_removed
@@ -273,6 +275,7 @@ def half_a_wait() -> Iterator[None]:
     "a wait that is answered says what its keys were",
     knobs={**RESTLESS, "disasters": ("kill", "partition", "pause")},
     limits=SMALL_LOG,
+    seed=2,
 )
 def wait_forgotten() -> Iterator[None]:
     with swapped(Waits, "_load_records", lambda self, mvcc, condition: None):

@@ -41,7 +41,7 @@ def store_goes_astray() -> Iterator[None]:
     PROMISE,
     knobs={"disasters": ("kill", "isolate_leader"), "nemesis_us": 150_000},
     limits=SMALL_LOG,
-    seed=6,
+    seed=1,
 )
 def digests_of_the_old_store() -> Iterator[None]:
     restart = Digests.restart

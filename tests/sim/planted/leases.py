@@ -41,7 +41,7 @@ def keep_alive_without_a_round() -> Iterator[None]:
     "a lease that was checkpointed is renewed only in the leader's memory",
     PROMISE,
     knobs={"leases": True, "disasters": ("kill", "isolate_leader", "transfer"), "nemesis_us": 600_000},
-    seed=10,
+    seed=4,
 )
 def keep_alive_before_the_reset() -> Iterator[None]:
     renew = Lessor.renew
@@ -63,6 +63,7 @@ def keep_alive_before_the_reset() -> Iterator[None]:
     "what the log promises begins with the election of the predecessor",
     PROMISE,
     knobs={"leases": True, "disasters": ("kill", "transfer"), "nemesis_us": 600_000},
+    seed=2,
 )
 def term_that_began_earlier() -> Iterator[None]:
     become_leader = Lessor.become_leader

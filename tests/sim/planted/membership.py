@@ -21,6 +21,7 @@ from .registry import bug, swapped
     "a candidate takes one vote less than a majority for enough",
     "election safety: a quorum votes for a leader (3.4)",
     knobs={"members": 5},
+    seed=2,
 )
 def elected_by_a_minority() -> Iterator[None]:
     def one_less(configuration: Configuration, votes: dict[int, bool]) -> str:

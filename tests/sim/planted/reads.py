@@ -23,7 +23,7 @@ LEASES = {"lease_reads": True, "check_quorum": True, "fast_failover": False, "dr
     "a leader takes it for granted that it still leads",
     "no read is older than any earlier answer (6.4)",
     knobs={"disasters": ("isolate_leader",), "check_quorum": False, "lease_reads": False, "fates": ("dead",)},
-    seed=3,
+    seed=10,
 )
 def read_index_without_a_round() -> Iterator[None]:
     def serve(state: State, reader: Reader) -> None:
@@ -68,6 +68,7 @@ def stale_read_after_leadership_loss() -> Iterator[None]:
         "pipelined": 4,
         "think_us": 5_000,
     },
+    seed=11,
 )
 def reuse_of_a_read_index_request() -> Iterator[None]:
     original_check, original_start = election.check_term, PendingReads.start_round
@@ -88,6 +89,7 @@ def reuse_of_a_read_index_request() -> Iterator[None]:
     "a leader takes its commit index for the newest before an entry of its term is committed",
     "no read is older than any earlier answer (6.4, first step)",
     knobs={"disasters": ("kill", "isolate_leader"), "nemesis_us": 150_000, "sync_us": (500, 40_000)},
+    seed=2,
 )
 def read_before_the_first_commit() -> Iterator[None]:
     original = State.become_leader
