@@ -198,7 +198,7 @@ class Slowness:
 
     def _on_pong(self, peer: Peer, sent_ms: Milliseconds, round_trip_ms: Milliseconds, *, is_padded: bool) -> None:
         if is_padded:
-            peer.padded_ms.append(round_trip_ms + 1)  # It is rounded up, because it will be multiplied.
+            peer.padded_ms.append(max(round_trip_ms, 1))  # No link carries a backlog in no time.
             return
         peer.answered_ms = sent_ms
         peer.distance_ms = min(peer.distance_ms, round_trip_ms)

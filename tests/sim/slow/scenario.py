@@ -76,7 +76,7 @@ class Scenario:
         self._calls = []  # when each began, and how long it took
         self._terms = set()  # those that had a leader
         self._victims = []
-        self._write_s = 0.0  # how long the other writer's last call took
+        self._writes = []  # the same for the other writer
 
     def __str__(self):
         return f"{self.fault} {self.whom} of {len(self._machines)}, {self.strength_s:.3f} s"
@@ -118,18 +118,21 @@ class Scenario:
         await asyncio.sleep(RECOVERY_S)
         recovered_at, applied = self._loop.time(), [store.applied_index for store in self._stores()]
         abandoned = [abandoned, await self._abandon_lease(kv)]
+        term = max(self._terms)
         await asyncio.sleep(TTL_S + 1)
         is_one_slow = self.fault in RESOURCES and self.whom not in ("all", "any leader")
-        if is_one_slow:
+        # A fault near the limit may be noticed later. As after any election, the lease then gets its recorded time.
+        if is_one_slow and max(self._terms) == term:
             await self._check_expired(kv, abandoned)
         await asyncio.sleep(OBSERVED_S - TTL_S)
-        if self.strength_s <= TTL_S / 16:
+        if is_one_slow or self.strength_s <= TTL_S / 16:
             await self._check_expired(kv, abandoned)
         require(not held.lost.is_set(), "lease: it was lost")
         if is_one_slow:
             mean_s = fmean([took_s for began, took_s in self._calls if began + took_s > recovered_at] or [math.inf])
             require(mean_s <= LATENCY_S_MAX, f"latency: calls take {mean_s:.3f} s")
-            require(self._write_s <= LARGE_S_MAX, f"latency: a large write takes {self._write_s:.3f} s")
+            write_s = max((took_s for began, took_s in self._writes if began > recovered_at), default=0)
+            require(write_s <= LARGE_S_MAX, f"latency: a large write takes {write_s:.3f} s")
         require(len(self._terms) - 1 <= self._changes_max(), f"leader: the terms {sorted(self._terms)} had one")
         has_returned = is_one_slow and len(self._terms) > 1 and self._leader() in self._victims
         require(not has_returned, "leader: the slow member leads again")
@@ -177,7 +180,7 @@ class Scenario:
             await asyncio.sleep(4 if self.fault == "thin" else 0.125)
             began = self._loop.time()
             await kv.put("other", LARGE if self.fault == "thin" else "value")
-            self._write_s = self._loop.time() - began
+            self._writes.append((began, self._loop.time() - began))
 
     async def _observe(self):
         while True:
