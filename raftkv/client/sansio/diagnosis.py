@@ -58,7 +58,7 @@ REPAIRS = {
     "overloaded": "raise its memory limit, or spread the clients over all members; writes go on by themselves",
     "no_snapshot": "free space on its disk for a copy of the store: the snapshot is then made by itself",
     "certificate_unused": "correct the files before that member restarts, because it then has to use them",
-    "disk_stalled": "check the disk of that member; leadership has been transferred",
+    "disk_stalled": "check the disk of that member; a healthy member leads instead, if there is one",
     "corrupt_alarm": "find the cause, then run `etcdctl alarm disarm`",
     "alarm": "find the cause, then run `etcdctl alarm disarm`",
     "repairing": (

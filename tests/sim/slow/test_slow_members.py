@@ -45,7 +45,7 @@ def test_the_promises_hold_over_the_range_of_strengths(seed):
 @pytest.mark.parametrize(
     ("promise", "case", "strength_s", "changes"),
     [
-        ("latency", ("starved", "leader"), 0.6, [(slowness, "CONFIRMATIONS", NEVER)]),
+        ("expiry", ("starved", "leader"), 0.6, [(slowness, "CONFIRMATIONS", NEVER)]),
         ("expiry", ("starved", "all"), 0.6, [(lessor, "LONG_PAUSE_MS", 0)]),
         ("leader", ("starved", "any leader"), 0.3, [(slowness, "SUCCESSION_MS", 0)]),
         ("leader|named", ("busy", "leader"), 0.5, [(slowness, "STARVED_SHARE", 0)]),
