@@ -336,6 +336,7 @@ class Retry:
 
     __slots__ = (
         "_attempt_timeout_s",
+        "_attempted_at",
         "_awaits_start",
         "_cluster_view",
         "_connect_timeouts",
@@ -390,7 +391,7 @@ class Retry:
         """After `on_refused` or `on_silence`: the dispatcher must replace its connections to that address."""
         self._cluster_view = cluster_view
         self._kind = kind
-        self._started_at = now
+        self._started_at = self._attempted_at = now
         self._timeout_s = deadline - now
         self._awaits_start = awaits_start
         self._attempt_timeout_s = attempt_timeout_s
@@ -508,14 +509,14 @@ class Retry:
         if is_alive and self._kind == LONG_READ:
             self._silences = 0  # a wait can outlast many failures that have nothing to do with each other
         attempt_s = self.attempt_s(address)
-        if is_alive and (self._kind == LONG_READ or now < (self._started_at + self.deadline) / 2):
-            # A large range may take longer than one attempt. Half of the call's time is kept for another member.
+        if is_alive and (self._kind == LONG_READ or now < (self._attempted_at + self.deadline) / 2):
+            # A large range may take longer than one attempt. Half of the time left is kept for another member.
             return ExtendAttempt(min(self.deadline, now + attempt_s))
         if progress_at + attempt_s > now + BACKOFF_S_MIN:
             return ExtendAttempt(min(self.deadline, progress_at + attempt_s))
         self._is_awaiting_leader = is_alive and self._has_no_faster_way(now, address)
         # A long call is repeated in the end, in case its request was lost.
-        if self._is_awaiting_leader and now < self._started_at + PATIENCE_S_MAX:
+        if self._is_awaiting_leader and now < self._attempted_at + PATIENCE_S_MAX:
             return ExtendAttempt(min(self.deadline, now + attempt_s))
         error = no_answer_error(is_alive)
         self._record_failure(now, address, error)
@@ -734,6 +735,7 @@ class Retry:
 
     def _send(self, now: float, address: str) -> Send:
         assert now < self.deadline, "nothing is sent after the deadline"
+        self._attempted_at = now
         self._visited.add(address)
         patience_s = self._cluster_view.patience_s
         if patience_s and self._kind == LEADER_READ:

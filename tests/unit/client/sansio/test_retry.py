@@ -330,6 +330,14 @@ def test_a_member_that_answers_pings_gets_half_of_the_call_s_time():
     assert sent_to(call.on_silence(102.0, is_alive=False)) == B, "it hangs now"
 
 
+@pytest.mark.parametrize("kind", [READ, WRITE])
+def test_a_slow_member_gets_its_time_also_after_an_election_has_taken_half_of_the_call(kind):
+    call = retry(known_cluster(), kind, deadline=130.0)
+    call.start(117.0)
+    for now in (118.0, 119.0, 120.0):
+        assert call.on_silence(now, is_alive=True) == ExtendAttempt(now + 1)
+
+
 def test_the_time_of_an_attempt_follows_the_round_trip():
     assert retry(behind_balancer(round_trip_s=0.5), WRITE).start(100.0) == Send(BALANCER, 1.5, 101.5)
 
