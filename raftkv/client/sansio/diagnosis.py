@@ -23,6 +23,7 @@ QUOTA_SHARE_MAX = 0.8
 CERTIFICATE_DAYS_MIN = 14
 BACKUP_DAYS_MAX = 2  # as in the alert RaftkvBackupOld
 THROTTLED_PERCENT_MAX = 25  # as in the log of a member
+LOOP_WAIT_MS_MAX = 100
 FSYNC_MS_MAX = 100  # as in the alert RaftkvSlowFsync
 
 FREE_SPACE = (
@@ -662,10 +663,16 @@ def _resources(row: StatusRow, slow: MemberDelays | None) -> list[Finding]:
         text = f"has a certificate that {end}" + (f", in {file}" if (file := row.get("certificate_file")) else "")
         repair = "replace its files: the member reads the new ones by itself. For a CA, follow docs/tls.md"
         found.append(Finding(NOTICE, row["name"], text, repair))
-    fsync_ms = row.get("fsync_ms") or 0
+    own = [delays for delays in row.get("delays", ()) if delays["id"] == row["id"]]
+    cpu_ms = own[0]["cpu_ms"] if own else 0
+    fsync_ms = max(row.get("fsync_ms") or 0, own[0]["disk_ms"] if own else 0)
     reported = slow["slow"] if slow else ""  # `_slow_member` has the finding for this resource.
-    if fsync_ms > FSYNC_MS_MAX and reported != "disk":
-        text = f"has a slow disk: an fsync of its log takes up to {fsync_ms:.0f} ms"
+    if cpu_ms > LOOP_WAIT_MS_MAX and reported != "cpu":
+        text = f"is short of CPU time: a request waits about {cpu_ms} ms for it"
+        found.append(Finding(NOTICE, row["name"], text, SLOW_REPAIRS["cpu"]))
+    # The syncs of a starved member seem slow, too.
+    if fsync_ms > FSYNC_MS_MAX and reported not in ("disk", "cpu"):
+        text = f"has a slow disk: an fsync of its log takes up to {fsync_ms:.0f} ms (estimated over a minute)"
         found.append(Finding(NOTICE, row["name"], text, SLOW_REPAIRS["disk"]))
     if dropped := row.get("log_lines_dropped"):
         text = f"has dropped {dropped} lines of its log output since its start"

@@ -132,9 +132,10 @@ class Slowness:
     def stall_ms_max(self, limit_ms: Milliseconds) -> Milliseconds:
         """The time after which a save counts as stalled.
 
-        A vote or a new log file takes up to three syncs. If the others' syncs are slow, too, each may take the limit.
+        A vote or a new log file takes up to three syncs. If another member's are slow, too, each may take the limit.
         """
-        others_ms = self._of_quorum({peer_id: peer.report.last_sync_ms for peer_id, peer in self._present().items()})
+        reports = [peer.report for peer in self._present().values()]
+        others_ms = max((max(report.last_sync_ms, report.disk_ms) for report in reports), default=0)
         return max(limit_ms, min(FACTOR * others_ms, 3 * limit_ms))
 
     # Measuring.
@@ -239,9 +240,14 @@ class Slowness:
         link_ms, estimate_ms = self._of_quorum(own), self._of_quorum(estimated)
         if self._backlog_bytes and not self._raft.is_leader:
             link_ms = max(link_ms, estimate_ms)
+        # If only the leader's entries queue up on the way here, the round trips to the other followers stay short.
+        leader_ms = own.get(self._raft.leader, 0)
+        if leader_ms and leader_ms > FACTOR * self._peers[self._raft.leader].report.link_ms:
+            link_ms = max(link_ms, leader_ms)
         # In doubt nothing changes: this member is judged by its smallest figures, and the others get its largest.
         slow = self._judge(Report(self._starved.ms, self._disk.ms, link_ms))
-        self.report = Report(self._late.ms, self._disk.ms, max(self._of_quorum(measured), estimate_ms), slow=slow)
+        reported_ms = max(self._of_quorum(measured), estimate_ms, link_ms if slow == LINK else 0)
+        self.report = Report(self._late.ms, self._disk.ms, reported_ms, slow=slow)
 
     # Comparing.
 
@@ -263,9 +269,10 @@ class Slowness:
             return False
         configuration, peers = self._raft.configuration, self._present()
         faster = {peer_id for peer_id, peer in peers.items() if FACTOR * peer.report.delay_ms(resource) <= delay_ms}
-        if resource == CPU:
-            # Members of 0.6.0 send no reports. One of them is worth a try, because it never transfers for slowness.
-            faster |= configuration.members() - self._peers.keys() - {self._raft.node_id}
+        if faster or resource == CPU:
+            # A member without reports has failed, or is of 0.6.0. If there are only such, a starved leader still tries
+            # one. That cannot circle, because 0.6.0 never transfers for slowness.
+            faster |= configuration.members() - peers.keys() - {self._raft.node_id}
         return has_quorum(configuration, faster)
 
     def _follows_leadership(self, resource: str, delay_ms: Milliseconds) -> bool:

@@ -517,7 +517,10 @@ def delays(*numbers, slow="", last_sync_ms=0):
     """The reports of these members, of which n3 may be slow."""
     return [
         {"id": number, "name": f"n{number}", "slow": slow * (number == 3), "last_sync_ms": last_sync_ms}
-        | {"cpu_ms": 280, "disk_ms": 300, "link_ms": 900}
+        | {
+            f"{name}_ms": ms * (number == 3 and name == slow)
+            for name, ms in (("cpu", 280), ("disk", 300), ("link", 900))
+        }
         for number in numbers
     ]
 
@@ -552,10 +555,17 @@ def test_a_slow_member_that_has_exited_is_reported_as_down():
     assert any(diagnosis.START_AGAIN in found.repair for found in diagnose(with_slow_n3("cpu", **SILENT), MEMBERS))
 
 
-@pytest.mark.parametrize(("resource", "other"), [("cpu", "slow disk"), ("disk", "CPU quota")])
-def test_no_notice_repeats_the_slow_resource(resource, other):
-    _, notice = diagnose(with_slow_n3(resource, fsync_ms=400, cpu_throttled_percent=60), MEMBERS)
-    assert other in notice.text
+@pytest.mark.parametrize(("resource", "is_about_quota"), [("cpu", []), ("disk", [True]), ("link", [False, True])])
+def test_no_notice_repeats_the_slow_resource_or_its_effects(resource, is_about_quota):
+    _, *notices = diagnose(with_slow_n3(resource, fsync_ms=400, cpu_throttled_percent=60), MEMBERS)
+    assert ["CPU quota" in notice.text for notice in notices] == is_about_quota
+
+
+@pytest.mark.parametrize(("field", "word"), [("cpu_ms", "CPU"), ("disk_ms", "disk")])
+def test_members_that_are_all_slow_alike_get_a_notice_each(field, word):
+    seen = {"leader": "n1", "delays": [each | {field: 500} for each in delays(1, 2, 3)]}
+    found = diagnose([row(1, "leader", **seen), row(2, **seen), row(3, **seen)], MEMBERS)
+    assert [(each.level, word in each.text) for each in found] == [("notice", True)] * 3
 
 
 def test_status_names_a_slow_member_in_its_table_and_not_among_the_errors(cli, recording_cluster):

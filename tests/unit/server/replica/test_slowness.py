@@ -3,7 +3,7 @@
 import msgpack
 import pytest
 
-from raftkv.server.replica.slowness import CPU, PING, Report, Slowness
+from raftkv.server.replica.slowness import CPU, LINK, PING, PONG, Report, Slowness
 from tests.unit.server.raft.solo import Solo
 
 
@@ -12,7 +12,8 @@ class Member:
 
     def __init__(self, *reports):
         self.now_ms, self.cpu_ms, self.reports, self.sent = 1, 0, reports, []
-        self.slowness = Slowness(Solo().raft, lambda *probe: self.sent.append(probe))
+        self.solo = Solo()
+        self.slowness = Slowness(self.solo.raft, lambda *probe: self.sent.append(probe))
 
     def run(self, seconds, gap_ms=25, cpu_ms=1):
         """Returns each result that it had meanwhile, once."""
@@ -37,11 +38,23 @@ def test_a_member_is_not_slow_without_a_faster_majority():
     assert Member(Report(), Report(cpu_ms=100)).run(60, gap_ms=600) == [""]
 
 
-def test_a_member_that_has_failed_is_not_faster():
+@pytest.mark.parametrize(("left", "expected"), [([], ["", CPU]), ([Report()], ["", CPU]), ([Report(cpu_ms=200)], [""])])
+def test_members_that_have_failed_or_were_rolled_back_are_left_out_of_the_comparison(left, expected):
     member = Member(Report(), Report())
     member.run(1)
-    member.reports = [Report()]
-    assert member.run(60, gap_ms=600) == [""]
+    member.reports = left
+    assert member.run(60, gap_ms=600) == expected
+
+
+@pytest.mark.parametrize(("leader_link_ms", "expected"), [(0, LINK), (2_000, "")])
+def test_late_answers_of_the_leader_alone_show_a_slow_link_unless_all_its_answers_are_late(leader_link_ms, expected):
+    member = Member(Report(link_ms=leader_link_ms), Report())
+    member.solo.step(member.solo.heartbeat(1))
+    for _ in range(15):
+        member.run(1)
+        for peer, round_trip_ms in ((2, 2_000), (3, 1)):
+            member.slowness.on_probe(peer, msgpack.packb([PONG, member.now_ms - round_trip_ms, False]), member.now_ms)
+    assert member.slowness.report.slow == expected
 
 
 def test_a_busy_member_is_not_slow():
@@ -54,8 +67,8 @@ def test_a_single_pause_is_not_slowness():
 
 
 @pytest.mark.parametrize(("others_ms", "limit_ms"), [(0, 2_000), (1_000, 4_000), (60_000, 6_000)])
-def test_a_save_of_several_syncs_is_no_stall_if_the_others_are_as_slow(others_ms, limit_ms):
-    member = Member(*[Report(last_sync_ms=others_ms)] * 2)
+def test_a_save_of_several_syncs_is_no_stall_if_another_member_is_as_slow(others_ms, limit_ms):
+    member = Member(Report(last_sync_ms=others_ms), Report())  # The third has just started.
     member.run(1)
     assert member.slowness.stall_ms_max(2_000) == limit_ms
 
