@@ -14,7 +14,7 @@ import pytest
 
 from raftkv_jepsen.machines.process import raftkv_environment
 from tests.contract.processes.dev_process import Dev, is_raftkv
-from tests.contract.support import RAFTKV, Process, wait_until
+from tests.contract.support import RAFTKV, PortReservations, Process, wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -137,7 +137,11 @@ def test_the_other_verbs_work_or_name_the_system_that_they_need(run, tmp_path, m
 
 def test_raftkv_dev_on_macos(tmp_path, request):
     path = os.pathsep.join([str(PROGRAM.with_name("as_macos")), raftkv_environment({})["PYTHONPATH"]])
-    words = ["env", f"PYTHONPATH={path}", *RAFTKV, "dev", "--port", "0", "--data-dir", str(tmp_path / "data")]
+    # With `--port 0`, it would avoid the ephemeral ports of macOS, and take ones that Linux gives to any connection.
+    ports = PortReservations()
+    request.addfinalizer(ports.close)
+    port = str(ports.take_consecutive(6))
+    words = ["env", f"PYTHONPATH={path}", *RAFTKV, "dev", "--port", port, "--data-dir", str(tmp_path / "data")]
 
     def start(name):
         process = Process(words, tmp_path / f"{name}.log", stdout_path=tmp_path / name)
