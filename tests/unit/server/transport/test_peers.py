@@ -186,7 +186,7 @@ def test_answers_overtake_a_backlog_of_forwarded_requests_which_keep_their_order
 
 
 def test_nothing_that_waited_for_a_lost_connection_is_sent_on_the_next(run: Run) -> None:
-    """The owner is told that these messages are lost, and may have answered or repeated the requests."""
+    """These messages are reported as lost, so the owner may have answered or repeated the requests."""
 
     async def scenario() -> None:
         one, two = Member(1, LinkSettings(stall_timeout_ms=60_000)), Member(2)
