@@ -4,6 +4,7 @@ A change writes the document and the difference of its index entries (entries.py
 document is as it was read.
 """
 
+from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
 from typing import Awaitable, Callable, Final, Iterable, Iterator, NamedTuple, Sequence
@@ -125,7 +126,8 @@ class Written(NamedTuple):
     revision: Revision
 
 
-class _Plan(NamedTuple):
+@dataclass(slots=True)
+class _Plan:
     """A change as conditions and operations, and what has to be done after their transaction."""
 
     new: Job
@@ -135,6 +137,8 @@ class _Plan(NamedTuple):
     """The leases of the new timers. They are revoked if the change is not made."""
     afterwards: list[Callable[[], Awaitable[object]]]
     """The steps that follow if the change is made. An error in one of them skips the rest."""
+    waiters_index: int | None = None
+    """The index of the operation that reads whether any job waits for this one, if there is such an operation."""
 
 
 class _Shared:
@@ -177,7 +181,7 @@ class JobTable(JobReader):
                 await self.end_stalled(job, claim.value.decode(errors="replace"))
             else:
                 break
-        unfinished, is_stopping = unpack_running_entry(running.kvs[0])[0], any(kv.version > 1 for kv in found)
+        unfinished, is_stopping = unpack_running_entry(running.kvs[0])[0], any(map(_has_announced_stop, found))
         return Attempt(job, claim, unfinished, [*limit.kvs, *progress.kvs], is_stopping)
 
     async def announce_stop(self, claim: KeyValue) -> None:
@@ -287,7 +291,7 @@ class JobTable(JobReader):
         new = wanted.signed(self.kv._user_name, old)
         if len(document := new.pack()) > DOCUMENT_BYTES_MAX:  # there is no room for the name of the user
             new, document = wanted, wanted.pack()
-        ends_attempt = old is not None and RUNNING == old.state != new.state
+        ends_attempt = old is not None and old.state == RUNNING and new.state != RUNNING
         # A cluster over its quota accepts the outcome of a job, an attempt, or one worker's part, but no new work.
         ends_work = old is not None and (change.ends_claim or ends_attempt or new.has_ended)
         shared.ends_work &= ends_work
@@ -318,7 +322,7 @@ class JobTable(JobReader):
             shared.folds_usage |= is_fold_due
         operations += change.also
 
-        self._plan_other_jobs(change, plan, again)  # no operation may be added after this
+        self._plan_other_jobs(change, plan, again)
         return plan
 
     async def _plan_end_of_claims(self, claims: Sequence[KeyValue] | None, plan: _Plan) -> None:
@@ -340,7 +344,7 @@ class JobTable(JobReader):
         if change.unless_needed:
             plan.conditions.append(self.is_not_needed(new.id))
         elif new.has_ended:
-            # This read must be the last operation: `_finish` uses its answer to see whether any job waits.
+            plan.waiters_index = len(plan.operations)
             plan.operations.append(page(self.need_prefix(new.id), limit=1, keys_only=True))
 
     async def _finish(
@@ -359,8 +363,8 @@ class JobTable(JobReader):
                 for step in plan.afterwards:
                     await step()
                 # This comes after `on_failure`, because notifying the waiters can queue jobs of the sweep.
-                waiters = result.responses[len(plan.operations) - 1]
-                if isinstance(waiters, RangeResult) and waiters.kvs and new.has_ended:
+                waiters = None if plan.waiters_index is None else result.responses[plan.waiters_index]
+                if isinstance(waiters, RangeResult) and waiters.kvs:
                     await self.notify_dependents(new.id, new.state)
             except RaftKVError:
                 pass  # the upkeep of any worker catches up later
@@ -381,32 +385,37 @@ class JobTable(JobReader):
         for first in range(0, len(operations), at_once):
             await self.kv.txn().then(*operations[first : first + at_once]).commit()
 
-    def _timers(self, job: Job | None) -> dict[bytes, float]:
-        """The timer keys of a job in its state. Each has its duration in seconds, but the delay has its end."""
-        if job is None:
-            return {}
-        timers = {self.timer_key(job.id): job.run_limit, self.progress_key(job.id): job.progress_limit}
-        timers = timers if job.state == RUNNING else {}
-        timers |= {self.delay_key(job.id): job.starts, self.new_cron_key(job.id): CRON_LEASE_S * job.follows_cron}
-        return {key: seconds for key, seconds in timers.items() if seconds}
+    def _timer_durations(self, job: Job | None) -> dict[bytes, float]:
+        """The timer keys of a job in its state, with their seconds. The delay is not among them: it has a fixed end."""
+        durations: dict[bytes, float] = {}
+        if job and job.state == RUNNING:
+            durations = {self.timer_key(job.id): job.run_limit, self.progress_key(job.id): job.progress_limit}
+        if job and job.follows_cron:
+            durations[self.new_cron_key(job.id)] = CRON_LEASE_S
+        return {key: seconds for key, seconds in durations.items() if seconds}
 
     async def _plan_timers(self, old: Job | None, plan: _Plan, shared: _Shared, *, ends_work: bool) -> None:
         """Add the difference between the timers of `old` and those of the new job to a plan."""
         new, operations = plan.new, plan.operations
-        before, after = self._timers(old), self._timers(new)
         delay, cron = self.delay_key(new.id), self.new_cron_key(new.id)
-        found = [await self.kv.get_kv(key) for key in before if before[key] != after.get(key)]
+        before, after = self._timer_durations(old), self._timer_durations(new)
+        stopped = [key for key in before if before[key] != after.get(key)]
+        begun = {key: seconds for key, seconds in after.items() if seconds != before.get(key)}
+        old_starts = old.starts if old else 0
+        if old_starts and old_starts != new.starts:
+            stopped.append(delay)
+        found = [await self.kv.get_kv(key) for key in stopped]
+        if new.starts and new.starts != old_starts:
+            begun[delay] = max(new.starts - time(), 0.001)
         ended = [timer for timer in found if timer is not None]
         # The leases of older clients cannot be told from those of others, and are left to expire. This step comes
         # first, because a step that fails skips the others.
         plan.afterwards.insert(0, partial(revoke_all, self.kv, [kv.lease for kv in ended if has_own_lease(kv)]))
         # The key of `cron` has to expire with its lease, because that makes the leader check the queue.
-        operations += [Delete(key) for key in before if key not in after and key != cron]
-        begun = {key: seconds for key, seconds in after.items() if seconds != before.get(key)}
+        operations += [Delete(key) for key in stopped if key not in begun and key != cron]
         shared.wakes_workers |= delay in begun or cron in begun
         entry = b""
         if delay in begun:
-            begun[delay] = max(new.starts - time(), 0.001)
             shared.placement = shared.placement or Placement(self.kv, self.prefix)
             if entry := await shared.placement.place(new, ends_work=ends_work):
                 del begun[delay]
@@ -519,6 +528,11 @@ class JobTable(JobReader):
         # ensures that no other key was created in these ranges meanwhile.
         no_new_key = CreateRevision(prefix, prefix=True) < found.revision + 1
         return [no_new_key], [Delete(run[0], run[-1] + b"\0") for run in runs]
+
+
+def _has_announced_stop(claim: KeyValue) -> bool:
+    """A claim is written once when it is made. Only `announce_stop` writes it again."""
+    return claim.version > 1
 
 
 def _interrupts_joining(old: Job, new: Job) -> bool:
