@@ -440,9 +440,9 @@ class JobTable(JobReader):
         """Record that the worker of a lost claim has stopped its work, so that the next attempt may start."""
         for entry in await self.at_work(job_id):
             if entry.create_revision == token:
-                await self.end_work(entry.key)
+                await self.delete_at_work(entry.key)
 
-    async def end_work(self, at_work_key: bytes) -> None:
+    async def delete_at_work(self, at_work_key: bytes) -> None:
         """Like `confirm_end`, given the worker's key in `u/`."""
         try:
             await self.kv.txn().if_(exists(at_work_key)).then(Delete(at_work_key), wake_workers(self.prefix)).commit()

@@ -165,7 +165,7 @@ class JobJoiner:
     async def _joined(self, job_id: str, key: bytes, lease: LeaseHandle, found: Sequence[RangeResult]) -> Joined:
         documents, own, running = found
         if not documents.kvs or not own.kvs:
-            await self._table.end_work(self._table.at_work_key(job_id, key))
+            await self._table.delete_at_work(self._table.at_work_key(job_id, key))
             return Joined()
         job = unpack_job(documents.kvs[0])
         if job.state != RUNNING or not running.kvs:

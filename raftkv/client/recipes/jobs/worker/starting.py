@@ -161,7 +161,7 @@ class JobStarter:
         while True:
             job, own = await self._table.find(job_id), await self._kv.get_kv(key)
             if job is None or (own is None and job.revision != pending_at):
-                return await self._table.end_work(at_work_key)
+                return await self._table.delete_at_work(at_work_key)
             if job.state == RUNNING and own is not None:
                 back = job.given_back(self.worker)
                 backdate(back, ended_at or time())
@@ -191,7 +191,7 @@ class JobStarter:
             if own is not None and not own.may_be_worked_on:
                 # The claim is this worker's own. A program that uses no `with` block need not report on a lost claim:
                 # by asking for more work, it shows that the old work has stopped.
-                await self._table.end_work(entry.key)
+                await self._table.delete_at_work(entry.key)
             else:
                 is_worked_on = True
         return is_worked_on
