@@ -23,7 +23,7 @@ OUTLAST_FACTOR: Final = 2.0
 OUTLAST_S: Final = 10.0
 """A job runs well once it has run OUTLAST_FACTOR times as long as an attempt that has failed, and this much longer."""
 TOGETHER_S: Final = 1.0
-"""Jobs that one client submits within this time are submitted together."""
+"""Jobs of equal resources that one client submits within this time are submitted together."""
 NAMES_LISTED: Final = 10
 
 _NUMBER: Final = re.compile(r"-?\d[\d.]*(?:e[-+]?\d+)?")
@@ -133,8 +133,20 @@ def _are_of_one_sweep(job: Job, other: Job, began: float) -> bool:
     labels, others = ({name: text for name, text in one.labels.items() if name not in TRACE} for one in (job, other))
     if job.owner != other.owner or labels.keys() != others.keys():
         return False
-    if (labels and labels == others) or _NUMBER.sub("0", job.payload) == _NUMBER.sub("0", other.payload):
+    values = sorted({*labels.values(), *others.values()} - {""}, reverse=True)  # "bert-large" comes before "bert"
+    if (labels and labels == others) or _program_of(job, values) == _program_of(other, values):
         return True
     first, second = job.history[0], other.history[0]
-    is_together = first["who"] == second["who"] and abs(first["when"] - second["when"]) < TOGETHER_S
-    return bool(is_together and first["when"] < began and job.resources == other.resources)
+    if first["who"] != second["who"] or first["when"] >= began:
+        return False
+    # The jobs of one call have one time. Separate calls of a script may submit a training and then a faulty sweep.
+    apart_s = abs(first["when"] - second["when"])
+    return bool(apart_s == 0 or (apart_s < TOGETHER_S and job.resources == other.resources))
+
+
+def _program_of(job: Job, label_values: Sequence[str]) -> str:
+    """A job's payload without its parameters, which are numbers and the values of labels as whole words."""
+    text = job.payload
+    for value in label_values:
+        text = re.sub(rf"(?<![^\W_]){re.escape(value)}(?![^\W_])", "0", text)
+    return _NUMBER.sub("0", text)

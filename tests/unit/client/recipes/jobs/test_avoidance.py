@@ -22,6 +22,10 @@ def idle(memory_cluster):
     return AsyncJobs(memory_cluster.connect(), "jobs", worker="idle:1", ttl=600)
 
 
+def worker_with_memory(cluster, name):
+    return AsyncJobs(cluster.connect(), "jobs", worker=name, ttl=600, resources={"mem_gb": 128})
+
+
 async def fail_all(jobs, cluster):
     """Fail each job that this worker gets now, let a minute pass, and return how many they were."""
     count = 0
@@ -93,6 +97,31 @@ async def test_a_broken_machine_fails_no_sweep_of_long_jobs(good, idle, memory_c
         with pytest.raises(NotAcquired):  # the good worker is only between two jobs
             await idle.claim(0)
         claim = await good.claim(0)
+
+
+@pytest.mark.parametrize("way", ["in one call", "one by one, with labels"])
+async def test_a_broken_machine_fails_no_jobs_with_names_and_sizes_of_their_own(memory_cluster, way):
+    good, broken = (worker_with_memory(memory_cluster, name) for name in ("good:1", "broken:1"))
+    models = {"ranking": 96, "recall": 64, "ads": 80}
+    if way == "in one call":
+        await good.submit_all(NewJob(f"merge {name}", resources={"mem_gb": size}) for name, size in models.items())
+    else:
+        for name, size in models.items():
+            await good.submit(f"merge /downloads/{name}.7", resources={"mem_gb": size}, labels={"model": name})
+            memory_cluster.advance(5)
+    memory_cluster.advance(0.01)
+    await good.claim(0)
+    assert [await fail_all(broken, memory_cluster) for _ in range(3)] == [2, 0, 0]
+
+
+async def test_a_faulty_sweep_fails_promptly_beside_a_training_of_the_same_script(memory_cluster):
+    good, idle = (worker_with_memory(memory_cluster, name) for name in ("good:1", "idle:1"))
+    await good.submit("train --days 3", resources={"mem_gb": 96})
+    memory_cluster.advance(0.01)
+    await good.submit_all(NewJob(f"evaluate {number}", resources={"mem_gb": 8}) for number in range(2))
+    memory_cluster.advance(0.01)
+    await good.claim(0)
+    assert [await fail_all(idle, memory_cluster) for _ in range(3)] == [2, 2, 2]
 
 
 @pytest.mark.parametrize("end", ["success", "reinstate", "retry", "retry of the sweep"])
