@@ -7,7 +7,7 @@ import os
 import sys
 from contextlib import suppress
 from pathlib import Path
-from typing import Callable, Final, Iterable, Mapping, NamedTuple, Sequence
+from typing import Callable, Final, Mapping, NamedTuple, Sequence
 
 import raftkv_cli
 from raftkv.client.recipes.jobs import tooling
@@ -18,38 +18,14 @@ from raftkv.errors import FencingTokenStale, JobNotFound, RaftKVError
 from raftkv_cli.job_work import launch
 from raftkv_cli.job_work.causes import advice_on_missing_file, cause_of, last_lines
 from raftkv_cli.job_work.state import Held, Record
-from raftkv_cli.job_work.supervisor import Deadlines, Ending, Order
+from raftkv_cli.job_work.supervisor import Ending, Order
+from raftkv_cli.supervision.deadlines import RENEWAL_POLL_SECONDS, Deadlines, deadlines_of, update_seconds
 from raftkv_cli.supervision.supervisor import MARK_VARIABLE, lease_clock, with_mark
 
 SUPERVISOR: Final = "import sys; sys.path.append(sys.argv[1]); from raftkv_cli.job_work.supervisor import main; main()"
 ENDING_BYTES_MAX: Final = 1024 * 1024
 RANKS_LISTED_MAX: Final = 8
 """Higher ranks store the path of their log only after a failure, because all ranks write to the same key."""
-GRACE_SHARE_MAX: Final = 0.25
-"""The longest grace period before a lease may expire, as a fraction of its TTL.
-
-A lease is renewed when about two thirds of its TTL are left. What the grace period leaves of that time is the longest
-outage that a job survives.
-"""
-KILL_SHARE: Final = 0.05
-KILL_SECONDS_MAX: Final = 2.0
-"""SIGKILL comes before a lease may expire, because exiting takes time: by KILL_SHARE of the TTL, up to this limit."""
-UPDATE_SHARE: Final = 0.05
-UPDATE_SECONDS_MAX: Final = 1.0
-"""The supervisor learns of a renewal within UPDATE_SHARE of the TTL, and at most within this time."""
-RENEWAL_POLL_SECONDS: Final = 0.05
-
-
-def deadlines_of(now: float, validities: Iterable[tuple[float, float]], grace_seconds: float) -> Deadlines:
-    """Returns the latest times for SIGTERM and SIGKILL that leave no process when the first lease may expire.
-
-    `validities` has a pair for each lease: the seconds for which it is certainly still valid, and its TTL.
-    """
-    stops, kills = [], []
-    for valid_for, ttl in validities:
-        kills.append(now + valid_for - min(KILL_SHARE * ttl, KILL_SECONDS_MAX))
-        stops.append(kills[-1] - min(grace_seconds, GRACE_SHARE_MAX * ttl))
-    return Deadlines(min(stops), min(kills))
 
 
 def why_ended(started: Job, now: Job) -> str:
@@ -205,7 +181,7 @@ class Attempt:
 
     async def _send_renewals(self, orders: asyncio.StreamWriter) -> None:
         """Sends the supervisor new deadlines whenever they have moved, as they do when a lease is renewed."""
-        pause = min(UPDATE_SECONDS_MAX, *(UPDATE_SHARE * ttl for _, ttl in self._started.validities()))
+        pause = min(update_seconds(ttl) for _, ttl in self._started.validities())
         sent = Deadlines(0.0, 0.0)
         while not orders.is_closing():
             deadlines = self._deadlines()

@@ -21,6 +21,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from raftkv_cli.job_work.stopping import JobSupervisor
+from raftkv_cli.supervision.deadlines import CLOCK_POLL_SECONDS, Deadlines
 from raftkv_cli.supervision.supervisor import NEVER, lease_clock, read_process
 
 PR_SET_CHILD_SUBREAPER: Final = 36
@@ -31,15 +32,6 @@ DISK_SECONDS: Final = 10.0
 """Output is dropped once the disk has accepted none for this long."""
 MEMORY_KILL_SECONDS: Final = 60.0
 """A launcher such as torchrun can take this long to exit after the kernel has killed one of its processes."""
-CLOCK_POLL_SECONDS: Final = 0.5
-"""The clock is polled at this interval, because timers do not advance while the machine is suspended."""
-
-
-class Deadlines(NamedTuple):
-    """When a job gets SIGTERM and SIGKILL unless its leases are renewed, as times of `lease_clock`."""
-
-    stop_at: float
-    kill_at: float
 
 
 class Order(NamedTuple):
