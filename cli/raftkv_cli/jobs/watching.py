@@ -1,10 +1,9 @@
 """`raftkv job watch` and `wait`."""
 
 import sys
-import threading
 from dataclasses import asdict
-from typing import Callable, TypeVar
 
+from raftkv.client.recipes.jobs.queries.summary import JobSummary
 from raftkv.errors import JobState, NotAcquired
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
@@ -25,14 +24,16 @@ from raftkv_cli.jobs.options import (
 )
 from raftkv_cli.output import is_terminal, write_message
 from raftkv_cli.signals import while_output_is_read
-from raftkv_cli.spec import Action, Failed, UsageError
-
-T = TypeVar("T")
+from raftkv_cli.spec import Action, Failed, Option, UsageError
 
 
 def watch(call: Call) -> None:
+    def show_removal(job_id: str) -> None:
+        call.show({"id": job_id, "state": "removed"}, f"{job_id} removed")
+
+    job_id, existing = call.arguments.get("ID", ""), call.flag("--existing")
     with while_output_is_read():
-        for job in jobs_of(call).watch(call.arguments.get("ID", "")):
+        for job in jobs_of(call).watch(job_id, existing=existing, on_removed=show_removal if existing else None):
             # Scripts split this line, so the link is only for people.
             what = situation(job) if sys.stdout.isatty() else job.progress
             call.show(asdict(job), f"{job.id} {job.state} {what}".rstrip())
@@ -48,56 +49,23 @@ def wait(call: Call) -> None:
     if chosen:
         wait_all(call, chosen)
         return
-    jobs, job_id = jobs_of(call), call.arguments["ID"]
-
-    def unfinished() -> str:
-        job = jobs.show(job_id)
-        return "" if job.has_ended else f"job {job_id} is still {job.state}"
-
     try:
-        job = in_time(call, lambda: jobs.wait(job_id), unfinished)
+        job = jobs_of(call).wait(call.arguments["ID"], call.options.get(WAIT.name))
     except JobState as error:
         raise Failed(f"{error.message}: {run_again(call, error.details['needed'])}") from None
     call.show(asdict(job), bytes_of(f"{job.result}\n") if job.result else b"")
     check_succeeded(job)
 
 
-def in_time(call: Call, waiting: Callable[[], T], unfinished: Callable[[], str]) -> T:
-    """Returns the result of `waiting`, or raises NotAcquired when --wait is over.
-
-    `unfinished` is called at that time. It says what has not finished, or returns "" if `waiting` is about to return.
-    """
-    if WAIT.name not in call.options:
-        return waiting()
-    from concurrent.futures import Future  # imported late, because it imports logging
-
-    # A watch of the blocking client has no timeout, so another thread waits. It exits when the client closes.
-    result: Future[T] = Future()
-
-    def wait_there() -> None:
-        try:
-            result.set_result(waiting())
-        except Exception as error:
-            result.set_exception(error)
-
-    thread = threading.Thread(target=wait_there, daemon=True)
-    thread.start()
-    thread.join(call.seconds(WAIT.name))
-    if not result.done() and (text := unfinished()) and not result.done():
-        raise NotAcquired(f"{text} after {call.seconds(WAIT.name):g} s")
-    return result.result()
-
-
 def wait_all(call: Call, chosen: dict[str, str]) -> None:
     """Raises Failed unless all jobs with these labels have succeeded, and JobNotFound if there is none."""
     jobs = jobs_of(call)
-
-    def unfinished() -> str:
-        now = jobs.summary(labels=chosen)
-        return "" if now.ended + now.blocked == now.total else sweep.summary_line(now)
-
     with sweep.ProgressReport(lambda: sweep.why_none_runs(jobs, chosen)) as report:
-        summary = in_time(call, lambda: jobs.wait_all(labels=chosen, on_progress=report.show), unfinished)
+        try:
+            summary = jobs.wait_all(labels=chosen, on_progress=report.show, timeout=call.options.get(WAIT.name))
+        except NotAcquired as error:
+            counts = sweep.summary_line(JobSummary(**error.details))
+            raise NotAcquired(f"{counts} after {call.seconds(WAIT.name):g} s") from None
     call.show(sweep.summary_document(summary), sweep.summary_line(summary))
     if summary.has_succeeded:
         return
@@ -128,6 +96,11 @@ WATCH = Action(
     watch,
     "print each change of a job, or of all jobs",
     (ID._replace(help="id of the job (default: all jobs of the queue)", required=False),),
-    (QUEUE,),
-    examples=(("raftkv job watch run-7", "continues until the job has finished"),),
+    (QUEUE, Option("--existing", "first print every job as it is now, and later also `ID removed` for a removed job")),
+    "It continues through outages. If the history was compacted meanwhile, it prints only the last of the missed "
+    "changes of a job.",
+    examples=(
+        ("raftkv job watch run-7", "continues until the job has finished"),
+        ("raftkv job watch --existing -o json", "all jobs and then their changes, without a gap"),
+    ),
 )

@@ -512,29 +512,42 @@ class Jobs(WorkQueue):
         """
         return run(self._async.is_paused())
 
-    def watch(self, job_id: str = "") -> Iterator[Job]:
+    def watch(
+        self, job_id: str = "", *, existing: bool = False, on_removed: Callable[[str], object] | None = None
+    ) -> Iterator[Job]:
         """Follow the changes of one job or of all jobs. The watch continues through outages.
 
         If the history was compacted during an outage, only the last of the missed changes of a job is yielded.
 
+        Without `job_id` and `existing`, the watch starts at this call: it misses no change after a later `list`, `scan`
+        or `show` of this object. With the blocking client, the call waits for the cluster to answer. Errors of the
+        cluster are raised by the iteration.
+
         Args:
             job_id: Yield this job now, and after each change until it finishes. By default, every job is yielded
                 whenever it changes from now on.
+            existing: First yield every job of the queue, finished ones included, in no particular order. The changes
+                follow without a gap. A watch of one job always begins with that job.
+            on_removed: A plain function that the iteration calls with the id of a job that it has yielded, when that
+                job is removed or expires. After a compaction, this can be the only sign that a job has finished.
 
-        Yields:
-            A job as it is after a change.
+        Returns:
+            An iterator that yields a job as it is after a change.
 
         Raises:
             JobNotFound: The job `job_id` does not exist.
+            TypeError: `on_removed` is a coroutine function.
             RaftKVError: The cluster has refused the call.
         """
-        return iterate(self._async.watch(job_id))
+        return iterate(self._async.watch(job_id, existing=existing, on_removed=on_removed))
 
-    def wait(self, job_id: str) -> Job:
-        """Wait until a job has finished, with or without success. The wait has no limit, and continues through outages.
+    def wait(self, job_id: str, timeout: float | None = None) -> Job:
+        """Wait until a job has finished, with or without success. The wait continues through outages.
 
         Args:
             job_id: The id of the job.
+            timeout: The seconds after which the job is read for the last time. None means no limit, and 0 reads it
+                once. During an outage, that read takes the client's timeout.
 
         Returns:
             The finished job. Its `state` says whether it has succeeded.
@@ -543,7 +556,8 @@ class Jobs(WorkQueue):
             JobNotFound: The queue has no job with this id.
             JobState: The job cannot start, because a job that it needs, directly or through others, has finished
                 without success. `details["needed"]` is the id of that job.
-            RaftKVError: The cluster has refused the call.
+            NotAcquired: The job has not finished within `timeout`. It continues, and `details["state"]` is its state.
+            RaftKVError: The cluster is unavailable at the end of `timeout`, or has refused the call.
 
         Examples:
             >>> with kv.jobs("train") as jobs:
@@ -554,7 +568,7 @@ class Jobs(WorkQueue):
             >>> job.state, job.result
             ('succeeded', 'loss 0.07')
         """
-        return run(self._async.wait(job_id))
+        return run(self._async.wait(job_id, timeout))
 
     def summary(self, *, labels: Mapping[str, str] | None = None, owner: str | None = None) -> JobSummary:
         """Count the jobs in each state. Recurring jobs are not counted, but their runs are.
@@ -572,15 +586,20 @@ class Jobs(WorkQueue):
         return run(self._async.summary(labels=labels, owner=owner))
 
     def wait_all(
-        self, *, labels: Mapping[str, str], on_progress: Callable[[JobSummary], object] | None = None
+        self,
+        *,
+        labels: Mapping[str, str],
+        on_progress: Callable[[JobSummary], object] | None = None,
+        timeout: float | None = None,
     ) -> JobSummary:
         """Wait until every job with these labels has finished or cannot start.
 
-        The wait has no limit, and continues through outages. Jobs that are submitted or removed meanwhile count too.
+        The wait continues through outages. Jobs that are submitted or removed meanwhile count too.
 
         Args:
             labels: The labels that the jobs must all have. At least one is required.
             on_progress: A plain function that is called with the summary at the start and after each change.
+            timeout: The most seconds to wait, as for `wait`. None means no limit.
 
         Returns:
             The final counts. Their `has_succeeded` says whether all jobs have succeeded.
@@ -589,9 +608,10 @@ class Jobs(WorkQueue):
             JobNotFound: No job has these labels.
             InvalidRequest: `labels` is empty.
             TypeError: `on_progress` is a coroutine function.
-            RaftKVError: The cluster has refused the call.
+            NotAcquired: Jobs have not finished within `timeout`. `details` has the counts of the summary.
+            RaftKVError: The cluster is unavailable at the end of `timeout`, or has refused the call.
         """
-        return run(self._async.wait_all(labels=labels, on_progress=on_progress))
+        return run(self._async.wait_all(labels=labels, on_progress=on_progress, timeout=timeout))
 
     def claim(self, timeout: float | None = None) -> JobClaim:
         """Claim the next job, and wait until it starts. The wait continues through outages.

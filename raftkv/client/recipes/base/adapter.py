@@ -220,6 +220,13 @@ class _BlockingWatch:
             return received
         raise StopAsyncIteration
 
+    @property
+    def next_revision(self) -> Revision:
+        return int(self._watch.next_revision)
+
+    async def poll(self, timeout: float) -> "Event | None":
+        return cast("Event | None", self._watch.poll(timeout))
+
     async def batches(self) -> AsyncIterator["WatchBatch"]:
         for batch in self._watch.batches():
             yield batch

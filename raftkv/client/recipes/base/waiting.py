@@ -6,17 +6,20 @@ a waiter learns in time that it has lost its place in a queue.
 """
 
 from functools import partial, wraps
-from typing import Any, Awaitable, Callable, Final, Sequence, TypeVar, cast
+from typing import TYPE_CHECKING, Any, AsyncIterator, Awaitable, Callable, Final, Sequence, TypeVar, cast
 
 from raftkv.client.options import LanTimeout
 from raftkv.client.process.clock import monotonic
 from raftkv.client.recipes.base.adapter import LeaseHandle
-from raftkv.client.recipes.base.operations import ClientOperations
+from raftkv.client.recipes.base.operations import ClientOperations, Watching
 from raftkv.client.results import WaitResult
 from raftkv.client.sansio.debug_log import warn
 from raftkv.client.sansio.requests import SHORT_WAIT_S, Bytes, Until, check_number, has_run_out
 from raftkv.common.units import Revision
 from raftkv.errors import DeadlineExceeded, InvalidRequest, RaftKVError, Unreachable
+
+if TYPE_CHECKING:
+    from raftkv.client.sansio.watch_state import Event
 
 WAIT_S_MAX: Final = 60.0
 SAME_OUTAGE_S: Final = 2 * WAIT_S_MAX
@@ -103,6 +106,20 @@ class Deadline:
         earlier = Deadline(min(self.remaining_s, seconds))
         earlier.log = self.log
         return earlier
+
+
+async def revisions_until(watch: Watching, deadline: Deadline) -> "AsyncIterator[Sequence[Event]]":
+    """Yield the events of one revision after the other, until the deadline passes or the watch is closed."""
+    if deadline.remaining_s == float("inf"):
+        async for batch in watch.batches():
+            yield batch.events
+        return
+    while not deadline.has_passed and (first := await watch.poll(deadline.remaining_s)) is not None:
+        events = [first]
+        # A revision arrives in full, so its other events need no wait.
+        while watch.next_revision == first.revision:
+            events.append(await anext(aiter(watch)))
+        yield events
 
 
 async def wait_keys(

@@ -6,7 +6,6 @@ Its methods check their arguments, and call submitting.py or the folders that `_
 
 import builtins
 import os
-from contextlib import aclosing
 from datetime import date
 from functools import partial
 from inspect import iscoroutinefunction
@@ -19,7 +18,7 @@ from raftkv.client.recipes.base.holding import TTL_S
 from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.reports import as_text, warn
-from raftkv.client.recipes.base.waiting import check_duration
+from raftkv.client.recipes.base.waiting import Deadline, check_duration
 from raftkv.client.recipes.jobs.model.job import (
     NAME_BYTES_MAX,
     STATES,
@@ -33,8 +32,9 @@ from raftkv.client.recipes.jobs.model.job import (
 from raftkv.client.recipes.jobs.model.options import NewJob, Payload
 from raftkv.client.recipes.jobs.placement.avoidance import Failures
 from raftkv.client.recipes.jobs.queries.explain import reason
+from raftkv.client.recipes.jobs.queries.queue_watch import QueueWatches
 from raftkv.client.recipes.jobs.queries.summary import JobSummary, summarize, wait_for_all
-from raftkv.client.recipes.jobs.queries.watching import changes_of, changes_of_all, wait_for_end
+from raftkv.client.recipes.jobs.queries.watching import changes_of, wait_for_end
 from raftkv.client.recipes.jobs.storage.bulk import IS_POSSIBLE, Action, BulkChange
 from raftkv.client.recipes.jobs.storage.dependencies import (
     check_needed_labels,
@@ -85,6 +85,7 @@ class AsyncJobs(AsyncWorkQueue):
         self._submitter = Submitter(self._table)
         self._upkeep = Upkeep(self._table)
         self._listing = self._upkeep.listing
+        self._watches = QueueWatches(self._table)
         self._workers = WorkerTable(self._table, resources)
         self._job_worker = JobWorker(self._table, self._workers, self._upkeep, self._shared_lease, worker_name, ttl)
         self._reporter = self._job_worker.reporter
@@ -338,6 +339,7 @@ class AsyncJobs(AsyncWorkQueue):
             JobNotFound: The queue has no job with this id.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
+        await self._watches.fix_starts()
         return await self._table.get(job_id)
 
     async def explain(self, job_id: str) -> str:
@@ -385,6 +387,7 @@ class AsyncJobs(AsyncWorkQueue):
         if limit < 0:
             raise InvalidRequest(f"limit must be 0 (no limit) or more, not {limit}")
         _check_state(state)
+        await self._watches.fix_starts()
         return await self._listing.first(state, labels, limit, owner)
 
     async def scan(
@@ -405,6 +408,7 @@ class AsyncJobs(AsyncWorkQueue):
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         _check_state(state)
+        await self._watches.fix_starts()
         async for job in self._listing.scan(state, labels, owner):
             yield job
 
@@ -613,32 +617,44 @@ class AsyncJobs(AsyncWorkQueue):
         """
         return await self.kv.get_kv(self._table.paused_key) is not None
 
-    async def watch(self, job_id: str = "") -> AsyncIterator[Job]:
+    def watch(
+        self, job_id: str = "", *, existing: bool = False, on_removed: Callable[[str], object] | None = None
+    ) -> AsyncIterator[Job]:
         """Follow the changes of one job or of all jobs. The watch continues through outages.
 
         If the history was compacted during an outage, only the last of the missed changes of a job is yielded.
 
+        Without `job_id` and `existing`, the watch starts at this call: it misses no change after a later `list`, `scan`
+        or `show` of this object. With the blocking client, the call waits for the cluster to answer. Errors of the
+        cluster are raised by the iteration.
+
         Args:
             job_id: Yield this job now, and after each change until it finishes. By default, every job is yielded
                 whenever it changes from now on.
+            existing: First yield every job of the queue, finished ones included, in no particular order. The changes
+                follow without a gap. A watch of one job always begins with that job.
+            on_removed: A plain function that the iteration calls with the id of a job that it has yielded, when that
+                job is removed or expires. After a compaction, this can be the only sign that a job has finished.
 
-        Yields:
-            A job as it is after a change.
+        Returns:
+            An iterator that yields a job as it is after a change.
 
         Raises:
             JobNotFound: The job `job_id` does not exist.
+            TypeError: `on_removed` is a coroutine function.
             RaftKVError: The cluster has refused the call.
         """
-        changes: Any = changes_of(self._table, job_id) if job_id else changes_of_all(self._table)
-        async with aclosing(changes):
-            async for job in changes:
-                yield job
+        if iscoroutinefunction(on_removed):
+            raise TypeError("on_removed must be a plain function, because it is not awaited")
+        return changes_of(self._table, job_id, on_removed) if job_id else self._watches.open(existing, on_removed)
 
-    async def wait(self, job_id: str) -> Job:
-        """Wait until a job has finished, with or without success. The wait has no limit, and continues through outages.
+    async def wait(self, job_id: str, timeout: float | None = None) -> Job:
+        """Wait until a job has finished, with or without success. The wait continues through outages.
 
         Args:
             job_id: The id of the job.
+            timeout: The seconds after which the job is read for the last time. None means no limit, and 0 reads it
+                once. During an outage, that read takes the client's timeout.
 
         Returns:
             The finished job. Its `state` says whether it has succeeded.
@@ -647,7 +663,8 @@ class AsyncJobs(AsyncWorkQueue):
             JobNotFound: The queue has no job with this id.
             JobState: The job cannot start, because a job that it needs, directly or through others, has finished
                 without success. `details["needed"]` is the id of that job.
-            RaftKVError: The cluster has refused the call.
+            NotAcquired: The job has not finished within `timeout`. It continues, and `details["state"]` is its state.
+            RaftKVError: The cluster is unavailable at the end of `timeout`, or has refused the call.
 
         Examples:
             >>> async with kv.jobs("train") as jobs:
@@ -658,7 +675,7 @@ class AsyncJobs(AsyncWorkQueue):
             >>> job.state, job.result
             ('succeeded', 'loss 0.07')
         """
-        return await wait_for_end(self._table, job_id, self.reap)
+        return await wait_for_end(self._table, job_id, self.reap, Deadline(timeout))
 
     async def summary(self, *, labels: Mapping[str, str] | None = None, owner: str | None = None) -> JobSummary:
         """Count the jobs in each state. Recurring jobs are not counted, but their runs are.
@@ -673,18 +690,24 @@ class AsyncJobs(AsyncWorkQueue):
         Raises:
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
+        await self._watches.fix_starts()
         return await summarize(self._table, as_labels(labels), owner)
 
     async def wait_all(
-        self, *, labels: Mapping[str, str], on_progress: Callable[[JobSummary], object] | None = None
+        self,
+        *,
+        labels: Mapping[str, str],
+        on_progress: Callable[[JobSummary], object] | None = None,
+        timeout: float | None = None,
     ) -> JobSummary:
         """Wait until every job with these labels has finished or cannot start.
 
-        The wait has no limit, and continues through outages. Jobs that are submitted or removed meanwhile count too.
+        The wait continues through outages. Jobs that are submitted or removed meanwhile count too.
 
         Args:
             labels: The labels that the jobs must all have. At least one is required.
             on_progress: A plain function that is called with the summary at the start and after each change.
+            timeout: The most seconds to wait, as for `wait`. None means no limit.
 
         Returns:
             The final counts. Their `has_succeeded` says whether all jobs have succeeded.
@@ -693,13 +716,14 @@ class AsyncJobs(AsyncWorkQueue):
             JobNotFound: No job has these labels.
             InvalidRequest: `labels` is empty.
             TypeError: `on_progress` is a coroutine function.
-            RaftKVError: The cluster has refused the call.
+            NotAcquired: Jobs have not finished within `timeout`. `details` has the counts of the summary.
+            RaftKVError: The cluster is unavailable at the end of `timeout`, or has refused the call.
         """
         if not labels:
             raise InvalidRequest("wait_all needs at least one label")
         if iscoroutinefunction(on_progress):
             raise TypeError("on_progress must be a plain function, because it is not awaited")
-        return await wait_for_all(self._table, as_labels(labels), on_progress)
+        return await wait_for_all(self._table, as_labels(labels), on_progress, Deadline(timeout))
 
     # Working.
 

@@ -7,12 +7,12 @@ without reading them again, when the remaining jobs are blocked and can never st
 
 import re
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Callable, Final, Mapping, NamedTuple
 
 from raftkv.client.recipes.base.outages import pause_or_raise
 from raftkv.client.recipes.base.paging import page, pages
-from raftkv.client.recipes.base.waiting import Deadline
+from raftkv.client.recipes.base.waiting import Deadline, revisions_until
 from raftkv.client.recipes.jobs.model.job import (
     ENDED,
     QUEUED,
@@ -30,7 +30,7 @@ from raftkv.client.recipes.jobs.storage.label_waits import LabelWait
 from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.results import KeyValue
 from raftkv.common.units import Revision
-from raftkv.errors import Compacted, JobNotFound, RaftKVError
+from raftkv.errors import Compacted, JobNotFound, NotAcquired, RaftKVError
 
 UNKNOWN: Final = "unknown"
 # Matches the end of a document whose job neither waits for others nor has finished without success, and so blocks no
@@ -131,23 +131,27 @@ class Progress:
         submitted = [job_id for job_id, state in self._chosen.items() if state == SUBMITTED]
         return sum([await self._is_blocked(job_id, free) for job_id in submitted])
 
-    async def wait(self, on_change: Callable[[], None]) -> None:
-        """Wait, through any outage, until every chosen job has finished or is blocked."""
-        kv, deadline = self._table.kv, Deadline(None)
+    async def wait(self, on_change: Callable[[], None], deadline: Deadline) -> bool:
+        """Wait through outages until every chosen job has finished or is blocked. Returns False at the deadline."""
+        kv = self._table.kv
         seen: Revision = 0
         while True:
             try:
-                seen = seen or await self.read()
+                # A watch is also silent during an outage, so only a read can show that jobs have not finished.
+                if not seen or deadline.has_passed:
+                    seen = await self.read()
                 if await self._is_over():
-                    return
+                    return True
                 on_change()
+                if deadline.has_passed:
+                    return False
                 async with kv.watch(prefix=self._documents, start_revision=seen + 1) as watch:
-                    async for batch in watch.batches():
-                        for event in batch.events:
+                    async for events in revisions_until(watch, deadline):
+                        for event in events:
                             self._note(event.kv)
                             seen = event.revision  # a watch delivers a revision in full or not at all
                         if await self._is_over():
-                            return
+                            return True
                         on_change()
             except Compacted:
                 seen = 0
@@ -299,7 +303,7 @@ async def summarize(table: JobTable, labels: Mapping[str, str], owner: str | Non
 
 
 async def wait_for_all(
-    table: JobTable, labels: Mapping[str, str], on_progress: Callable[[JobSummary], object] | None
+    table: JobTable, labels: Mapping[str, str], on_progress: Callable[[JobSummary], object] | None, deadline: Deadline
 ) -> JobSummary:
     """Implements `AsyncJobs.wait_all`."""
     progress, last = _progress_of(table, labels), JobSummary()
@@ -310,7 +314,10 @@ async def wait_for_all(
             last = summary
             on_progress(summary)
 
-    await progress.wait(report)
+    if not await progress.wait(report, deadline):
+        now = progress.summary(await progress.count_blocked())
+        text = f"{now.total - now.ended} of {now.total} jobs have not finished after {deadline.timeout_s:g} s"
+        raise NotAcquired(text, details=asdict(now))
     # When the wait is over, every job that is still submitted is blocked.
     blocked = progress.summary().submitted
     if not progress.summary().total:

@@ -1,4 +1,4 @@
-"""Watching jobs: the changes of one job or of all jobs, and waiting for a job to finish.
+"""Watching one job: its changes, and waiting for it to finish. queue_watch.py follows all jobs.
 
 Each function reads the jobs, and then watches from the revision of that read. It cannot start at the job's last change,
 because that revision may be compacted. If the history is compacted during an outage, it reads again.
@@ -8,46 +8,18 @@ import json
 from typing import AsyncIterator, Awaitable, Callable, Mapping
 
 from raftkv.client.recipes.base.outages import pause_or_raise
-from raftkv.client.recipes.base.paging import page, pages, ranges_of
-from raftkv.client.recipes.base.waiting import Deadline
+from raftkv.client.recipes.base.paging import ranges_of
+from raftkv.client.recipes.base.waiting import Deadline, revisions_until
 from raftkv.client.recipes.jobs.model.job import SUCCEEDED, Job
 from raftkv.client.recipes.jobs.model.label_entries import is_label_entry
 from raftkv.client.recipes.jobs.queries.summary import Progress
-from raftkv.client.recipes.jobs.storage.keys import DOCUMENT_TABLE
 from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.sansio.txn import Get
 from raftkv.common.units import Revision
-from raftkv.errors import Compacted, JobNotFound, JobState, RaftKVError
+from raftkv.errors import Compacted, JobNotFound, JobState, NotAcquired, RaftKVError
 
 
-async def changes_of_all(table: JobTable) -> AsyncIterator[Job]:
-    """Yield each job that changes from now on. If changes were compacted meanwhile, yield each changed job once."""
-    prefix, deadline = table.prefix + DOCUMENT_TABLE, Deadline(None)
-    seen: Revision = 0
-    has_gap = False
-    while True:
-        try:
-            if has_gap or not seen:
-                now = (await table.kv.txn().then(page(prefix, limit=1, keys_only=True)).commit()).revision
-                if has_gap:
-                    async for documents in pages(table.kv, prefix, revision=now):
-                        for document in documents:
-                            if document.mod_revision > seen and (job := table.job_of(document)) is not None:
-                                yield job
-                seen, has_gap = now, False
-            async with table.kv.watch(prefix=prefix, start_revision=seen + 1, only="put") as watch:
-                async for event in watch:
-                    seen = event.revision  # a watch delivers a revision in full or not at all
-                    if (job := table.job_of(event.kv)) is not None:
-                        yield job
-            return  # the client was closed
-        except Compacted:
-            has_gap = True
-        except RaftKVError as error:
-            await pause_or_raise(table.kv, deadline, "changes of jobs", error)
-
-
-async def changes_of(table: JobTable, job_id: str) -> AsyncIterator[Job]:
+async def changes_of(table: JobTable, job_id: str, on_removed: Callable[[str], object] | None) -> AsyncIterator[Job]:
     """Yield the job now and after each change, until it finishes or is removed. Raises JobNotFound if it is unknown."""
     deadline = Deadline(None)
     seen: Revision = 0
@@ -62,7 +34,7 @@ async def changes_of(table: JobTable, job_id: str) -> AsyncIterator[Job]:
             async with table.kv.watch(table.job_key(job_id), start_revision=revision + 1) as watch:
                 async for event in watch:
                     if (changed := table.job_of(event.kv)) is None:
-                        return
+                        raise JobNotFound(f"job {job_id!r} was removed")
                     seen = changed.revision
                     yield changed
                     if changed.has_ended:
@@ -71,6 +43,8 @@ async def changes_of(table: JobTable, job_id: str) -> AsyncIterator[Job]:
         except JobNotFound:
             if not seen:
                 raise
+            if on_removed is not None:
+                on_removed(job_id)
             return
         except Compacted:
             continue
@@ -78,9 +52,8 @@ async def changes_of(table: JobTable, job_id: str) -> AsyncIterator[Job]:
             await pause_or_raise(table.kv, deadline, f"job {job_id}", error)
 
 
-async def wait_for_end(table: JobTable, job_id: str, reap: Callable[[], Awaitable[object]]) -> Job:
+async def wait_for_end(table: JobTable, job_id: str, reap: Callable[[], Awaitable[object]], deadline: Deadline) -> Job:
     """Implements `wait` of the queue. `reap` runs the upkeep of the queue."""
-    deadline = Deadline(None)
     while True:
         try:
             job, revision = await _read(table, job_id)
@@ -89,10 +62,15 @@ async def wait_for_end(table: JobTable, job_id: str, reap: Callable[[], Awaitabl
             known = await _with_dependencies(table, job, revision)
             _check_can_start(job, known)
             if any(is_label_entry(other) for each in known.values() for other in each.waits_for):
-                return await _wait_behind_labels(table, job_id)
+                return await _wait_behind_labels(table, job_id, deadline)
             if any(other not in known for each in known.values() for other in each.waits_for):
                 await reap()  # a dependency was removed, and its waiter was not notified
-            if (ended := await _follow(table, job_id, known, revision)) is not None:
+                if (reaped := await table.find(job_id)) is not None and reaped.has_ended:
+                    return reaped
+            # A watch is also silent during an outage, so only a read can show that the job has not finished.
+            if deadline.has_passed:
+                raise _not_finished(job, deadline)
+            if (ended := await _follow(table, job_id, known, revision, deadline)) is not None:
                 return ended
         except Compacted:
             continue
@@ -100,7 +78,13 @@ async def wait_for_end(table: JobTable, job_id: str, reap: Callable[[], Awaitabl
             await pause_or_raise(table.kv, deadline, f"job {job_id}", error)
 
 
-async def _wait_behind_labels(table: JobTable, job_id: str) -> Job:
+def _not_finished(job: Job, deadline: Deadline) -> NotAcquired:
+    return NotAcquired(
+        f"job {job.id} is still {job.state} after {deadline.timeout_s:g} s", details={"state": job.state}
+    )
+
+
+async def _wait_behind_labels(table: JobTable, job_id: str, deadline: Deadline) -> Job:
     """Like `wait_for_end`, for a job that waits by label, possibly for too many jobs to read them one by one."""
     seen: dict[str, Job] = {}
 
@@ -110,7 +94,8 @@ async def _wait_behind_labels(table: JobTable, job_id: str) -> Job:
         return job.id == job_id
 
     progress = Progress(table, is_chosen, json.dumps(job_id).encode() if job_id.isascii() else b"")
-    await progress.wait(lambda: None)
+    if not await progress.wait(lambda: None, deadline):
+        raise _not_finished(seen[job_id], deadline)
     if job_id in seen and seen[job_id].has_ended:
         return seen[job_id]
     if job_id not in progress.causes:
@@ -142,17 +127,19 @@ async def _with_dependencies(table: JobTable, job: Job, revision: Revision) -> d
     return known
 
 
-async def _follow(table: JobTable, job_id: str, known: dict[str, Job], revision: Revision) -> Job | None:
+async def _follow(
+    table: JobTable, job_id: str, known: dict[str, Job], revision: Revision, deadline: Deadline
+) -> Job | None:
     """Keep `known` up to date until the job has finished, and return the job.
 
-    Returns None if the jobs have to be read again.
+    Returns None if the jobs have to be read again, or the deadline has passed.
     """
     ids = {table.job_key(each): each for each in known}
     # One watch serves any number of dependencies. The changes of the other jobs in its range are not decoded.
     async with table.kv.watch(min(ids), max(ids) + b"\0", start_revision=revision + 1) as watch:
-        async for batch in watch.batches():
+        async for events in revisions_until(watch, deadline):
             has_failure = False
-            for event in batch.events:
+            for event in events:
                 if event.key not in ids:
                     continue
                 before, job = known[ids[event.key]], table.job_of(event.kv)
