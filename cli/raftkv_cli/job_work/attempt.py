@@ -173,7 +173,16 @@ class Attempt:
             MARK_VARIABLE: with_mark(self._record.mark),
         }
         times = (setup.grace_seconds, self._deadlines())
-        return Order(words, directory, environment, self.log_path, *times, descriptor, setup.memory_events_path)
+        return Order(
+            words,
+            directory,
+            environment,
+            self.log_path,
+            *times,
+            descriptor,
+            setup.memory_events_path,
+            self._claim.job.sigterm,
+        )
 
     def _deadlines(self) -> Deadlines:
         # The clock is read before the validities, so a pause of this process can only make the deadlines earlier.

@@ -6,6 +6,8 @@ pass the signal on, as torchrun does, or only wait, and a second SIGTERM could i
 child is suspended for a moment, in which the launcher's signal and the supervisor's merge into one pending signal.
 Where it is not known whether a child or its parent needs the time, each gets half of the grace period.
 A shell is no such program: its children get the signal when it does.
+
+These default rules are frozen, because each change breaks some job. Other jobs choose with their option `sigterm`.
 """
 
 import os
@@ -15,6 +17,7 @@ from contextlib import suppress
 from enum import Enum, auto
 from typing import Final, Mapping, NamedTuple, Sequence
 
+from raftkv_cli.job_work.pipes import readers_of
 from raftkv_cli.supervision.supervisor import (
     NEVER,
     POLL_SECONDS,
@@ -32,8 +35,11 @@ from raftkv_cli.supervision.supervisor import (
 SHELLS: Final = frozenset(["sh", "ash", "bash", "busybox", "csh", "dash", "fish", "ksh", "mksh", "tcsh", "zsh"])
 WORKER_COMMANDS: Final = (b"\0from multiprocessing.", b"; from multiprocessing.forkserver ", b"/torch_shm_manager\0")
 """Parts of the command lines of the processes that multiprocessing and torch start for a DataLoader."""
-LAUNCHER_WAITS: Final = (b"do_wait", b"pipe_read", b"poll")
-"""Parts of the names of the kernel functions in which a launcher waits for its child, or for the child's output."""
+LAUNCHER_WAITS: Final = (b"do_wait", b"pipe_read")
+"""Parts of the names of the kernel functions in which a launcher waits for its child, or for the child's output.
+
+poll(2) is not among them, because every event loop and every request with a timeout waits in it.
+"""
 
 
 class Timing(Enum):
@@ -62,7 +68,7 @@ class Waiting(NamedTuple):
 
 
 class JobSupervisor(Supervisor):
-    """The supervisor of a job. SIGKILL goes to all processes, as for any other command."""
+    """The supervisor of a job with the default rules. SIGKILL goes to all processes, as for any other command."""
 
     def __init__(self, group: int, *, is_adopting: bool) -> None:
         super().__init__(group, is_adopting=is_adopting)
@@ -70,11 +76,15 @@ class JobSupervisor(Supervisor):
         """By pid, parents before their children."""
         self._terminated_at: dict[int, float] = {}
         """When each process got SIGTERM, by pid. The delays of a handler's descendants count from this time."""
+        self._readers: dict[Process, float] = {}
+        """The processes that are spared because they read the output of others, and when they last had a writer."""
 
     def terminate(self) -> None:
         if not (found := self.find()):  # there is no /proc
             super().terminate()
             return
+        spared = {each.identity for each in self._readers}
+        found = [each for each in found if each.identity not in spared]
         self._waiting = plan(found)
         # Nothing may stay suspended for a handler that gets the signal late, or from its parent.
         for handler in {each.handler for each in self._waiting.values()} - {0}:
@@ -82,7 +92,7 @@ class JobSupervisor(Supervisor):
                 self._terminated_at[handler] = lease_clock()
         send_each([each.pid for each in found], signal.SIGCONT)
         suspend([pid for pid, each in self._waiting.items() if each.timing in SUSPENDED])
-        self._release([each.process for each in self._waiting.values() if not each.handler])
+        self._release(self._spare_readers([each.process for each in self._waiting.values() if not each.handler], found))
 
     def kill_if_due(self, latest: float = NEVER) -> None:
         """Also sends SIGTERM to the processes that are due."""
@@ -94,8 +104,10 @@ class JobSupervisor(Supervisor):
             before, handler, timing = self._waiting[each.pid]
             has_parent_got_it = each.parent in due or each.parent in self._terminated_at
             signalled_at = self._terminated_at.get(handler, NEVER)
+            # A nested `raftkv lock` signals the orphans of its command itself, for as long as it runs.
+            is_orphan = each.parent != before.parent and not is_held_below(each.pid, handler)
             if (
-                each.parent != before.parent
+                is_orphan
                 or (has_parent_got_it and each.parent != handler)
                 or now >= signalled_at + delays[timing]
                 or (timing in SUSPENDED and has_pending_sigterm(each.pid))
@@ -105,11 +117,40 @@ class JobSupervisor(Supervisor):
                 self._waiting[each.pid] = Waiting(before, handler, Timing.HALFWAY)
                 send_each([each.pid], signal.SIGCONT)
         self._release([*due.values()])
+        self._release_readers(soon)
         super().kill_if_due(latest)
 
     def warn_of_kill(self) -> None:
         self._release(self._still_waiting())
         super().warn_of_kill()
+
+    def _spare_readers(self, chosen: Sequence[Process], found: Sequence[Process]) -> list[Process]:
+        """Returns `chosen` without the processes whose exit would break the output of one that outlives the signal."""
+        exiting = [each for each in chosen if not each.handles_sigterm]
+        surviving = set(found).difference(exiting)
+        readers = readers_of(surviving, exiting)
+        for each in readers:
+            self._waiting.pop(each.pid, None)
+            self._readers[each] = lease_clock()
+        ancestors: set[int] = set()
+        for each in reversed(found):
+            if each in surviving or each.pid in ancestors:
+                ancestors.add(each.parent)
+        # A wrapper must not see its child exit and go on with its next step. Suspended, it still keeps the pipe open.
+        # `plan` explains the condition on the group.
+        suspend([each.pid for each in readers if each.pid in ancestors and each.group == each.session])
+        return [each for each in chosen if each not in readers]
+
+    def _release_readers(self, flush_seconds: float) -> None:
+        """Sends SIGTERM to the spared readers that have had no writer for `flush_seconds`."""
+        if not self._readers:
+            return
+        now, others = lease_clock(), {each.identity: each for each in self.find()}
+        running = [each for each in self._readers if others.pop(each.identity, None)]
+        self._readers |= dict.fromkeys(readers_of(others.values(), running), now)
+        due = [each for each in running if now > self._readers[each] + flush_seconds]
+        self._readers = {each: self._readers[each] for each in running if each not in due}
+        self.terminate_each(due)
 
     def _still_waiting(self) -> list[Process]:
         found = read_processes(self._waiting)
@@ -120,6 +161,66 @@ class JobSupervisor(Supervisor):
         for each in processes:
             del self._waiting[each.pid]
             self._terminated_at[each.pid] = lease_clock()
+
+
+class CommandSupervisor(JobSupervisor):
+    """Sends SIGTERM only to the command. What that leaves behind when it exits is stopped by the default rules."""
+
+    def __init__(self, group: int, *, is_adopting: bool) -> None:
+        super().__init__(group, is_adopting=is_adopting)
+        self._pid = group
+        self._command: list[int] = []
+        """The pids of the command's processes that have got SIGTERM and still run."""
+
+    def terminate(self) -> None:
+        if found := self.find():
+            send_each([each.pid for each in found], signal.SIGCONT)
+            chosen = self._spare_readers(command_in(found, self._pid), found)
+            self._command = [each.pid for each in chosen]
+            self.terminate_each(chosen)
+        else:  # there is no /proc
+            self._command = [self._pid]
+            send_each(self._command, signal.SIGTERM)
+            self.send_to_group(signal.SIGCONT)
+        if not self._command:
+            super().terminate()
+
+    def kill_if_due(self, latest: float = NEVER) -> None:
+        if self._command:
+            self._command = [pid for pid in self._command if is_running(pid)]
+            if not self._command:
+                super().terminate()
+        super().kill_if_due(latest)
+
+    def warn_of_kill(self) -> None:
+        if not self._command:
+            super().warn_of_kill()
+
+
+def supervisor_for(sigterm: str, pid: int, *, is_adopting: bool) -> Supervisor:
+    """Returns the supervisor for a job with this option `sigterm`, whose command has this pid."""
+    kinds: dict[str, type[Supervisor]] = {"command": CommandSupervisor, "all": Supervisor}
+    return kinds.get(sigterm, JobSupervisor)(pid, is_adopting=is_adopting)
+
+
+def command_in(processes: Sequence[Process], pid: int) -> list[Process]:
+    """Returns the process `pid`. A shell without a trap passes no signal on, so its programs are returned with it."""
+    found: list[Process] = []
+    shells: set[int] = set()
+    for each in processes:
+        if each.pid == pid or each.parent in shells:
+            found.append(each)
+            if is_shell(each.pid) and not each.handles_sigterm:
+                shells.add(each.pid)
+    return found
+
+
+def is_running(pid: int) -> bool:
+    try:
+        os.getpgid(pid)
+    except ProcessLookupError:
+        return False
+    return all(each.state not in b"ZX" for each in read_processes([pid]))
 
 
 def plan(processes: Sequence[Process]) -> dict[int, Waiting]:
@@ -150,7 +251,7 @@ def plan(processes: Sequence[Process]) -> dict[int, Waiting]:
         else:
             # A handler that does not wait may be a script that needs this helper while it saves.
             is_waiting = any(part in read_file(handler, "wchan") for part in LAUNCHER_WAITS)
-            timing = Timing.SOON if is_waiting else Timing.PASSED_ON
+            timing = Timing.SOON if is_waiting or is_spawned_rank(each, handler) else Timing.PASSED_ON
         planned[each.pid] = Waiting(each, handler, timing)
     return planned
 
@@ -170,10 +271,8 @@ def find_workers(processes: Sequence[Process], handler_of: Mapping[int, int], aw
     for each in processes:
         handler = handler_of[each.pid]
         looks_like_worker = each.parent in workers or (each.pid in copies and each.parent not in launchers)
-        if handler and looks_like_worker:
-            is_rank = each.pid in spawned and is_spawned_rank(each, handler)
-            if not is_rank:
-                workers.add(each.pid)
+        if handler and looks_like_worker and not is_spawned_rank(each, handler):
+            workers.add(each.pid)
     return workers
 
 
@@ -197,14 +296,15 @@ def awaited_child(pid: int) -> int:
 
 
 def is_spawned_rank(process: Process, handler: int) -> bool:
-    """Whether a process of multiprocessing has a handler of its own, and its launcher waits in poll(2).
+    """Whether multiprocessing has started the process, it has a handler of its own, and its launcher waits in poll(2).
 
     That is how torch.multiprocessing.spawn waits, and `join` with a fork server. A script also waits like that for its
     DataLoader, whose workers handle SIGTERM only to exit. But torch gives those a handler for SIGBUS too.
     """
+    is_spawned = any(part in read_file(process.pid, "cmdline") for part in WORKER_COMMANDS)
     is_loader = process.caught_signals >> (signal.SIGBUS - 1) & 1
     is_polling = read_file(handler, "wchan").startswith((b"poll_schedule", b"do_poll", b"do_sys_poll"))
-    return process.handles_sigterm and is_polling and not is_loader
+    return is_spawned and process.handles_sigterm and is_polling and not is_loader
 
 
 def is_held_below(pid: int, ancestor: int) -> bool:

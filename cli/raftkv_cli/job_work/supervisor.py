@@ -20,7 +20,7 @@ import time
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from raftkv_cli.job_work.stopping import JobSupervisor
+from raftkv_cli.job_work.stopping import supervisor_for
 from raftkv_cli.supervision.deadlines import CLOCK_POLL_SECONDS, Deadlines
 from raftkv_cli.supervision.supervisor import NEVER, lease_clock, read_process
 
@@ -52,6 +52,8 @@ class Order(NamedTuple):
     """The descriptor of the job's record in the state directory (state.py), or -1."""
     memory_events_path: str
     """A file with the line `oom_kill NUMBER`."""
+    sigterm: str = ""
+    """The job's option of this name. A worker of version 0.6.0 that runs during an upgrade does not send it."""
 
 
 class Ending(NamedTuple):
@@ -186,7 +188,8 @@ def supervise(order: Order, signals: int) -> Ending:
     os.close(writing)
     with suppress(OSError):  # there is no record, or its disk is full
         os.write(order.record_descriptor, f"{child.pid} {identity_of(child.pid)}\n".encode())
-    output, supervisor = Output(reading, order.log_path), JobSupervisor(child.pid, is_adopting=is_adopting)
+    output = Output(reading, order.log_path)
+    supervisor = supervisor_for(order.sigterm, child.pid, is_adopting=is_adopting)
     was_stopped, had_kill, is_late = False, False, False
     # In each round, every reason to stop the job adds its grace period to `graces`, and the earliest deadline wins.
     while True:

@@ -20,7 +20,7 @@ from raftkv.client.recipes.jobs.fleet.log_transfer import LogServer
 from raftkv.client.recipes.jobs.fleet.loops import side_by_side
 from raftkv.client.recipes.jobs.fleet.machine import Machine, Started
 from raftkv.client.recipes.jobs.model.job import NAME_BYTES_MAX
-from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
+from raftkv.client.recipes.jobs.model.options import KNOWS_SIGTERM, RUNS_COMMANDS
 from raftkv.common.printable import printable
 from raftkv.errors import ClusterMismatch, LeaseNotFound, PermissionDenied, RaftKVError
 from raftkv_cli import exit_codes
@@ -62,7 +62,7 @@ def work(call: Call, queues: list[str], given: Mapping[str, object]) -> None:
         os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")  # as in connect.py
     options = {
         "name": worker,
-        "resources": {**resources, **RUNS_COMMANDS},
+        "resources": {**resources, **RUNS_COMMANDS, **KNOWS_SIGTERM},
         "devices": gpus.devices,
         "address": call.text("--address") or hardware.own_address(call.settings.endpoints),
         "pool": call.text("--pool"),

@@ -167,7 +167,7 @@ def show(call: Call) -> None:
         rows["not answering"] = (
             f"{', '.join(silent)}; unless it is stopping or comes back, the attempt fails after --ttl"
         )
-    rows |= {"owner": job.owner, "class": job.priority_class}
+    rows |= {"owner": job.owner, "class": job.priority_class, "sigterm": job.sigterm}
     rows |= description_of(job) | {"result": job.result, "error": job.error}
     for name, text in rows.items():
         if text:

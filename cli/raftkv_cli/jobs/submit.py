@@ -12,6 +12,7 @@ from raftkv import NewJob
 from raftkv.client.blocking.jobs import Jobs
 from raftkv.client.recipes.jobs import tooling
 from raftkv.client.recipes.jobs.model.job import Job
+from raftkv.client.recipes.jobs.model.options import SIGTERM_CHOICES
 from raftkv.errors import InvalidRequest, RaftKVError
 from raftkv_cli.call import Call
 from raftkv_cli.input import read_text
@@ -123,6 +124,7 @@ def new_jobs(call: Call) -> list[NewJob]:
         "priority_class": call.text("--class"),
         "directory": place,
         "env": variables,
+        "sigterm": call.text("--sigterm"),
         "hold": call.flag("--hold"),
         "retry_timed_out": call.flag("--retry-timed-out"),
         **{name: call.text(f"--{name}") for name in ("cron", "zone", "missed")},
@@ -281,6 +283,13 @@ OPTIONS = (
     Option("--retry-timed-out", "after an attempt that took longer than --run-limit, make another one"),
     duration_option(
         "--progress-limit", "an attempt has failed if its worker reports no progress for this long (default: no limit)"
+    ),
+    Option(
+        "--sigterm",
+        "which processes get SIGTERM when the job is stopped: command, which then stops its own children, or all at "
+        "once (default: a program that handles it gets it before its children)",
+        "WHO",
+        convert=OneOf(*SIGTERM_CHOICES),
     ),
     duration_option("--keep", "remove the job this long after it has succeeded or was cancelled (default: never)"),
     duration_option("--keep-failed", "remove the job this long after it has failed or timed out (default: never)"),

@@ -6,6 +6,7 @@ import subprocess
 
 import pytest
 
+from raftkv.errors import NotAcquired
 from tests.contract.cli.workers import with_workers  # noqa: F401
 from tests.contract.messages import mentions
 
@@ -149,3 +150,14 @@ def test_a_refused_repeat_names_only_the_option_that_differs(cli, recording_clus
     name, value = option.split()
     named = option.partition("=")[0] if name in ("--label", "--env", "--resources") else name
     assert f"({named})" in cli("job", "submit", "x", "--id", "a", name, value).stderr
+
+
+@pytest.mark.parametrize("how", [(), ("--sweep", "lr"), ("--every", "1h")])
+def test_sigterm_is_an_argument_of_the_job_that_older_workers_cannot_ignore(cli, recording_cluster, tmp_path, how):
+    (tmp_path / "lines").write_text("true\n")
+    words = ("job", "submit", str(tmp_path / "lines"), *how, *(() if "--sweep" in how else ("--id", "a")))
+    assert [cli(*words, "--sigterm", who).code for who in ("some", "all", "all", "command")] == [2, 0, 0, 1]
+    with recording_cluster.kv.jobs("jobs", resources={"raftkv.runs": "commands"}) as older:
+        assert [job.sigterm for job in older.list()] == ["all"]
+        with pytest.raises(NotAcquired):
+            older.claim(0)

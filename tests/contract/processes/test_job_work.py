@@ -165,6 +165,15 @@ def test_a_killed_worker_leaves_no_process_and_its_successor_frees_the_job(site)
     assert (site.folder / "saved").exists(), "it could still write its output and its checkpoint"
 
 
+def test_a_run_of_a_recurring_job_can_have_sigterm_sent_only_to_its_command(site):
+    line = "sleep 600 & trap 'kill -9 $!; wait $!; echo $? > code; exit' TERM; echo $$ > pid; wait"
+    site.submit(line, every=1, sigterm="command")
+    worker = site.worker(grace=60)
+    site.pid("pid")
+    worker.kill()
+    assert site.pid("code") == 128 + signal.SIGKILL
+
+
 def test_a_stopped_worker_gives_back_a_job_that_exits_with_0(site):
     job_id, worker = site.submit(WITH_DAEMON), site.worker(is_forked=False)
     daemon, _ = site.pid("daemon"), site.pid("supervisor")

@@ -1,63 +1,188 @@
-"""Which processes of a job get SIGTERM and when, with real processes and a clock that the test advances."""
+"""Which processes of a job get SIGTERM and when, with real processes and a clock that the test advances.
+
+TREES has every process tree that a release was made for. The default rules are frozen: add rows, but change none.
+"""
 
 import os
 import signal
 import subprocess
 import sys
+from typing import NamedTuple
 
 import pytest
 
 from raftkv_cli.job_work import stopping
 from raftkv_cli.supervision import supervisor as supervision
 from raftkv_jepsen.machines.waiting import wait_until
-from tests.support.cases import first_quick
 
 pytestmark = pytest.mark.skipif(not os.path.isdir("/proc/self"), reason="needs /proc")
 
 GRACE = 100
-# The child notes each SIGTERM, and answers SIGWINCH, which shows that it runs and has no earlier signal pending.
+# The child prints and notes each SIGTERM. It answers SIGWINCH, which shows that it runs and has no signal pending.
 PROGRAM = """
-import multiprocessing, os, signal, subprocess, sys, time
+import os, signal, subprocess, sys, time
+from subprocess import PIPE
 
 def note(name, text):
     with open(name, "a") as file:
         file.write(text)
 
 def child(is_loader=False):
-    signal.signal(signal.SIGTERM, lambda *_: note("signals", "T"))
-    signal.signal(signal.SIGWINCH, lambda *_: note("signals", "."))
+    got = []
+    signal.signal(signal.SIGTERM, lambda *_: got.append("T"))
+    signal.signal(signal.SIGWINCH, lambda *_: got.append("."))
     if is_loader:  # as in torch
         signal.signal(signal.SIGBUS, lambda *_: None)
     note("child", str(os.getpid()))
     while True:
         time.sleep(0.01)
+        while got:
+            print(got[0], flush=True)
+            note("signals", got.pop(0))
 
 def handle(react=lambda: None):
     signal.signal(signal.SIGTERM, lambda *_: (react(), note("handled", "T")))
 
 def popen(**options):
-    return subprocess.Popen([sys.executable, __file__, "child()"], **options)
+    return subprocess.Popen([sys.executable, "-S", __file__, "child()"], **options)
 
 def process(method, *arguments):
+    import multiprocessing
     made = multiprocessing.get_context(method).Process(target=child, args=arguments)
     made.start()
     return made
+
+def poll():
+    import socket
+    one, other = socket.socketpair()
+    one.settimeout(600)
+    one.recv(1)
+
+def event_loop():
+    import selectors
+    selectors.DefaultSelector().select(600)
+
+def hold(line):
+    # As `raftkv lock` does, this adds a mark, and passes the signal on to the group of its command.
+    os.environ["RAFTKV_HELD_MARK"] += ":inner"
+    handle(lambda: (os.killpg(made.pid, 15), made.wait()))
+    made = subprocess.Popen(line, shell=True, process_group=0)
 
 if __name__ == "__main__":
     exec(sys.argv[1])
     time.sleep(600)
 """
+CHILD = "./run 'child()'"
+
+
+class Tree(NamedTuple):
+    words: list[str]
+    signals: dict[int, int]
+    """How many SIGTERMs the child has got after so many seconds of the grace period."""
+    sigterm: str = ""
+
+
+def python(line):
+    return ["./run", line]
+
+
+def handler(line):
+    return python(f"handle(); {line}")
+
+
+def forwarder(send, options, wait):
+    return python(f"handle(lambda: os.{send}(made.pid, 15)); made = popen({options}); {wait}")
+
+
+def shell(line):
+    return ["bash", "-c", f"{line}; touch next"]
+
+
+AT_ONCE = {0: 1, 2: 1, 50: 1, 99: 1}
+SOON = {2: 1, 3: 1, 50: 1}
+HALFWAY = {2: 0, 49: 0, 50: 1, 99: 1}
+LAST = {2: 0, 50: 0, 97: 0, 98: 1, 99: 1}
+NEVER = {0: 0, 50: 0, 99: 0}
+SESSION = "start_new_session=True"
+RELAY = python("[*map(print, popen(stdout=PIPE).stdout)]; note('next', 'step')")
+LOCK = python(f"hold({CHILD + '; true'!r})")
+
+TREES = {
+    # No other program handles the signal.
+    "alone": Tree(python("child()"), AT_ONCE),
+    "shell": Tree(shell(CHILD), AT_ONCE),
+    "shell with a trap": Tree(shell(f"trap : TERM; {CHILD}"), AT_ONCE),
+    "daemon": Tree(shell(f"(setsid {CHILD} &); sleep 600"), AT_ONCE),
+    "wrapper": Tree(python("popen().wait(); note('next', 'step')"), AT_ONCE),
+    # Another process reads the output.
+    "tee": Tree(shell(f"{CHILD} 2>&1 | tee log"), AT_ONCE),
+    "two filters": Tree(shell(f"{CHILD} | cat | tee log"), AT_ONCE),
+    "loop that reads": Tree(shell(f"{CHILD} | while read line; do :; done"), AT_ONCE),
+    "process substitution": Tree(shell(f"exec > >(tee log); {CHILD}"), AT_ONCE),
+    "command substitution": Tree(shell(f"result=$({CHILD})"), AT_ONCE),
+    "wrapper that relays": Tree(RELAY, AT_ONCE),
+    # A launcher only waits.
+    "wait": Tree(handler("popen().wait()"), SOON),
+    "read": Tree(handler("popen(stdout=PIPE).stdout.read()"), SOON),
+    "wait for a session": Tree(handler(f"popen({SESSION}).wait()"), SOON),
+    "wait for a shell": Tree(handler(f"subprocess.run({CHILD + '; true'!r}, shell=True)"), SOON),
+    "wait under timeout": Tree(["timeout", "600", *handler(f"popen({SESSION}).wait()")], SOON),
+    "join a fork": Tree(handler("process('fork').join()"), SOON),
+    "join a spawn": Tree(handler("process('spawn').join()"), SOON),
+    "join as torch does": Tree(handler("process('spawn').join(600)"), SOON),
+    "join with a fork server": Tree(handler("process('forkserver').join()"), SOON),
+    # A launcher passes the signal on.
+    "forward and wait": Tree(forwarder("kill", "", "made.wait()"), AT_ONCE),
+    "forward and sleep": Tree(forwarder("kill", "", "pass"), AT_ONCE),
+    "forward to a session": Tree(forwarder("killpg", SESSION, "made.wait()"), AT_ONCE),
+    "forward as torchrun does": Tree(forwarder("killpg", SESSION, "pass"), AT_ONCE),
+    "lock around a script": Tree(LOCK, {0: 1, 2: 1, 50: 1, 97: 1}),
+    # Either the parent or the child may need the time.
+    "helper": Tree(handler("popen()"), HALFWAY),
+    "helper in a session": Tree(handler(f"popen({SESSION})"), HALFWAY),
+    "helper during a request": Tree(handler("popen(); poll()"), HALFWAY),
+    "helper of an event loop": Tree(handler("popen(); event_loop()"), HALFWAY),
+    "wait with a timeout": Tree(handler("popen().wait(600)"), HALFWAY),
+    "communicate": Tree(handler("popen(stdout=PIPE, stderr=PIPE).communicate()"), HALFWAY),
+    "wait for a group": Tree(handler("popen(process_group=0).wait()"), HALFWAY),
+    # The script needs its workers.
+    "forked loader": Tree(handler("process('fork')"), LAST),
+    "spawned loader": Tree(handler("process('spawn')"), LAST),
+    "loader with a fork server": Tree(handler("process('forkserver')"), LAST),
+    "awaited loader": Tree(handler("process('spawn', True); poll()"), LAST),
+    "loader beside a command": Tree(handler("process('fork'); subprocess.run(['sleep', '600'])"), LAST),
+    # The job has chosen.
+    "command: alone": Tree(python("child()"), AT_ONCE, "command"),
+    "command: shell": Tree(shell(CHILD), AT_ONCE, "command"),
+    "command: tee": Tree(shell(f"{CHILD} | tee log"), AT_ONCE, "command"),
+    "command: wrapper that relays": Tree(RELAY, AT_ONCE, "command"),
+    "command: forward": Tree(forwarder("kill", "", "made.wait()"), AT_ONCE, "command"),
+    "command: wait": Tree(handler("popen().wait()"), NEVER, "command"),
+    "command: helper": Tree(shell("./run 'handle(); popen()'"), NEVER, "command"),
+    "command: daemon": Tree(shell(f"(setsid {CHILD} &); ./run 'handle()'"), NEVER, "command"),
+    "command: shell with a trap": Tree(shell(f"trap : TERM; {CHILD}"), NEVER, "command"),
+    "all: communicate": Tree(handler("popen(stdout=PIPE, stderr=PIPE).communicate()"), AT_ONCE, "all"),
+    "all: pool": Tree(handler("process('fork')"), AT_ONCE, "all"),
+    "all: session": Tree(handler(f"popen({SESSION})"), AT_ONCE, "all"),
+}
+QUICK = {"tee", "wait", "forward and wait", "helper", "forked loader", "command: helper", "all: pool"}
+
+
+def cases(names):
+    return [pytest.param(TREES[name], id=name, marks=() if name in QUICK else pytest.mark.slow) for name in names]
 
 
 class Job:
-    def __init__(self, folder, line):
+    def __init__(self, folder, words, sigterm=""):
         self.folder, self.now = folder, 0.0
+        self._has_handler = "handle(" in words[-1] or words == LOCK
         (folder / "program.py").write_text(PROGRAM)
+        (folder / "run").write_text(f'#!/bin/sh\nexec "{sys.executable}" -S program.py "$1"\n')
+        (folder / "run").chmod(0o755)
         mark = os.urandom(8).hex()
         variables = {**os.environ, supervision.MARK_VARIABLE: mark}
-        words = [sys.executable, "program.py", line]
         self.process = subprocess.Popen(words, cwd=folder, env=variables, start_new_session=True)
-        self.supervisor = stopping.JobSupervisor(self.process.pid, is_adopting=False)
+        self.supervisor = stopping.supervisor_for(sigterm, self.process.pid, is_adopting=False)
         self.supervisor._mark = mark  # this process must not adopt orphans, so the mark finds other sessions
 
     def read(self, name):
@@ -65,12 +190,12 @@ class Job:
 
     def stop(self, *, has_child=True):
         def is_settled():
-            is_blocked = supervision.read_process(self.process.pid).state == b"S"
-            return is_blocked and self.read("child" if has_child else "ready")
+            is_ready = self.read("child" if has_child else "ready")
+            return is_ready and all(each.state == b"S" for each in self.supervisor.find())
 
         wait_until(is_settled, "the job to start")
         self.supervisor.stop(GRACE)
-        wait_until(lambda: self.read("handled"), "the handler")
+        wait_until(lambda: self.read("handled") or not self._has_handler, "the handler")
 
     def advance(self, seconds, **latest):
         self.now = seconds
@@ -90,112 +215,79 @@ def start(tmp_path, monkeypatch):
     jobs = []
     for module in (stopping, supervision):
         monkeypatch.setattr(module, "lease_clock", lambda: jobs[0].now)
-    yield lambda line: jobs.append(Job(tmp_path, line)) or jobs[0]
+    yield lambda *arguments: jobs.append(Job(tmp_path, *arguments)) or jobs[0]
     for job in jobs:
         wait_until(lambda job=job: not job.supervisor.send(signal.SIGKILL), "the job to exit")
         job.process.wait()
 
 
-@pytest.mark.parametrize(
-    "line",
-    first_quick(
-        [
-            "popen().wait()",
-            "popen(stdout=subprocess.PIPE).stdout.read()",
-            "popen(stdout=subprocess.PIPE, stderr=subprocess.PIPE).communicate()",
-            "popen(start_new_session=True).wait()",
-            "subprocess.run(f'{sys.executable} program.py \"child()\"; true', shell=True)",
-            "process('fork').join()",
-            "process('spawn').join()",
-            "process('spawn').join(600)",
-            "process('forkserver').join()",
-        ]
-    ),
-)
-def test_the_child_of_a_launcher_that_only_waits_has_nearly_all_of_the_grace(start, line):
-    job = start(f"handle(); {line}")
+@pytest.mark.parametrize("tree", cases(TREES))
+def test_when_the_child_gets_sigterm(start, tree):
+    job = start(tree.words, tree.sigterm)
     job.stop()
-    assert [job.signals_at(seconds) for seconds in (2, 3)] == [1, 1]
-
-
-@pytest.mark.parametrize("line", first_quick(["popen()", "popen(start_new_session=True)", "popen().wait(600)"]))
-def test_a_script_and_its_helper_or_a_launcher_that_polls_and_its_child_have_half_of_the_grace_each(start, line):
-    job = start(f"handle(); {line}")
-    job.stop()
-    assert [job.signals_at(seconds) for seconds in (2, 49, 50, 99)] == [0, 0, 1, 1]
-
-
-@pytest.mark.parametrize("wait", first_quick(["made.wait()", "time.sleep(600)"]))
-@pytest.mark.parametrize(("options", "send"), first_quick([("", "os.kill"), ("start_new_session=True", "os.killpg")]))
-def test_the_child_of_a_launcher_that_passes_the_signal_on_gets_it_once(start, options, send, wait):
-    job = start(f"handle(lambda: {send}(made.pid, 15)); made = popen({options}); {wait}")
-    job.stop()
-    assert [job.signals_at(seconds) for seconds in (0, 2, 50, 99)] == [1, 1, 1, 1]
-
-
-def test_a_launcher_under_timeout_does_not_hold_up_its_child(start):
-    launcher = "handle(); popen(start_new_session=True).wait()"
-    job = start(f"os.execvp('timeout', ['timeout', '600', sys.executable, __file__, {launcher!r}])")
-    job.stop()
-    assert [job.signals_at(seconds) for seconds in (2, 50)] == [1, 1]
-
-
-def test_a_child_in_a_group_of_its_own_has_half_of_the_grace(start):
-    job = start("handle(); popen(process_group=0).wait()")
-    job.stop()
-    assert [job.signals_at(seconds) for seconds in (49, 50, 99)] == [0, 1, 1]
-
-
-@pytest.mark.parametrize(
-    "line",
-    first_quick(
-        [
-            "process('fork')",
-            "process('spawn')",
-            "process('forkserver')",
-            "process('spawn', True); one, other = multiprocessing.Pipe(); one.poll(600)",
-            "process('fork'); subprocess.run(['sleep', '600'])",
-        ]
-    ),
-)
-def test_the_worker_of_a_loader_is_spared_until_shortly_before_sigkill(start, line):
-    job = start(f"handle(); {line}")
-    job.stop()
-    assert [job.signals_at(seconds) for seconds in (2, 50, 97, 98, 99)] == [0, 0, 0, 1, 1]
+    assert {seconds: job.signals_at(seconds) for seconds in tree.signals} == tree.signals
     job.advance(GRACE)
-    assert job.process.wait(60) == -signal.SIGKILL
+    wait_until(lambda: not job.supervisor.running(), "SIGKILL")
+    assert job.process.wait(60) == -signal.SIGKILL or tree.signals is not LAST
 
 
-def test_a_worker_gets_sigterm_when_its_script_has_ended(start):
-    job = start("handle(); process('fork')")
+@pytest.mark.parametrize(
+    "tree", cases(["tee", "wrapper", "wrapper that relays", "command substitution", "command: tee"])
+)
+def test_a_job_whose_child_has_saved_exits_without_its_next_step(start, tree):
+    job = start(tree.words, tree.sigterm)
     job.stop()
+    assert job.signals_at(0) == 1
+    os.kill(int(job.read("child")), signal.SIGKILL)
+    wait_until(lambda: not stopping.is_running(int(job.read("child"))), "the child to exit")
+    if "tee" in tree.words[-1]:
+        wait_until(lambda: "T" in job.read("log"), "the last output")
+    job.advance(3)
+    wait_until(lambda: not job.supervisor.running(), "the job to exit")
+    assert not (job.folder / "next").exists()
+
+
+@pytest.mark.parametrize("sigterm", ["", "command", "all"])
+def test_a_job_without_a_handler_stops_at_once(start, sigterm):
+    job = start(shell("sleep 600 | (echo yes > ready; exec sleep 600)"), sigterm)
+    job.stop(has_child=False)
+    wait_until(lambda: not job.supervisor.running(), "the job to exit")
+
+
+@pytest.mark.parametrize("tree", cases(["forked loader", "lock around a script", "command: wait"]))
+def test_the_child_gets_sigterm_when_the_command_is_gone(start, tree):
+    job = start(tree.words, tree.sigterm)
+    job.stop()
+    before = job.signals_at(0)
     job.process.kill()
     job.process.wait()
-    assert job.signals_at(1) == 1
+    assert job.signals_at(1) == before + 1
 
 
 def test_sigterm_comes_earlier_when_sigkill_does(start):
-    job = start("handle(); process('fork')")
+    job = start(python("handle(); process('fork')"))
     job.stop()
     assert [job.signals_at(seconds, latest=10) for seconds in (8, 9)] == [0, 1]
 
 
 def test_a_process_that_is_started_after_the_signal_gets_sigterm_before_sigkill(start):
-    job = start("handle(popen); note('ready', 'yes')")
+    job = start(python("handle(popen); note('ready', 'yes')"))
     job.stop(has_child=False)
     wait_until(lambda: job.read("child"), "the child")
     assert [job.signals_at(seconds) for seconds in (97, 98, 99)] == [0, 1, 1]
 
 
 def test_a_launcher_goes_on_halfway_if_its_child_has_no_handler(start):
-    job = start("handle(); made = subprocess.Popen(['sleep', '600']); note('ready', 'yes'); sys.exit(-made.wait())")
+    job = start(
+        python("handle(); made = subprocess.Popen(['sleep', '600']); note('ready', 'yes'); sys.exit(-made.wait())")
+    )
     job.stop(has_child=False)
     job.advance(50)
     assert job.process.wait(60) == signal.SIGTERM
 
 
 def test_a_held_command_warns_the_process_that_the_signal_to_its_group_has_missed(start):
-    job = start("handle(); popen(start_new_session=True).wait()")
+    job = start(python("handle(); popen(start_new_session=True).wait()"))
     job.supervisor = supervision.Supervisor(job.process.pid, job.supervisor._mark)
     wait_until(lambda: job.read("child"), "the child")
     job.supervisor.send_to_group(signal.SIGTERM)

@@ -161,6 +161,8 @@ def test_a_record_after_a_power_cut(tmp_path, content):
         {"env": {"A": None}},
         {"env": {"CUDA_VISIBLE_DEVICES": 0}},
         {"directory": 7},
+        {"sigterm": "some"},
+        {"sigterm": True},
     ],
 )
 def test_a_job_with_invalid_options_is_refused(options):

@@ -127,6 +127,7 @@ class AsyncJobs(AsyncWorkQueue):
         priority_class: str = "",
         directory: str | os.PathLike[str] = "",
         env: Mapping[str, object] | None = None,
+        sigterm: str = "",
         after: float = 0.0,
         pause: float = 0.0,
     ) -> Job:
@@ -181,6 +182,9 @@ class AsyncJobs(AsyncWorkQueue):
                 words. Other workers would ignore `directory` and `env`, so a job with either of them also asks for the
                 resource `raftkv.runs`, which `raftkv job work` has.
             env: Additional environment variables for that command. Everyone who can read the job sees them.
+            sigterm: Which processes get SIGTERM when `raftkv job work` stops the job: only the "command", which then
+                stops its own children, or "all" at once. By default, a program that handles the signal gets it before
+                its children. Workers of version 0.6.0 or older do not claim a job with this option.
             after: The older name of `delay`. It is ignored if that is given.
             pause: The older name of `retry_delay`. It is ignored if that is given.
 
@@ -232,6 +236,7 @@ class AsyncJobs(AsyncWorkQueue):
             priority_class=priority_class,
             directory=directory,
             env=env,
+            sigterm=sigterm,
             after=after,
             pause=pause,
         )

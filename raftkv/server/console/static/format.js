@@ -44,7 +44,7 @@ export const amounts = (resources) =>
 
 /** The resources of a job or a machine, without the one by which raftkv marks those of `job work`. */
 export const userResources = (resources) =>
-  Object.fromEntries(Object.entries(resources ?? {}).filter(([name]) => name !== "raftkv.runs"));
+  Object.fromEntries(Object.entries(resources ?? {}).filter(([name]) => !/^raftkv\.(runs|sigterm)$/.test(name)));
 
 // Keys and names are bytes; their id is URL-safe base64 without padding.
 

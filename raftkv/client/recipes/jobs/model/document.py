@@ -24,16 +24,18 @@ FIRST_FIELDS: Final = (
 FIELDS_LABEL: Final = "raftkv+fields"
 """The label for the fields that releases after 0.4.0 add, as the text of one JSON object.
 
-A client must write back each field in it that it does not know. This version knows none, so it keeps the whole text.
+A client must write back each field in it that it does not know. Versions 0.5.0 and 0.6.0 know none.
 Clients up to version 0.4.0 preserve it as an ordinary label.
 """
+LABEL_FIELDS: Final = ("sigterm",)
+"""The fields in FIELDS_LABEL that this version knows. Each is stored only if it is not empty."""
 UNKNOWN_FIELDS: Final = "_unknown_fields"
-"""The name of that text among the `vars` of a job whose document has it. It is not a field of the dataclass."""
+"""The name of the text with the other fields among the `vars` of a job. It is not a field of the dataclass."""
 RESERVED_LABELS: Final = frozenset({*LATER_FIELDS, FIELDS_LABEL})
 
 _LATER: Final = frozenset[str]().union(*LATER_FIELDS.values())
 _KNOWN: Final = _LATER.union(FIRST_FIELDS)
-_later_values: Final = itemgetter(*_LATER)
+_later_values: Final = itemgetter(*_LATER, *LABEL_FIELDS)
 _common_values: Final = itemgetter("attempt", "attempts_max", "dead", "priority", "run_limit", "state")
 as_json: Final = json.JSONEncoder(ensure_ascii=False, sort_keys=True, check_circular=False).encode
 
@@ -55,10 +57,13 @@ def encode(job: Mapping[str, Any], history: str = "") -> bytes:
     The result equals `as_json` of a dict with these fields, which is slower.
     """
     labels, payload, workers = job["labels"], job["payload"], job["workers"]
+    in_label = job.get(UNKNOWN_FIELDS)
     if any(_later_values(job)) or job["priority_before"] is not None:
         labels, workers = labels | reserved_labels(job), stored_workers(job)
-    if unknown := job.get(UNKNOWN_FIELDS):
-        labels = {**labels, FIELDS_LABEL: unknown}
+        if known := {name: job[name] for name in LABEL_FIELDS if job[name]}:
+            in_label = as_json(json.loads(in_label or "{}") | known)
+    if in_label:
+        labels = {**labels, FIELDS_LABEL: in_label}
     head, middle, tail = _common_parts(*_common_values(job), workers)
     # Python represents bytes that are not UTF-8 as lone surrogates. backslashreplace writes them as JSON escapes.
     return (
@@ -79,5 +84,17 @@ def decode(data: bytes) -> dict[str, Any]:
     if document["labels"] or document["workers"] != 1 or not has_texts:
         restore_fields(document)
         if FIELDS_LABEL in document["labels"]:
-            document[UNKNOWN_FIELDS] = document["labels"].pop(FIELDS_LABEL)
+            document |= _fields_in(document["labels"].pop(FIELDS_LABEL))
     return document
+
+
+def _fields_in(text: str) -> dict[str, Any]:
+    """The known fields in the text of FIELDS_LABEL, and the others as UNKNOWN_FIELDS."""
+    try:
+        found = json.loads(text)
+    except ValueError:  # the label was not reserved up to version 0.4.0
+        found = None
+    if not isinstance(found, dict) or found.keys().isdisjoint(LABEL_FIELDS):
+        return {UNKNOWN_FIELDS: text}
+    known = {name: found.pop(name) for name in LABEL_FIELDS if name in found}
+    return known | ({UNKNOWN_FIELDS: as_json(found)} if found else {})

@@ -66,7 +66,7 @@ ARGUMENTS: Final = (
     *("follows", "retry_timed_out", "progress_limit", "keep_failed", "resources"),
     "max_failures",
     *("tenant", "priority_class"),
-    *("directory", "env"),
+    *("directory", "env", "sigterm"),
     *("cron", "zone", "missed"),
 )
 """The fields that `Job.is_same` compares. It compares the priority, which can change, and the labels separately."""
@@ -165,6 +165,7 @@ class Job:
         scheduled: The last scheduled time of a job with `cron`. In one of its runs, the time that the run stands for.
         skipped: Why no run was created for the last scheduled time.
         gap: The start and the end of the last period in which scheduled times were missed.
+        sigterm: Which processes get SIGTERM when `raftkv job work` stops the job: "command", "all", or "" by default.
     """
 
     id: str
@@ -214,6 +215,7 @@ class Job:
     scheduled: float = 0.0
     skipped: str = ""
     gap: list[float] = field(default_factory=list)
+    sigterm: str = ""
 
     def __setstate__(self, state: Mapping[str, Any] | list[Any]) -> None:
         # A pickle of version 0.4.0 or older has a list of the values, and one of 0.5.0 lacks the unused fields.

@@ -40,11 +40,14 @@ SMALL_PAYLOAD_MAX: Final = 16 * KIB
 
 RUNS_COMMANDS: Final = {"raftkv.runs": "commands"}
 """The resource that marks the workers which honor the `directory` and the `env` of a job."""
+KNOWS_SIGTERM: Final = {"raftkv.sigterm": "yes"}
+"""The resource that marks the workers which honor `sigterm`. Those of version 0.6.0 would ignore the option."""
+SIGTERM_CHOICES: Final = ("command", "all")
 
 
 def user_resources(resources: Mapping[str, Any]) -> dict[str, Any]:
-    """The resources of a job or a worker without RUNS_COMMANDS, which no user has named."""
-    return {name: amount for name, amount in resources.items() if name not in RUNS_COMMANDS}
+    """The resources of a job or a worker without RUNS_COMMANDS and KNOWS_SIGTERM, which no user has named."""
+    return {name: amount for name, amount in resources.items() if name not in RUNS_COMMANDS | KNOWS_SIGTERM}
 
 
 @dataclass(frozen=True, init=False)
@@ -96,6 +99,9 @@ class NewJob:
             Other workers would ignore `directory` and `env`, so a job with either of them also asks for the resource
             `raftkv.runs`, which `raftkv job work` has.
         env: Additional environment variables for that command. Everyone who can read the job sees them.
+        sigterm: Which processes get SIGTERM when `raftkv job work` stops the job: only the "command", which then
+            stops its own children, or "all" at once. By default, a program that handles the signal gets it before
+            its children. Workers of version 0.6.0 or older do not claim a job with this option.
         after: The older name of `delay`. It is ignored if that is given.
         pause: The older name of `retry_delay`. It is ignored if that is given.
 
@@ -132,6 +138,7 @@ class NewJob:
     priority_class: str = ""
     directory: str | os.PathLike[str] = ""
     env: Mapping[str, object] | None = None
+    sigterm: str = ""
 
     def __init__(
         self,
@@ -164,6 +171,7 @@ class NewJob:
         priority_class: str = "",
         directory: str | os.PathLike[str] = "",
         env: Mapping[str, object] | None = None,
+        sigterm: str = "",
         after: float = 0.0,
         pause: float = 0.0,
     ) -> None:
@@ -179,6 +187,10 @@ class NewJob:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "payload", _payload_text(self.payload))
+
+    def __setstate__(self, state: Mapping[str, Any]) -> None:
+        vars(self).update(state)
+        vars(self).setdefault("sigterm", "")  # a pickle of version 0.6.0 or older lacks it
 
     @property
     def delay(self) -> float:
@@ -217,9 +229,10 @@ class NewJob:
             progress_limit=float(self.progress_limit),
             tenant=_checked_name(self.tenant, "tenant"),
             priority_class=_checked_name(self.priority_class, "priority_class"),
-            resources=checked_resources(self.resources) | (RUNS_COMMANDS if self.directory or self.env else {}),
+            resources=checked_resources(self.resources) | self._implied_resources(),
             directory=_checked_directory(self.directory),
             env=_checked_variables(self.env),
+            sigterm=self.sigterm,
         )
         if self.cron != "":
             job = self._with_cron(job)
@@ -230,6 +243,12 @@ class NewJob:
         if job.is_recurring and (self.needs_labels or self.follows_labels):
             raise InvalidRequest("a recurring job cannot have needs_labels or follows_labels")
         return _checked_size(job)
+
+    def _implied_resources(self) -> dict[str, str]:
+        """The resources that keep the job from workers which would ignore one of its options."""
+        if self.sigterm:
+            return RUNS_COMMANDS | KNOWS_SIGTERM
+        return RUNS_COMMANDS if self.directory or self.env else {}
 
     def _with_cron(self, job: Job) -> Job:
         """Validate the schedule, and add it to the job together with the time of the first run."""
@@ -260,6 +279,8 @@ class NewJob:
             if self.every and ids:
                 raise InvalidRequest(f"every and {what} cannot be combined: a chain of recurring jobs needs cron")
         self._check_sweep()
+        if self.sigterm not in ("", *SIGTERM_CHOICES):
+            raise InvalidRequest(f"sigterm must be 'command' or 'all', not {self.sigterm!r}")
         if self.retry_timed_out and not self.run_limit:
             raise InvalidRequest("retry_timed_out needs a run_limit")
         if reserved := RESERVED_LABELS.intersection((self.labels or {}).keys()):

@@ -9,7 +9,7 @@ from dataclasses import asdict, fields, replace
 
 import pytest
 
-from raftkv.client.recipes.jobs.model.document import FIELDS_LABEL, FIRST_FIELDS, RESERVED_LABELS
+from raftkv.client.recipes.jobs.model.document import FIELDS_LABEL, FIRST_FIELDS, LABEL_FIELDS, RESERVED_LABELS
 from raftkv.client.recipes.jobs.model.job import Job, find_job, replaced, size_bytes_max, unpack_job
 from raftkv.client.recipes.jobs.model.options import NewJob
 from raftkv.client.recipes.jobs.older_clients.documents import LATER_FIELDS
@@ -51,7 +51,7 @@ def test_the_bytes_are_those_of_earlier_releases(options, labels):
 
 @pytest.mark.parametrize("name", [each.name for each in fields(Job) if each.name != "revision"])
 def test_each_field_is_stored_once_and_comes_back(name):
-    assert [*FIRST_FIELDS, *(each for names in LATER_FIELDS.values() for each in names)].count(name) == 1
+    assert [*FIRST_FIELDS, *LABEL_FIELDS, *(each for names in LATER_FIELDS.values() for each in names)].count(name) == 1
     job = replace(Job("a", "x"), **{name: SAMPLES[type(getattr(Job("a", "x"), name))]})
     document = job.pack()
     assert decoded(document) == job
@@ -100,6 +100,12 @@ def test_unknown_fields_are_hidden_and_survive_copies(options):
     for each in (replaced(job, order=1), copy.copy(job), copy.deepcopy(job), pickle.loads(pickle.dumps(job))):
         assert json.loads(each.pack())["labels"][FIELDS_LABEL] == UNKNOWN
     assert size_bytes_max(job) > size_bytes_max(known) + len(UNKNOWN)
+
+
+@pytest.mark.parametrize(("text", "sigterm"), [('{"deadline": 7, "sigterm": "all"}', "all"), ("x", ""), ("[1]", "")])
+def test_known_fields_share_their_label_with_whatever_else_it_has(text, sigterm):
+    document = PLAIN.replace(b"{}", json.dumps({FIELDS_LABEL: text}).encode())
+    assert (decoded(document).sigterm, decoded(document).pack()) == (sigterm, document)
 
 
 def test_the_job_queue_does_not_copy_jobs_in_a_way_that_drops_unknown_fields(project):
