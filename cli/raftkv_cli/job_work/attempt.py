@@ -58,6 +58,38 @@ class Setup(NamedTuple):
     """The worker's own directory, in which the jobs run that name none."""
     notice_seconds: float = 0.0
     """The `notice` of the worker's pool."""
+    pause: Callable[[], None] = lambda: None
+    """Makes the worker take no jobs until it can start a supervisor again."""
+
+
+class NotStarted(Exception):
+    """The supervisor has failed before it could start the command, as while the package is being upgraded."""
+
+
+async def start_supervisor(
+    setup: Setup, descriptors: Sequence[int] = (), stderr: int | None = None
+) -> asyncio.subprocess.Process:
+    """Starts a supervisor, which inherits `descriptors` and waits for its `Order`. Raises OSError."""
+    return await asyncio.create_subprocess_exec(
+        *(sys.executable, "-I", "-S", "-c", SUPERVISOR, str(Path(raftkv_cli.__file__).parent.parent)),
+        stdin=asyncio.subprocess.PIPE,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=stderr,
+        env=setup.variables,
+        pass_fds=descriptors,
+        start_new_session=True,
+        limit=ENDING_BYTES_MAX,
+    )
+
+
+async def can_supervise(setup: Setup) -> bool:
+    """Whether a supervisor starts and answers an order. The deadlines of that order have passed, so nothing runs."""
+    try:
+        supervisor = await start_supervisor(setup, stderr=asyncio.subprocess.DEVNULL)
+    except OSError:
+        return False
+    answer, _ = await supervisor.communicate(json.dumps(Order([], "", {}, "", 0, (0, 0), -1, "")).encode() + b"\n")
+    return answer.endswith(b"\n")
 
 
 class Attempt:
@@ -100,6 +132,12 @@ class Attempt:
             # Tell the claim now that the work has finished. The log entries are stored before the report, and an outage
             # can delay them.
             tooling.note_work_finished(self._claim)
+        except NotStarted as error:
+            self._say(f"is given back: {error}")
+            self._setup.pause()
+            await listing
+            await self._claim.nack()
+            return
         finally:
             await listing
         await self._report(ending)
@@ -117,7 +155,10 @@ class Attempt:
             await asyncio.sleep(RENEWAL_POLL_SECONDS)
 
     async def _supervised(self, words: list[str]) -> Ending:
-        """Runs the command under a supervisor process, and returns how it exited once all its processes are gone."""
+        """Runs the command under a supervisor process, and returns how it exited once all its processes are gone.
+
+        Raises NotStarted.
+        """
         setup, record = self._setup, self._record
         held = Held(self._started.queue, setup.worker, self._started.leases)
         try:
@@ -126,17 +167,9 @@ class Attempt:
             self._say(f"cannot write to {setup.state}: {error.strerror}; after a crash, the job waits for --ttl")
             descriptor = -1
         try:
-            supervisor = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-I", "-S", "-c", SUPERVISOR, str(Path(raftkv_cli.__file__).parent.parent)),
-                stdin=asyncio.subprocess.PIPE,
-                stdout=asyncio.subprocess.PIPE,
-                env=setup.variables,
-                pass_fds=[*setup.guards, *([descriptor] if descriptor >= 0 else [])],
-                start_new_session=True,
-                limit=ENDING_BYTES_MAX,
-            )
+            supervisor = await start_supervisor(setup, [*setup.guards, *([descriptor] if descriptor >= 0 else [])])
         except OSError as error:
-            return Ending(problem=f"the worker cannot start a process: {error.strerror}")
+            raise NotStarted(f"the worker cannot start a process: {error.strerror}") from None
         finally:
             if descriptor >= 0:
                 os.close(descriptor)
@@ -153,6 +186,8 @@ class Attempt:
             supervisor.stdin.close()
         with suppress(ConnectionError):  # an order may have been sent just as the supervisor exited
             await supervisor.stdin.wait_closed()
+        if not line:
+            raise NotStarted(f"its supervisor has exited with {await supervisor.wait()} before the command was started")
         # Without a complete line the supervisor has failed, so the job's processes must be stopped from here.
         if not line.endswith(b"\n"):
             await asyncio.to_thread(record.end_processes, setup.grace_seconds)

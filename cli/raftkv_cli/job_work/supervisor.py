@@ -5,7 +5,8 @@ supervisor has no children. It also writes the job's log file, so a slow or full
 
 The first line on stdin is an `Order`. Each further line is `stop SECONDS`, with a grace period, or `term STOP_AT
 KILL_AT`, with new deadlines after a lease renewal. The deadlines stop a job in time even if its worker is frozen. The
-only output is an `Ending`. This module imports little, so that it starts fast.
+output is one line: a blank before the command is started, and then an `Ending`. This module imports little, so that it
+starts fast.
 """
 
 import json
@@ -276,7 +277,10 @@ def main() -> None:
     with open(0, "rb", buffering=0, closefd=False) as orders:
         line = orders.readline()
     if line.endswith(b"\n"):  # otherwise the worker was killed
-        ending = supervise(Order(*json.loads(line)), signals)
+        order = Order(*json.loads(line))
+        with suppress(BrokenPipeError):
+            os.write(1, b" ")  # from here on, the attempt counts
+        ending = supervise(order, signals)
         with suppress(BrokenPipeError):
             print(json.dumps(ending), flush=True)
     os._exit(0)  # skip the interpreter's shutdown, because a thread may hang on the disk of the log file

@@ -29,7 +29,7 @@ from raftkv_cli.client_log import text_of
 from raftkv_cli.connection.connect import client_arguments, is_etcd
 from raftkv_cli.exit_codes import Failed, UsageError
 from raftkv_cli.job_work import guards, hardware, launch, state
-from raftkv_cli.job_work.attempt import Attempt, Setup
+from raftkv_cli.job_work.attempt import Attempt, Setup, can_supervise
 from raftkv_cli.job_work.gpus import Gpus
 from raftkv_cli.job_work.supervisor import prctl
 from raftkv_cli.stop_signals import STOPPING, should_count
@@ -38,6 +38,8 @@ TTL_SECONDS: Final = 300.0
 GRACE_SECONDS: Final = 30.0
 NOTICE_AGE_SECONDS_MAX: Final = 60.0
 NOTICE_READ_SECONDS: Final = 2.0
+PAUSE_SECONDS: Final = 2.0
+PAUSED: Final = "paused, because it cannot start a job's supervisor; restart the worker if raftkv was upgraded"
 MESSAGES_MAX: Final = 1000
 PR_SET_DUMPABLE: Final = 4
 
@@ -193,13 +195,29 @@ async def run_jobs(
     on_replaced: Callable[[ClusterMismatch], None],
 ) -> None:
     """Runs the machine, and tells it which of its GPUs are lost. Keeps the logs of its running jobs in `written`."""
+    paused = asyncio.Event()
+
+    def pause() -> None:
+        machine.set_paused(PAUSED)
+        paused.set()
+
+    async def keep_resuming() -> None:
+        while True:
+            await paused.wait()
+            setup.say(f"this worker is {PAUSED}")
+            await asyncio.sleep(PAUSE_SECONDS)
+            while not await can_supervise(setup):
+                await asyncio.sleep(PAUSE_SECONDS)
+            paused.clear()
+            machine.set_paused("")
+            setup.say("this worker takes jobs again")
 
     def on_change() -> None:
         setup.say(gpus.problem or "all GPUs are usable again")
         machine.set_lost_devices(gpus.lost, gpus.problem)
 
     async def run_job(started: Started) -> None:
-        with_notice = setup._replace(notice_seconds=await notice.seconds())
+        with_notice = setup._replace(notice_seconds=await notice.seconds(), pause=pause)
         attempt = Attempt(with_notice, replace(started, devices=gpus.names_for_job(started.devices)))
         written.add(attempt.log_path)
         try:
@@ -211,7 +229,7 @@ async def run_jobs(
             await side_by_side(gpus.check(on_change), setup.stopping.wait())
 
     machine.set_lost_devices(gpus.lost, gpus.problem)
-    await side_by_side(machine.run(run_job, idle_timeout, on_replaced), gpus.keep_checking(on_change))
+    await side_by_side(machine.run(run_job, idle_timeout, on_replaced), gpus.keep_checking(on_change), keep_resuming())
 
 
 async def end_old_jobs(setup: Setup, grace_seconds: float) -> list[state.Record]:

@@ -7,10 +7,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftkv.client.recipes.jobs.fleet.machine import Machine
 from raftkv.testing import Cluster
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM
 from raftkv_cli.job_work import attempt as attempt_module
+from raftkv_cli.job_work import worker
 from raftkv_cli.job_work.attempt import Attempt, Setup
 from raftkv_cli.job_work.supervisor import Ending
 
@@ -83,3 +85,36 @@ async def test_an_order_that_meets_the_exit_of_the_supervisor_logs_no_error(tmp_
     await asyncio.sleep(0)  # the cancelled tasks end, and drop the pipe
     gc.collect()
     assert errors == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("missing", ["raftkv_cli.job_work.attempt.SUPERVISOR", "sys.executable"])
+async def test_a_worker_pauses_while_no_supervisor_starts_but_a_killed_one_counts(tmp_path, monkeypatch, missing):
+    probes = asyncio.Queue()
+
+    async def probe(setup):
+        probes.put_nowait(result := await attempt_module.can_supervise(setup))
+        return result
+
+    monkeypatch.setattr(worker, "PAUSE_SECONDS", 0.05)
+    monkeypatch.setattr(worker, "can_supervise", probe)
+    cluster = Cluster(upkeep=False)
+    kv = cluster.connect()
+    jobs, machine = kv.jobs("jobs"), Machine(kv, ["jobs"], name="m:1")
+    setup = Setup("m", "m:1", str(tmp_path), tmp_path, {}, 1, "", asyncio.Event(), print)
+    gpus = SimpleNamespace(lost=(), problem="", names_for_job=list, keep_checking=lambda _: asyncio.Event().wait())
+    running = asyncio.create_task(worker.run_jobs(setup, machine, gpus, worker.PoolNotice(kv, ""), None, set(), print))
+    try:
+        async with asyncio.timeout(60):
+            with monkeypatch.context() as upgrade:
+                upgrade.setattr(missing, str(tmp_path / "gone"))
+                await jobs.submit("true", job_id="good", attempts=1)
+                await jobs.submit("kill -9 $PPID", job_id="bad", attempts=1)
+                assert [await probes.get() for _ in range(3)] == [False] * 3
+            good, bad = await jobs.wait("good"), await jobs.wait("bad")
+    finally:
+        machine.stop()
+        await running
+        cluster.close()
+    starts = [[line["state"] for line in job.history].count("running") for job in (good, bad)]
+    assert (good.state, bad.state, starts) == ("succeeded", "failed", [2, 1])

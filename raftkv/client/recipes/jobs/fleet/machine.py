@@ -103,6 +103,7 @@ class Machine:
         del self._devices[int(gpus) :]
         self._lost: set[str] = set()
         self._problem = ""
+        self._why_paused = ""
         self._queues = {
             queue: AsyncJobs(kv, queue, ttl=ttl, worker=name, resources=self._resources) for queue in queues
         }
@@ -132,6 +133,11 @@ class Machine:
         self._lost, self._problem = set(devices).intersection(self._devices), problem
         if self._devices:
             self._resources = self._resources | {GPU: len(self._devices) - len(self._lost)}
+        self._changed.set()
+
+    def set_paused(self, reason: str) -> None:
+        """Offer no room, and show `reason` as this machine's problem. "" resumes. Running jobs go on."""
+        self._why_paused = reason
         self._changed.set()
 
     async def run(
@@ -340,6 +346,8 @@ class Machine:
         return job in self._starts and self._starts[job].job is not None
 
     def _free(self, *, with_joined: bool = False) -> Amounts:
+        if self._why_paused:
+            return without(self._capacity, [self._capacity])
         starts = [start for start in self._starts.values() if with_joined or start.job is not None]
         used = [start.offer.amounts for start in starts]
         # A lost device that a job still holds is part of that job's amounts.
@@ -366,7 +374,7 @@ class Machine:
         for queue, jobs in self._queues.items():
             promised = [(one.offer.precedence, one.offer.amounts) for one in waiting if one.queue != queue]
             record = MachineRecord(jobs._worker, self._resources, free, list(self._queues), self._pool, promised)
-            records[queue] = pack(record._replace(jobs=running, problem=self._problem))
+            records[queue] = pack(record._replace(jobs=running, problem=self._why_paused or self._problem))
         return records
 
     def _puts(self, presence: LeaseHandle, records: Mapping[str, bytes]) -> list[Operation]:
