@@ -11,9 +11,9 @@ from raftkv.client.recipes.jobs.model.job import Job
 from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS, user_resources
 from raftkv.client.recipes.jobs.model.resources import GPU_MODEL, has_all
 from raftkv.client.recipes.jobs.model.tenants import expected_tenant
+from raftkv.client.recipes.jobs.placement.pool_of_queue import pool_of_queue
 from raftkv.client.recipes.jobs.placement.pool_order import demand_of
 from raftkv.client.recipes.jobs.placement.records import kind_of
-from raftkv.client.recipes.jobs.queries.pool_of_queue import pool_of_queue
 from raftkv.client.recipes.jobs.storage.keys import WORKER_TABLE
 from raftkv.client.recipes.jobs.worker.registry import Worker
 from raftkv.client.recipes.queue_search import find_prefixes

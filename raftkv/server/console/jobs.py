@@ -33,10 +33,10 @@ from raftkv.client.recipes.jobs.model.job import (
 )
 from raftkv.client.recipes.jobs.model.tenants import expected_tenant, tenant_of
 from raftkv.client.recipes.jobs.older_clients.indexes import Snapshot
+from raftkv.client.recipes.jobs.placement.pool_of_queue import pool_of_queue
 from raftkv.client.recipes.jobs.placement.pool_order import demand_of
 from raftkv.client.recipes.jobs.placement.records import kind_of
 from raftkv.client.recipes.jobs.queries.explain import reason
-from raftkv.client.recipes.jobs.queries.pool_of_queue import pool_of_queue
 from raftkv.client.recipes.jobs.queries.short_reasons import short_reasons, why_not_queued
 from raftkv.client.recipes.jobs.storage.entries import INDEXED_STATES
 from raftkv.client.recipes.jobs.storage.keys import (

@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from contextlib import suppress
 from typing import Final
 
-from raftkv.client.recipes.jobs.queries.pool_of_queue import pool_of_queue
+from raftkv.client.recipes.jobs.placement.pool_of_queue import pool_of_queue
 from raftkv.client.recipes.jobs.storage.keys import QUEUED_TABLE
 from raftkv.client.recipes.pool import (
     AsyncPool,
