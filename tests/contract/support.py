@@ -21,7 +21,7 @@ from tests.support.command_line import RunCli
 from tests.support.forked import fork, in_child, start
 from tests.support.in_process import raftkv_
 from tests.support.memory_cluster import kept_leases, lose_lease, new_cluster, queued
-from tests.support.outages import intercept, set_full
+from tests.support.outages import intercept, outage, set_full
 from tests.support.processes.terms import MOVE_DEADLINE_S, is_too_slow, move_leader
 from tests.support.processes.users import ANN, ENVIRONMENT, EVE, ROOT, found, guarded, shared_guarded
 from tests.support.recording_cluster import Cluster as RecordingCluster

@@ -7,6 +7,7 @@ import os
 import sys
 import tempfile
 from dataclasses import asdict
+from functools import partial
 
 from raftkv.client.blocking.job_claim import JobClaim
 from raftkv.client.blocking.jobs import Jobs
@@ -30,7 +31,6 @@ from raftkv_cli.jobs.options import (
     ID,
     QUEUE,
     WORKER,
-    BareLease,
     bytes_of,
     default_queue,
     duration_option,
@@ -40,7 +40,7 @@ from raftkv_cli.jobs.options import (
     show_state,
 )
 from raftkv_cli.output import readable, write_message
-from raftkv_cli.spec import Action, Argument, Failed, Option, Run, fencing_token, split_list
+from raftkv_cli.spec import Action, Argument, Failed, Option, Run, UsageError, fencing_token, split_list
 from raftkv_cli.stop_signals import StopSignals
 from raftkv_cli.supervision.held_command import Outcome, check_runnable, data_variables
 
@@ -59,18 +59,24 @@ def work_on_machine(call: Call) -> None:
 
 def claim(call: Call) -> int:
     """Runs COMMAND for one job. Without COMMAND, prints a claim that outlives this process."""
+    if "--token" in call.options and "ID" not in call.arguments:
+        raise UsageError("--token needs the ID of its job")
     if call.rest:
         return check_runnable(call.rest) or work(call)
     call.opened.enter_context(warnings_on_stderr(call.verb))
-    lease = BareLease(call.client, call.seconds("--ttl", TTL_SECONDS))
-    try:
-        held = jobs_of(call, lease).claim(call.options.get("--wait"))
-    except BaseException:
-        call.client.lease_revoke(lease.id)
-        raise
+    with jobs_of(call) as jobs:
+        held = claim_of(call, jobs, call.options.get("--wait"))
+        if "ID" in call.arguments:
+            held.detach(call.seconds("--ttl", TTL_SECONDS))
+        else:
+            tooling.leave_to_heartbeats(held)
     document = {"id": held.id, "token": held.token, "payload": held.job.payload, "attempt": held.job.attempt}
     call.show(document, bytes_of(f"{held.id} {held.token} {held.job.payload}\n"))
     return exit_codes.OK
+
+
+def claim_of(call: Call, jobs: Jobs, timeout: float | None) -> JobClaim:
+    return jobs.claim(timeout, job_id=call.arguments.get("ID"), token=call.options.get("--token"))
 
 
 def work(call: Call) -> int:
@@ -79,7 +85,9 @@ def work(call: Call) -> int:
     with (
         StopSignals(call.verb) as signals,
         jobs_of(call) as jobs,
-        wait_to_acquire(call, name, jobs.claim, lambda: f"waiting for a job of {readable(name)}") as held,
+        wait_to_acquire(
+            call, name, partial(claim_of, call, jobs), lambda: f"waiting for a job of {readable(name)}"
+        ) as held,
     ):
         outcome, report = run_job(call, held, signals)
         if not outcome.stopped_by:
@@ -210,12 +218,14 @@ WORK = Action(
 )
 CLAIM = Action(
     claim,
-    "take the next job, for a worker of your own",
+    "take the next job or a given one, for a worker of your own",
+    (Argument("ID", "id of the job (default: the next job)", required=False),),
     options=(
         QUEUE,
+        Option("--token", "take over the claim on job ID that has this token", "TOKEN", convert=fencing_token),
         Option("--resources", "what this worker has", "NAME=VALUE,..."),
         WORKER,
-        WAIT,
+        WAIT._replace(help="maximum time to wait (0: not at all; default: no limit, but with ID only in an outage)"),
         CONFLICT,
         ttl_option("the claim expires without a heartbeat, or after this process fails"),
         grace_option("the claim is lost"),
@@ -229,9 +239,15 @@ CLAIM = Action(
         "this process gets SIGTERM, SIGINT, SIGHUP or SIGQUIT, the job is queued again whatever the exit code, once "
         "all that COMMAND started has exited, and the attempt does not count.\n\n"
         "Without COMMAND, it prints ID TOKEN PAYLOAD. Then run heartbeat at least once per --ttl, and finally "
-        "complete or fail."
+        "complete or fail. Or let another process take the claim over with ID and --token. That continues the attempt "
+        "with a new token and --ttl, so it succeeds only once.\n\n"
+        "If job ID cannot start, for example because it runs elsewhere or has finished, the command says why and exits "
+        "with --conflict-exit-code."
     ),
-    examples=(("raftkv job claim -- sh -c '. \"$RAFTKV_JOB_FILE\"'", "runs the next job, a line for the shell"),),
+    examples=(
+        ("raftkv job claim -- sh -c '. \"$RAFTKV_JOB_FILE\"'", "runs the next job, a line for the shell"),
+        ("raftkv job claim model-7 -- python train.py", "runs this job, as in a pod or a batch script"),
+    ),
     takes_command=True,
 )
 

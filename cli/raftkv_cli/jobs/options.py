@@ -3,11 +3,9 @@
 import getpass
 import os
 import shlex
-import threading
 from dataclasses import asdict
 from typing import Any, Mapping
 
-from raftkv import Client
 from raftkv.client.blocking.jobs import Jobs
 from raftkv.client.options import variable
 from raftkv.client.recipes.jobs.model.job import NAME_BYTES_MAX, Job
@@ -27,16 +25,6 @@ QUEUE = Option("--queue", "name of the job queue (RAFTKV_QUEUE, default jobs)", 
 WORKER = Option("--worker", "name of this process in the history of jobs (default host:pid)", "NAME")
 LABEL = Option("--label", "all jobs with these labels", "NAME=VALUE,...")
 SWEEP = Option("--sweep", "all jobs of this sweep, which have the label sweep=NAME", "NAME", if_repeated="refuse")
-
-
-class BareLease:
-    """A lease that is not renewed in the background: it outlives this process, and `heartbeat` renews it."""
-
-    def __init__(self, client: Client, ttl: float) -> None:
-        granted = client.lease_grant(ttl)
-        self.id, self.ttl, self.valid_for = granted.id, granted.ttl, granted.ttl
-        self.lost = threading.Event()
-        self.at_risk = threading.Event()
 
 
 def default_queue(call: Call) -> str:
@@ -71,10 +59,10 @@ def with_queue_advice(action: Action) -> Action:
     return action._replace(run=run) if QUEUE in action.options else action
 
 
-def jobs_of(call: Call, lease: BareLease | None = None) -> Jobs:
+def jobs_of(call: Call) -> Jobs:
     name, ttl = queue_of(call), call.seconds("--ttl", TTL_SECONDS)
     has = resources(call) if call.arguments["ACTION"] == "claim" else None
-    return call.client.jobs(name, ttl=ttl, lease=lease, worker=call.text("--worker"), resources=has)
+    return call.client.jobs(name, ttl=ttl, worker=call.text("--worker"), resources=has)
 
 
 def labels(call: Call) -> dict[str, str] | None:

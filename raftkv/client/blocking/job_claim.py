@@ -7,6 +7,7 @@ from raftkv.client.blocking.claims import ClaimBase
 from raftkv.client.recipes.base.adapter import run
 from raftkv.client.recipes.jobs.model.job import Job
 from raftkv.client.recipes.jobs.worker.claim import AsyncJobClaim
+from raftkv.common.units import Revision
 
 
 class JobClaim(ClaimBase):
@@ -143,6 +144,36 @@ class JobClaim(ClaimBase):
 
     give_back = nack
     """The older name of `nack`."""
+
+    def detach(self, ttl: float) -> Revision:
+        """Move the claim to a lease of its own, so that it outlives this program. The attempt continues.
+
+        This object then no longer holds the claim, and the end of its block reports nothing. Any process can continue
+        with the job's id and the new token: with `heartbeat`, `complete`, `fail` and `nack` of the queue, or by taking
+        the claim over with `claim(job_id=, token=)`. The job's `run_limit` and `progress_limit` keep running.
+
+        Args:
+            ttl: The seconds without a `heartbeat` after which the attempt is lost. They have to cover the time that
+                the job waits in its executor.
+
+        Returns:
+            The new fencing token, which also becomes `token`. The previous token and its guards are stale.
+
+        Raises:
+            FencingTokenStale: The claim is lost: the job was cancelled, has timed out, or was queued again.
+            InvalidRequest: `ttl` is out of range, or the job has several workers.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+
+        Examples:
+            >>> with kv.jobs("train") as jobs:
+            ...     job = jobs.submit("model-7")
+            ...     claim = jobs.claim()
+            ...     token = claim.detach(ttl=3600)
+            >>> job = kv.jobs("train").complete(job.id, token)  # usually in another process
+            >>> job.state
+            'succeeded'
+        """
+        return run(self._async.detach(ttl))
 
     def __enter__(self) -> "JobClaim":
         run(self._async.__aenter__())

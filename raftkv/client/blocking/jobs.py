@@ -27,7 +27,8 @@ class Jobs(WorkQueue):
     Each change of a job is one transaction, and a worker's report counts only while the worker holds its claim. When a
     worker fails, its lease expires and the job is tried again. So the work of a job can be done more than once.
 
-    All claims of one object share a lease. `close`, or the end of the object's `with` block, revokes it.
+    All claims of one object share a lease. `close`, or the end of the object's `with` block, revokes it. A claim that
+    has to outlive the object gets a lease of its own with `detach`.
     """
 
     _recipe = AsyncJobs
@@ -618,21 +619,31 @@ class Jobs(WorkQueue):
         """
         return run(self._async.wait_all(labels=labels, on_progress=on_progress, timeout=timeout))
 
-    def claim(self, timeout: float | None = None) -> JobClaim:
-        """Claim the next job, and wait until it starts. The wait continues through outages.
+    def claim(
+        self, timeout: float | None = None, *, job_id: str | None = None, token: Revision | None = None
+    ) -> JobClaim:
+        """Claim the next job or a given one, and wait until it starts. The wait continues through outages.
 
         A job for several workers starts when all of them have claimed it. From time to time, and when there is no job,
         this call also does the upkeep that `reap` does.
 
         Args:
             timeout: The most seconds to wait. None means no limit, and 0 takes only a job that can start now.
+            job_id: Claim this job, whatever its place in the queue. Without a `timeout`, the call then waits only
+                through outages. With one, it also waits for dependencies, a delay, or the loss of another claim.
+            token: With `job_id`, take over the claim that has this token, usually from `detach`. The attempt continues
+                on this object's lease with a new token, so only one process can take a claim over.
 
         Returns:
             The claim. Use it in a `with` block, or report with `complete`, `fail` or `nack`.
 
         Raises:
-            NotAcquired: No job has started within `timeout`.
+            NotAcquired: No job has started within `timeout`. With `job_id`, the message says why, and
+                `details["state"]` is the job's state. A finished job is refused at once.
+            JobNotFound: The queue has no job with the id `job_id`.
+            FencingTokenStale: The claim with `token` is lost, or was taken over already.
             InvalidRequest: The machines of this queue use a pool, so only `raftkv job work --pool` may claim its jobs.
+                Or the job `job_id` is recurring, or needs several workers, or resources that this object lacks.
             RaftKVError: The cluster is unavailable at the end of `timeout`, or has refused the call.
 
         Examples:
@@ -644,7 +655,7 @@ class Jobs(WorkQueue):
             model-7 1
             succeeded
         """
-        return JobClaim(run(self._async.claim(timeout)), self._kv)
+        return JobClaim(run(self._async.claim(timeout, job_id=job_id, token=token)), self._kv)
 
     def claims(self, timeout: float | None = None) -> Iterator[JobClaim]:
         """Claim one job after the other, as repeated calls of `claim` do.

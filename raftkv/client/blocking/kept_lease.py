@@ -288,6 +288,12 @@ class KeptLease:
             self._renewal.released = True
             self._renewal.stop_sharing()
 
+    def _disown(self) -> None:
+        """Stop renewing the lease, and never revoke it, because another process will renew it."""
+        assert self._renewer is not None, "it was entered"
+        self._is_ended = True
+        self._renewer.remove(self._entered())
+
     def _end_with_client(self) -> None:
         """Renew the lease only while the program has it or its client. Otherwise, the renewer keeps both alive."""
         weak = WeakMethod(self._on_change)

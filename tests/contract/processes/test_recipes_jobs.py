@@ -16,7 +16,7 @@ from raftkv.errors import (
     NotAcquired,
 )
 from tests.contract.messages import mentions
-from tests.contract.support import RAFTKV, raftkv_, wait_until
+from tests.contract.support import RAFTKV, raftkv_, run_raftkv, wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -304,3 +304,30 @@ def test_a_worker_that_is_terminated_gives_its_job_back(healthy, kv):
         code, out, _ = raftkv_(healthy, "job", "claim", "--queue", "drained", "--", "sh", "-c", script)
         assert (code, out.strip()) == (143, "200000")
         assert (jobs.show("a").state, jobs.show("a").attempt) == ("queued", 0)
+
+
+def test_the_command_line_claims_by_id_and_takes_a_claim_over(healthy):
+    def job(action: str, *words: str) -> tuple[int, str, str]:
+        return raftkv_(healthy, "job", action, "--queue", "by-id", *words)
+
+    for job_id in "ab":
+        job("submit", "x", "--id", job_id)
+    token = job("claim", "b", "--ttl", "86400", "--worker", "dispatcher")[1].split()[1]
+    code, _, error = job("claim", "b", "-E", "75", "--", "true")
+    assert code == 75 and mentions(error, "running", "dispatcher")
+    assert job("claim", "--token", token)[0] == job("claim", "")[0] == 2
+    assert job("claim", "missing")[0] == 3
+    for job_id, held in (("b", token), job("claim", "--ttl", "600")[1].split()[:2]):
+        assert job("claim", job_id, "--token", held, "--", "sh", "-c", "echo $RAFTKV_JOB_ATTEMPT")[:2] == (0, "1\n")
+        assert job("claim", job_id, "--token", held, "--", "echo", "twice")[:2] == (1, "")
+
+
+def test_a_printed_claim_can_be_awaited_for_longer_than_its_ttl_and_then_expires(healthy, kv):
+    jobs = kv.jobs("long-wait")
+    with ThreadPoolExecutor() as pool:
+        words = "job", "claim", "--queue", "long-wait", "--ttl", "3", "--wait", "60"
+        claimed = pool.submit(run_raftkv, *words, "--endpoints", healthy.endpoints)
+        wait_until(jobs.workers, "the worker waits")
+        jobs.submit("x", job_id="a", delay=4, attempts=1)
+        assert claimed.result().returncode == 0
+    wait_until(lambda: jobs.show("a").state == "failed", "the claim has expired")

@@ -74,6 +74,15 @@ def expect_worker_back(jobs: BlockingJobs, job_id: str, token: Revision) -> None
     run(jobs._async._workers.expect_back(job_id, token))
 
 
+def leave_to_heartbeats(claim: BlockingClaim) -> None:
+    """Renew the lease of a worker's only claim a last time, and let it outlive this process. Raises RaftKVError.
+
+    Unlike with `detach`, the worker stays registered, and the job may have several workers.
+    """
+    run(claim._async.heartbeat())
+    claim._async._lease.kept._disown()
+
+
 def announce_stop(claim: BlockingClaim) -> None:
     """Call this before a stopped worker signals its command. A failure of another worker then does not count."""
     run(claim._async._announce_stop())

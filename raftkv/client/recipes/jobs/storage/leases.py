@@ -67,7 +67,7 @@ async def grant_for(
     `ends_work` and `holds` are explained in reserve.py. Raises the error of the grant.
     """
     value = (nonce() + nonce()).encode()
-    lease_id = _lease_id(key, value)
+    lease_id = lease_id_of(key, value)
     with suppress(LeaseExists):  # etcd raises this for a retry if the answer to the first try was lost
         await reserve.grant(kv, seconds, lease_id, ends_work=ends_work, holds=holds)
     return OwnLease(lease_id, Put(key, value, lease=lease_id))
@@ -75,10 +75,11 @@ async def grant_for(
 
 def has_own_lease(entry: KeyValue) -> bool:
     """Whether the key is attached to a lease that `grant_for` has granted for it."""
-    return entry.lease == _lease_id(entry.key, entry.value)
+    return entry.lease == lease_id_of(entry.key, entry.value)
 
 
-def _lease_id(key: bytes, value: bytes) -> int:
+def lease_id_of(key: bytes, value: bytes) -> int:
+    """The id of the lease that belongs to this key and this random value."""
     from hashlib import blake2b
 
     # The ids of some other leases are hashes of names too. `person` keeps these hashes distinct from those.

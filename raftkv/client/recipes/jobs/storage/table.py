@@ -436,14 +436,8 @@ class JobTable(JobReader):
         elif (state := (await self.states([other]))[other]) is None or state in ENDED:
             await self.tell(job.id, other, state)
 
-    async def confirm_end(self, job_id: str, token: Revision) -> None:
-        """Record that the worker of a lost claim has stopped its work, so that the next attempt may start."""
-        for entry in await self.at_work(job_id):
-            if entry.create_revision == token:
-                await self.delete_at_work(entry.key)
-
     async def delete_at_work(self, at_work_key: bytes) -> None:
-        """Like `confirm_end`, given the worker's key in `u/`."""
+        """Delete a worker's key in `u/` because its work has stopped, so that the next attempt may start."""
         try:
             await self.kv.txn().if_(exists(at_work_key)).then(Delete(at_work_key), wake_workers(self.prefix)).commit()
         except NoSpace:

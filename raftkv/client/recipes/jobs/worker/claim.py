@@ -14,7 +14,7 @@ from raftkv.client.recipes.base.block import free_eventually
 from raftkv.client.recipes.base.claims import AsyncClaimBase
 from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.base.reports import failure, is_interrupt, is_success, warn
-from raftkv.client.recipes.base.waiting import check_duration
+from raftkv.client.recipes.base.waiting import check_duration, check_seconds
 from raftkv.client.recipes.jobs.model.job import Job, detached
 from raftkv.client.recipes.jobs.worker.claim_state import (
     CLOSED,
@@ -25,9 +25,11 @@ from raftkv.client.recipes.jobs.worker.claim_state import (
     ClaimState,
     Report,
 )
+from raftkv.client.recipes.jobs.worker.handover import detach_claim
 from raftkv.client.recipes.jobs.worker.reporting import Known, Reporter
 from raftkv.client.recipes.jobs.worker.starting import StartedJob
 from raftkv.client.recipes.jobs.worker.work_call import WorkCall
+from raftkv.common.units import Revision
 from raftkv.errors import (
     FencingTokenStale,
     InvalidRequest,
@@ -190,6 +192,50 @@ class AsyncJobClaim(AsyncClaimBase):
 
     give_back = nack
     """The older name of `nack`."""
+
+    async def detach(self, ttl: float) -> Revision:
+        """Move the claim to a lease of its own, so that it outlives this program. The attempt continues.
+
+        This object then no longer holds the claim, and the end of its block reports nothing. Any process can continue
+        with the job's id and the new token: with `heartbeat`, `complete`, `fail` and `nack` of the queue, or by taking
+        the claim over with `claim(job_id=, token=)`. The job's `run_limit` and `progress_limit` keep running.
+
+        Args:
+            ttl: The seconds without a `heartbeat` after which the attempt is lost. They have to cover the time that
+                the job waits in its executor.
+
+        Returns:
+            The new fencing token, which also becomes `token`. The previous token and its guards are stale.
+
+        Raises:
+            FencingTokenStale: The claim is lost: the job was cancelled, has timed out, or was queued again.
+            InvalidRequest: `ttl` is out of range, or the job has several workers.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+
+        Examples:
+            >>> async with kv.jobs("train") as jobs:
+            ...     job = await jobs.submit("model-7")
+            ...     claim = await jobs.claim()
+            ...     token = await claim.detach(ttl=3600)
+            >>> job = await kv.jobs("train").complete(job.id, token)  # usually in another process
+            >>> job.state
+            'succeeded'
+        """
+        check_seconds(ttl, "ttl")
+        self._check_not_taken_back()
+        self._lease.check_owner()
+        if self.job.workers > 1:
+            raise InvalidRequest(f"job {self.id!r} has several workers, so its claims cannot be detached")
+        reporter, before = self._reporter, self._own.state
+        self._own.become(REPORTING)  # `work` must not take the deletion of the old key for a loss
+        try:
+            token = await detach_claim(reporter.table, self.id, self.token, self._lease, reporter.starter.worker, ttl)
+        except BaseException:
+            self._own.state = before  # the end of the block reports the error as it would any other
+            raise
+        self._close()
+        self.token, self._known = token, Known()
+        return token
 
     async def _end(self, report: Report) -> Job:
         """Send the report that releases the claim. If this is interrupted, `_withdraw` finishes the report later."""

@@ -8,9 +8,11 @@ from raftkv.client.recipes.base.adapter import runtime_of
 from raftkv.client.recipes.base.block import free_eventually
 from raftkv.client.recipes.base.claims import SharedLease
 from raftkv.client.recipes.base.idle_workers import IdleWorker
+from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.recipes.jobs.upkeep.settling import Upkeep
 from raftkv.client.recipes.jobs.worker.batching import Slots
+from raftkv.client.recipes.jobs.worker.by_id import ClaimById
 from raftkv.client.recipes.jobs.worker.choice import JobChoice
 from raftkv.client.recipes.jobs.worker.claim import AsyncJobClaim
 from raftkv.client.recipes.jobs.worker.joining import JobJoiner
@@ -19,6 +21,7 @@ from raftkv.client.recipes.jobs.worker.reporting import Reporter
 from raftkv.client.recipes.jobs.worker.starting import JobStarter, StartedJob
 from raftkv.client.recipes.jobs.worker.waiting import JobWaiter
 from raftkv.client.recipes.jobs.worker.work_call import WorkCall, handling_for
+from raftkv.common.units import Revision
 from raftkv.errors import (
     Compacted,
 )
@@ -32,6 +35,8 @@ class JobWorker:
     ) -> None:
         """`name` is empty if the program has not named the worker."""
         self.table = table
+        self._workers = workers
+        self._upkeep = upkeep
         self.starter = starter = JobStarter(table, name)
         choice = JobChoice(table, workers.resources, workers.failures_key(starter.worker), starter.drained_key)
         self.joiner = JobJoiner(table, workers, starter, choice)
@@ -45,6 +50,21 @@ class JobWorker:
     async def claim(self, timeout: float | None) -> AsyncJobClaim:
         """Implements AsyncJobs.claim."""
         return await self._shared_lease.claim(self.table.prefix, timeout, self._next, AsyncJobClaim._withdraw)
+
+    async def claim_by_id(self, job_id: str, token: Revision | None, timeout: float | None) -> AsyncJobClaim:
+        """Implements AsyncJobs.claim with a `job_id`."""
+        call, deadline = ClaimById(self.table, self.starter, self._upkeep, job_id), Deadline(timeout or 0)
+
+        async def find(idle: IdleWorker) -> AsyncJobClaim:
+            if token is None:
+                return AsyncJobClaim(self.reporter, await call.start(idle.lease, self._workers.resources, deadline))
+            return AsyncJobClaim(self.reporter, await call.take_over(idle.lease, token))
+
+        try:
+            return await self._shared_lease.claim(self.table.prefix, timeout, find, AsyncJobClaim._withdraw)
+        except BaseException as error:
+            await call.withdraw_after(error)
+            raise
 
     async def _next(self, idle: IdleWorker) -> AsyncJobClaim:
         started = None

@@ -27,6 +27,7 @@ from raftkv.client.recipes.jobs.model.resources import checked_resources, has_al
 from raftkv.client.recipes.jobs.placement.avoidance import Failures, is_late, is_minute_over, queued_at, retries_of
 from raftkv.client.recipes.jobs.placement.records import MachineRecord, read_machines, unpack_machine
 from raftkv.client.recipes.jobs.storage.keys import (
+    AT_WORK_TABLE,
     CLAIM_TABLE,
     DRAINED_TABLE,
     EXPECTED_TABLE,
@@ -226,7 +227,13 @@ class WorkerTable:
         for claim in sorted(self._table.claims_among(claims), key=lambda claim: claim.key):
             jobs.setdefault(claim.lease, []).append(self._name_in(claim).partition("/")[0])
             named[claim.lease] = _WorkerRecord(claim.value.decode(errors="replace"), {})
-        named |= self._by_lease(registered)
+        records = self._by_lease(registered)
+        if not with_drained and named.keys() - records.keys():
+            # The caller looks for workers that can take another job. The holder of a detached claim or of a claim by id
+            # cannot. It is not registered, but unlike a worker of version 0.1 it has a key in `u/`.
+            for entry in (await self._read(AT_WORK_TABLE))[0]:
+                named.pop(entry.lease, None)
+        named |= records
         if {machine_of(name) for name, *_ in named.values()} - drained.keys() <= set_aside:
             set_aside = set()  # if all usable machines are set aside, none is treated so
         if with_expected:

@@ -31,6 +31,7 @@ from raftkv.client.recipes.jobs.model.job import (
 from raftkv.client.recipes.jobs.storage.table import Attempt, Change, JobTable, is_claim
 from raftkv.client.recipes.jobs.worker.batching import Batcher
 from raftkv.client.recipes.jobs.worker.claim_state import Report
+from raftkv.client.recipes.jobs.worker.handover import confirm_end, revoke_if_detached
 from raftkv.client.recipes.jobs.worker.read_ahead import is_plain
 from raftkv.client.recipes.jobs.worker.registry import WorkerTable
 from raftkv.client.recipes.jobs.worker.result_text import TOO_LARGE, display_text, result_text
@@ -208,7 +209,7 @@ class Reporter:
                         break
                     # The claim is lost, so the report is refused. But the work has finished, and the next attempt may
                     # start.
-                    await self.table.confirm_end(job_id, token)
+                    await confirm_end(self.table, job_id, token)
                     open_claims.pop((job_id, token), None)
                     raise
                 changed = change(attempt, attempt.claim.value.decode(errors="replace"))
@@ -228,6 +229,8 @@ class Reporter:
                         unanswered.pop()
                     raise
                 unanswered.pop()
+                if own is None and written is not None:
+                    await revoke_if_detached(self.table, job_id, attempt.claim)
             open_claims.pop((job_id, token), None)
             return written
 

@@ -89,12 +89,14 @@ class JobStarter:
         also: Sequence[Operation] = (),
         amounts: Mapping[str, float] | None = None,
         tenant: str = "",
+        withdraws: bool = True,
     ) -> StartedJob | None:
         """Claim a job as the last of its workers, which starts it. Returns None if the job has changed.
 
         `claims` are the claims of the other workers. `key` is the key of the new claim, if the caller has chosen it.
         The operations in `also` are written with the claim. `amounts` is what the attempt uses on each of its machines,
-        and `tenant` is that of its grant. Both are recorded in the job's history.
+        and `tenant` is that of its grant. Both are recorded in the job's history. Without `withdraws`, the caller has
+        to find or withdraw the claim after an error.
         """
         key, worker = key or self.new_claim_key(job, lease), self.worker
         owners = [claim.value.decode(errors="replace") for claim in claims]
@@ -122,7 +124,8 @@ class JobStarter:
             await self._table.write(job, replaced(refused, error="it is too large to start", history=[]))
             return None
         except BaseException as error:
-            await self.withdraw_after(error, job, key, lease)
+            if withdraws:
+                await self.withdraw_after(error, job, key, lease)
             raise
         return None
 

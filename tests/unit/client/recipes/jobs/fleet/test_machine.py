@@ -410,6 +410,8 @@ async def test_a_machine_refuses_what_cannot_work(site):
     with pytest.raises(InvalidRequest, match="a:1 works on queue 'q' with pool 'p', and this machine has no pool"):
         await Machine(site.kv, ["q"]).run(None)
     await site.jobs.submit_all([job("over the pool's capacity", gpu=9)])
+    with pytest.raises(InvalidRequest, match="grant of pool 'p'"):
+        await site.jobs.claim(job_id="over the pool's capacity")
     with pytest.raises(InvalidRequest, match="need a grant of pool 'p', with which a:1 works"):
         await site.kv.jobs("q", resources={"gpu": 9}).claim(0)
     assert [worker.name for worker in await site.jobs.workers()] == ["a:1"]
