@@ -25,6 +25,7 @@ from tests.support.outages import intercept, outage, set_full
 from tests.support.processes.terms import MOVE_DEADLINE_S, is_too_slow, move_leader
 from tests.support.processes.users import ANN, ENVIRONMENT, EVE, ROOT, found, guarded, shared_guarded
 from tests.support.recording_cluster import Cluster as RecordingCluster
+from tests.support.relay import Relay
 from tests.support.shell import PROMPT, Shell, descendants, state_of
 from tests.support.slow_cluster import run_slowly, slow_client
 from tests.support.waiting import until

@@ -124,6 +124,7 @@ VERB = Verb(
     examples=(
         ("raftkv lock merge -- ./merge.sh model-7", "one merge at a time"),
         ("raftkv lock merge --wait 60 -- ./merge.sh", "exit code 4 if it is not acquired within a minute"),
+        ("raftkv lock merge --ttl 60 --stop-before-expiry -- ./merge.sh", "is killed before the lock can expire"),
         ("raftkv lock nightly --wait 0 -- ./nightly.sh", "from cron: not while the last run lasts"),
         ("raftkv lock merge --verbose -- ./merge.sh", "in a CI job: its log says who has the lock"),
         ('raftkv put model v8 --guard "$RAFTKV_LOCK_KEY:$RAFTKV_LOCK_TOKEN"', "fencing, within ./merge.sh"),

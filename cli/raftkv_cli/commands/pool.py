@@ -21,7 +21,16 @@ from raftkv.client.recipes.pool import (
 from raftkv.errors import LockLost, RaftKVError
 from raftkv.wire.pools import MACHINES_MAX
 from raftkv_cli.call import Call
-from raftkv_cli.holds.holding import GRACE_SECONDS, LEFTOVERS, TTL_SECONDS, grace_option, run_command, ttl_option
+from raftkv_cli.holds.holding import (
+    GRACE_SECONDS,
+    LEFTOVERS,
+    STOP_BEFORE_EXPIRY,
+    TTL_SECONDS,
+    check_stop_before_expiry,
+    grace_option,
+    run_command,
+    ttl_option,
+)
 from raftkv_cli.holds.waiting import CONFLICT, WAIT, wait_to_acquire
 from raftkv_cli.output import readable, write_message
 from raftkv_cli.spec import (
@@ -203,6 +212,7 @@ def used_of(used: Mapping[str, int], capacity: Mapping[str, int]) -> str:
 
 
 def acquire(call: Call) -> int | None:
+    check_stop_before_expiry(call)
     grant: Grant | None = None
     with StopSignals(call.verb) as signals:
         try:
@@ -442,6 +452,7 @@ REQUEST_OPTIONS = (
     CONFLICT,
     ttl_option("the grant is released if this process is killed"),
     grace_option("the grant is lost"),
+    STOP_BEFORE_EXPIRY,
     LEFTOVERS,
 )
 ACTIONS = {

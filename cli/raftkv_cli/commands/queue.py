@@ -13,7 +13,9 @@ from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.holds.holding import (
     LEFTOVERS,
+    STOP_BEFORE_EXPIRY,
     TTL_SECONDS,
+    check_stop_before_expiry,
     grace_option,
     lost_in_outage,
     run_command,
@@ -43,6 +45,7 @@ def put(call: Call) -> None:
 
 
 def claim(call: Call) -> int:
+    check_stop_before_expiry(call)
     if call.rest and (problem := check_runnable(call.rest)):
         return problem
     name = call.arguments["NAME"]
@@ -139,7 +142,7 @@ ACTIONS = {
         claim,
         "take the next item, and run a command with it",
         (NAME,),
-        (WAIT, CONFLICT, TTL, grace_option("the claim is lost"), LEFTOVERS, ATTEMPTS),
+        (WAIT, CONFLICT, TTL, grace_option("the claim is lost"), STOP_BEFORE_EXPIRY, LEFTOVERS, ATTEMPTS),
         "COMMAND has RAFTKV_ITEM, RAFTKV_ITEM_FILE (the path of a file with the item, for items of more than 100,000 "
         "bytes), RAFTKV_ITEM_ID, RAFTKV_ITEM_ATTEMPT and RAFTKV_ITEM_TOKEN in its environment. If COMMAND exits with "
         "0, the item is removed; otherwise, or if this process fails or is stopped by a signal, the item returns to "

@@ -2,6 +2,7 @@
 
 import os
 import signal
+import sys
 import threading
 from typing import Callable, Mapping, NamedTuple, Protocol
 
@@ -13,9 +14,10 @@ from raftkv_cli.holds.breaking import BREAK
 from raftkv_cli.holds.cluster_variables import cluster_variables
 from raftkv_cli.holds.waiting import CONFLICT, VERBOSE, WAIT, wait_to_acquire
 from raftkv_cli.output import named_bytes, write_message
-from raftkv_cli.spec import Failed, OneOf, Option, positive_seconds
+from raftkv_cli.spec import Failed, OneOf, Option, UsageError, positive_seconds
 from raftkv_cli.stop_signals import StopSignals
 from raftkv_cli.supervision import leftovers
+from raftkv_cli.supervision.deadlines import GRACE_SHARE_MAX
 from raftkv_cli.supervision.held_command import Outcome, hold_until_signal, run_while_held
 from raftkv_cli.supervision.supervisor import NEVER
 from raftkv_cli.supervision.time_limit import TimeLimit
@@ -45,11 +47,38 @@ LEFTOVERS = Option(
     "keep|end|wait",
     convert=OneOf(leftovers.KEEP, leftovers.END, leftovers.WAIT),
 )
+STOP_BEFORE_EXPIRY = Option(
+    "--stop-before-expiry",
+    "if the lease is not renewed, stop COMMAND so early that it is killed before the lease can expire. It then has at "
+    "most a quarter of --ttl after SIGTERM, and an outage of a third of --ttl can stop it. "
+    "Makes `end` the default of --leftovers",
+)
+
+
+def check_stop_before_expiry(call: Call) -> None:
+    """Refuses --stop-before-expiry where it cannot work, and warns if it shortens --grace. Call it before acquiring."""
+    name = STOP_BEFORE_EXPIRY.name
+    if not call.flag(name):
+        return
+    if not call.rest:
+        raise UsageError(f"{name} needs a command: write it after --")
+    if sys.platform == "win32":
+        raise UsageError(f"{name} needs Linux or macOS")
+    grace, grace_max = call.seconds("--grace"), GRACE_SHARE_MAX * call.seconds("--ttl", TTL_SECONDS)
+    if grace > grace_max:
+        write_message(
+            call.verb,
+            f"in an outage, {name} leaves COMMAND {grace_max:g} s after SIGTERM: "
+            f"--grace {grace:g} needs --ttl {grace / GRACE_SHARE_MAX:g}",
+        )
 
 
 def rules_of(call: Call, ttl_seconds: float = NEVER) -> leftovers.Rules:
     grace = call.seconds("--grace", GRACE_SECONDS)
-    return leftovers.Rules(grace, "--grace" in call.options, call.text(LEFTOVERS.name), ttl_seconds, call.verb)
+    stops_early = call.flag(STOP_BEFORE_EXPIRY.name)
+    # A process that is kept would run beside the next holder.
+    choice = call.text(LEFTOVERS.name) or (leftovers.END if stops_early else "")
+    return leftovers.Rules(grace, "--grace" in call.options, choice, ttl_seconds, call.verb, stops_early)
 
 
 class Leased(Protocol):
@@ -88,7 +117,7 @@ def run_command(
         held.lost,
         rules,
         time_limit,
-        lambda: held.valid_for > 0,
+        lambda: held.valid_for,
         received,
         is_work=is_work,
         on_stop=on_stop,
@@ -130,7 +159,8 @@ class HoldingVerb(NamedTuple):
     def options(self) -> tuple[Option, ...]:
         """The options that all three verbs have."""
         ttl = ttl_option(f"{self.when_killed} if this process is killed")
-        return WAIT, CONFLICT, VERBOSE, ttl, grace_option(f"{self.subject} is lost"), LEFTOVERS, BREAK
+        grace = grace_option(f"{self.subject} is lost")
+        return WAIT, CONFLICT, VERBOSE, ttl, grace, STOP_BEFORE_EXPIRY, LEFTOVERS, BREAK
 
     def run(
         self,
@@ -146,6 +176,7 @@ class HoldingVerb(NamedTuple):
         `what` names the held thing in messages, as in "lock merge". `describe` returns a text that says what the verb
         is waiting for. Raises Failed if the hold was lost.
         """
+        check_stop_before_expiry(call)
         name, code, was_lost = call.arguments["NAME"], None, False
         with StopSignals(call.verb) as signals:
             try:

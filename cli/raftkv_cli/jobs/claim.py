@@ -19,7 +19,9 @@ from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
 from raftkv_cli.holds.holding import (
     LEFTOVERS,
+    STOP_BEFORE_EXPIRY,
     TTL_SECONDS,
+    check_stop_before_expiry,
     grace_option,
     lost_in_outage,
     run_command,
@@ -61,6 +63,7 @@ def claim(call: Call) -> int:
     """Runs COMMAND for one job. Without COMMAND, prints a claim that outlives this process."""
     if "--token" in call.options and "ID" not in call.arguments:
         raise UsageError("--token needs the ID of its job")
+    check_stop_before_expiry(call)
     if call.rest:
         return check_runnable(call.rest) or work(call)
     call.opened.enter_context(warnings_on_stderr(call.verb))
@@ -229,6 +232,7 @@ CLAIM = Action(
         CONFLICT,
         ttl_option("the claim expires without a heartbeat, or after this process fails"),
         grace_option("the claim is lost"),
+        STOP_BEFORE_EXPIRY,
         LEFTOVERS,
     ),
     description=(

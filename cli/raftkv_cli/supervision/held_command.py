@@ -5,7 +5,7 @@ code. In a pipeline, the terminal goes to the side that has last used it.
 
 Ctrl-Z stops this process too, so the lease is no longer renewed and expires after its TTL; `fg` resumes the command
 only if the lock is still held. If the lock is lost or this process is killed, the command and all its descendants are
-terminated (supervisor.py). leftovers.py handles processes that outlive the command.
+terminated (supervisor.py, watchdog.py). leftovers.py handles processes that outlive the command.
 """
 
 import errno
@@ -16,7 +16,7 @@ import subprocess
 import sys
 import tempfile
 import threading
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from types import FrameType
 from typing import Callable, Iterator, Mapping, NamedTuple, Sequence
 
@@ -28,9 +28,8 @@ from raftkv_cli.spec import Failed
 from raftkv_cli.stop_signals import STOPPING, should_count
 from raftkv_cli.supervision.leftovers import WAIT, Leftovers, Rules, Sent
 from raftkv_cli.supervision.supervisor import (
-    DONE,
     MARK_VARIABLE,
-    WATCHDOG_PATH,
+    NEVER,
     Supervisor,
     lease_clock,
     reaction_seconds,
@@ -38,6 +37,7 @@ from raftkv_cli.supervision.supervisor import (
 )
 from raftkv_cli.supervision.terminal import Terminal, is_piped
 from raftkv_cli.supervision.time_limit import TimeLimit
+from raftkv_cli.supervision.watched import WatchedSupervisor
 
 FORWARDED = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGTSTP")
 WANTING_THE_TERMINAL = ("SIGTTIN", "SIGTTOU")
@@ -52,7 +52,8 @@ class Outcome(NamedTuple):
     stopped_by: int = 0
     """The stop signal that this process received before the command had succeeded, or 0.
 
-    The exit code cannot tell this, because many programs exit with 0 when they are stopped.
+    The exit code cannot tell this, because many programs exit with 0 when they are stopped. It is also SIGTERM if the
+    command was stopped because its lease was about to expire.
     """
 
 
@@ -73,7 +74,7 @@ def run_while_held(
     lost: threading.Event,
     rules: Rules,
     time_limit: TimeLimit | None = None,
-    is_valid: Callable[[], bool] = lambda: True,
+    valid_for: Callable[[], float] = lambda: NEVER,
     received: list[int] | None = None,
     *,
     is_work: bool = False,
@@ -85,7 +86,7 @@ def run_while_held(
     is then FAILED. With a `time_limit`, the command gets SIGTERM at the notice, and SIGKILL if it does not exit in
     time.
 
-    `is_valid` says whether the lease is certainly still valid; a suspended command is not resumed until it is. The
+    `valid_for` returns the seconds for which the lease is certainly valid; a suspended command is not resumed at 0. The
     numbers of the stop signals that this process gets are appended to `received`. With `is_work`, Ctrl-C and the SIGHUP
     of a closed terminal count as stop signals even if only the command gets them, and catches them. `on_stop` is called
     before the first stop signal is forwarded.
@@ -99,18 +100,23 @@ def run_while_held(
         return Outcome(code, received[0] if received else 0)
     mark, terminal = os.urandom(8).hex(), Terminal()
     target = Target(received, terminal, on_stop)
+    supervisor = WatchedSupervisor(mark, rules, valid_for)
     # Install the handlers before starting the command. Otherwise a Ctrl-C in between could kill only this process, and
     # the command would keep running.
     with (
         handled(FORWARDED, target.forward),
         handled(WANTING_THE_TERMINAL, target.on_terminal_wanted),
-        watchdog(mark, rules.orphan_grace_seconds) as tell_group,
+        supervisor.watching(),
     ):
+        if rules.stops_before_expiry and not supervisor.enforce_deadlines(received):
+            if received:
+                return Outcome(exit_codes.SIGNALLED + received[-1], received[-1])
+            return report_overdue(rules, "was not started")
         child = start(command, {**environment, MARK_VARIABLE: with_mark(mark)})
         if isinstance(child, int):
             return Outcome(child)
-        group, supervisor = child.pid, Supervisor(child.pid, mark)
-        tell_group(group)
+        group = child.pid
+        supervisor.set_group(group)
         target.set(supervisor)
         if is_work:
             terminal.listen_in(group)
@@ -122,7 +128,7 @@ def run_while_held(
         if time_limit is not None:
             threading.Thread(target=enforce_time_limit, args=(time_limit, supervisor, ended, lost), daemon=True).start()
         try:
-            code, missed, to_pass_on = wait_and_take_terminal(child, supervisor, terminal, is_valid, lost, received)
+            code, missed, to_pass_on = wait_and_take_terminal(child, supervisor, terminal, valid_for, lost, received)
             if missed and should_count(missed, received):
                 received.append(missed)
                 target.forwarded.append(Sent.now(missed))  # the terminal sent it; the real time is unknown
@@ -130,7 +136,7 @@ def run_while_held(
 
             # The reason for the command's exit decides how much time its remaining descendants get.
             leftovers = Leftovers(supervisor, rules, target.forwarded, lost)
-            if lost.is_set():
+            if lost.is_set() or supervisor.is_overdue():
                 leftovers.wait()
             elif time_limit is not None and time_limit.announced is not None:
                 leftovers.wait(time_limit.announced)
@@ -140,7 +146,7 @@ def run_while_held(
                 leftovers.after_own_exit(code)
         finally:
             ended.set()
-            was_lost = lost.is_set()
+            was_lost, was_overdue = lost.is_set(), supervisor.is_overdue()
             target.clear()
         if to_pass_on:
             # Pass the terminal's signal on, or a script that waits for this process would continue.
@@ -151,9 +157,16 @@ def run_while_held(
     had_succeeded = code == exit_codes.OK and rules.leftovers != WAIT
     if received and not had_succeeded:
         stopped_by = received[-1]
+    if was_overdue:
+        return report_overdue(rules, "was stopped")
     if was_lost or (time_limit is not None and time_limit.was_exceeded):
         return Outcome(exit_codes.FAILED, stopped_by)
     return Outcome(code if code >= 0 else exit_codes.SIGNALLED - code, stopped_by)
+
+
+def report_overdue(rules: Rules, what: str) -> Outcome:
+    write_message(rules.verb, f"lock_lost: COMMAND {what}, because its lease was not renewed in time (--ttl)")
+    return Outcome(exit_codes.FAILED, signal.SIGTERM)
 
 
 def terminate_when_lost(rules: Rules, supervisor: Supervisor, ended: threading.Event, lost: threading.Event) -> None:
@@ -185,7 +198,7 @@ def wait_and_take_terminal(
     child: "subprocess.Popen[bytes]",
     supervisor: Supervisor,
     terminal: Terminal,
-    is_valid: Callable[[], bool],
+    valid_for: Callable[[], float],
     lost: threading.Event,
     received: Sequence[int],
 ) -> Exit:
@@ -195,7 +208,7 @@ def wait_and_take_terminal(
     inferred from the command's exit code, or from the listener process.
     """
     try:
-        code = wait(child, supervisor, terminal, lambda: lost.is_set() or is_valid(), lost)
+        code = wait(child, supervisor, terminal, lambda: lost.is_set() or valid_for() > 0, lost)
     finally:
         # The terminal reports a hang-up only until it is taken back.
         has_hung_up, has_just_hung_up = terminal.has_hung_up(), terminal.has_just_hung_up()
@@ -304,29 +317,6 @@ class Target:
         if is_counted:
             self.forwarded.append(Sent.now(number))
         self._supervisor.send_to_group(number)
-
-
-@contextmanager
-def watchdog(mark: str, grace_seconds: float) -> Iterator[Callable[[int], None]]:
-    """Runs a watchdog process, which terminates the command if this process is killed.
-
-    Yields a function that tells the watchdog the command's process group.
-    """
-    words = [sys.executable, "-I", "-S", WATCHDOG_PATH, mark, str(grace_seconds)]
-    process = subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, start_new_session=True)
-    assert process.stdin is not None
-    pipe = process.stdin.fileno()
-    try:
-        yield lambda group: write(pipe, b"%d\n" % group)
-        write(pipe, DONE)
-    finally:
-        process.stdin.close()
-        process.wait()
-
-
-def write(pipe: int, data: bytes) -> None:
-    with suppress(BrokenPipeError):  # somebody killed the watchdog
-        os.write(pipe, data)
 
 
 def start(command: Sequence[str], environment: Mapping[str, str]) -> "subprocess.Popen[bytes] | int":

@@ -37,6 +37,8 @@ class Rules(NamedTuple):
     """What to do after the command exits by itself: KEEP, END or WAIT. Empty means KEEP after success, else END."""
     ttl_seconds: float = NEVER
     verb: str = ""
+    stops_before_expiry: bool = False
+    """Whether all processes must have exited before the lease can expire."""
 
     @property
     def orphan_grace_seconds(self) -> float:

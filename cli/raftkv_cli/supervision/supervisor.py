@@ -1,16 +1,10 @@
 """The supervisor of a command's processes: it finds and signals them, and stops them with SIGTERM and then SIGKILL.
 
-Every verb that runs a command uses it. This file is also a standalone watchdog, which stops a held command if the
-holder is killed. It imports little, to start fast:
-
-    python -I -S supervisor.py MARK GRACE_SECONDS
-
-The watchdog's stdin is a pipe from the holder, which writes the process group and, on a normal exit, DONE.
+Every verb that runs a command uses it. It imports little, so that the processes which only supervise start fast.
 """
 
 import os
 import signal
-import sys
 import time
 from contextlib import suppress
 from typing import Iterable, Iterator, NamedTuple, Sequence
@@ -19,8 +13,6 @@ MARK_VARIABLE = "RAFTKV_HELD_MARK"
 POLL_SECONDS = 0.02
 SUSPEND_SECONDS = 0.5
 NEVER = float("inf")
-DONE = b"."
-WATCHDOG_PATH = __file__
 
 
 def lease_clock() -> float:
@@ -285,18 +277,3 @@ def send_each(pids: Sequence[int], number: int) -> None:
     for pid in pids:
         with suppress(OSError):  # it has exited, or belongs to another user
             os.kill(pid, number)
-
-
-def watch(mark: str, grace_seconds: float) -> None:
-    """Runs the watchdog: waits until the holder closes the pipe, and stops the command unless DONE was sent."""
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
-        signal.signal(number, signal.SIG_IGN)  # systemd and others send them to all processes at once
-    told = b""
-    while data := os.read(0, 100):
-        told += data
-    if not told.endswith(DONE):
-        Supervisor(int(told or 0), mark).end(grace_seconds, patience_seconds=grace_seconds + 1)
-
-
-if __name__ == "__main__":
-    watch(sys.argv[1], float(sys.argv[2]))
