@@ -50,7 +50,7 @@ nav:
       - install.md
       - quick-start.md
   - How-to:
-      - Programs: [programs.md, client.md, http.md, recipes.md, testing.md]
+      - Programs: [programs.md, client.md, http.md, recipes.md, merges.md, testing.md]
       - Jobs: [jobs.md, workers.md, sweeps.md]
       - Sharing: [pools.md, teams.md, usage.md]
       - PyTorch: [torch.md, spot-machines.md, torchft.md, torch-store.md]
