@@ -10,19 +10,18 @@ import shlex
 import sys
 import time
 import tomllib
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import raftkv
-from raftkv.errors import JobState
 
 
 def new_merge(model: str, result: Path, platform: dict[str, Any]) -> raftkv.NewJob:
     """The result counts, and not the exit code: an attempt may find it there, or exit with 0 and not have made it."""
     path = shlex.quote(str(result))
+    merge = f"{platform['command']} {shlex.quote(model)} {path}"
     return raftkv.NewJob(
-        f"test -e {path} || ({platform['command']} {model} {path}); test -e {path}",
+        f"test -e {path} || ({merge}); code=$?; test -e {path} || exit $((code ? code : 1))",
         job_id=result.name,
         labels={"model": model},
         resources={"merges": 1, "mem_gb": platform["models"][model]},
@@ -35,13 +34,9 @@ def new_merge(model: str, result: Path, platform: dict[str, Any]) -> raftkv.NewJ
 
 
 def schedule(jobs: Any, platform: dict[str, Any]) -> None:
-    """One round. All that it has to know is in the cluster and in the folder of the results."""
+    """One round. All that it has to know is in the cluster."""
     folder, period = Path(platform["folder"]), int(time.time() // platform["every_s"])
     known = jobs.list()
-    for job in known:
-        if not job.has_ended and (folder / job.id).exists():
-            with suppress(JobState):  # it has just finished
-                jobs.cancel(job.id)  # its command may hang after its work
     ids, busy = {job.id for job in known}, {job.labels.get("model") for job in known if not job.has_ended}
     results = {model: folder / f"{model}.{period}" for model in platform["models"] if model not in busy}
     jobs.submit_all(new_merge(model, result, platform) for model, result in results.items() if result.name not in ids)

@@ -12,6 +12,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
+import raftkv
 from tests.contract.support import (
     MARK_VARIABLE,
     RAFTKV,
@@ -40,7 +41,7 @@ is_first 3 hangs "$4" && { say hangs "$4"; sleep 10000; }
 is_first 13 fails "$4" && { say fails "$4"; exit 1; }
 sleep "$(echo "$chance $1 $2" | awk '{ print $2 + ($3 - $2) * ($1 % 97) / 97 }')"
 echo "$MACHINE" > "$4.$$"
-trap '' TERM  # the scheduler ends a merge as soon as its result is there, which may be before it has said so
+trap '' TERM  # a merge that is stopped just now must still record its result
 ln "$4.$$" "$4" && say merged "$MACHINE" "$4" || say twice "$MACHINE" "$4"
 trap - TERM
 [ "$((chance % 30))" = 23 ] && { say ends-late "$4"; sleep 10000; }
@@ -161,6 +162,11 @@ class MergePlatform:
         """What must hold at any time."""
         assert self.events("two") == [], "two merges on one machine"
         assert self.events("twice") == [], "a model that was merged twice"
+
+    def states(self) -> dict[str, str]:
+        """The recorded state of each job."""
+        with raftkv.Client(self._cluster.endpoints, timeout=60) as kv, kv.jobs("merge") as jobs:
+            return {job.id: job.state for job in jobs.list()}
 
     def report(self) -> str:
         """The state of the workers, the jobs and the processes, and all logs, for a test that has failed."""

@@ -2,12 +2,14 @@
 
 import random
 import runpy
+import subprocess
 import time
 import tomllib
 
 import pytest
 
 from tests.contract.processes.merge_platform import EXAMPLE, MergePlatform, choose
+from tests.contract.support import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -29,10 +31,13 @@ def test_each_model_is_merged_once_though_a_scheduler_a_machine_and_a_member_fai
         platform.check()
         assert len(platform.results()) == len(platform.events("merged")) == len(models)
         assert all(len(platform.events(kind)) == 1 for kind in ("hangs", "fails"))
+        wait_until(lambda: set(platform.states().values()) == {"succeeded"}, "all jobs to succeed", deadline_s=90)
+        platform.check()
 
 
-def test_a_model_has_one_merge_at_a_time_and_its_result_ends_it(tmp_path, kv):
-    schedule, jobs = runpy.run_path(str(EXAMPLE / "scheduler.py"))["schedule"], kv.jobs("one-at-a-time")
+def test_a_model_has_one_merge_at_a_time_and_a_good_one_is_recorded_as_succeeded(tmp_path, kv):
+    schedule = runpy.run_path(str(EXAMPLE / "scheduler.py"))["schedule"]
+    jobs = kv.jobs("one-at-a-time", resources={"merges": 1, "mem_gb": 8})
     platform = tomllib.loads((EXAMPLE / "platform.toml").read_text()) | {"folder": tmp_path, "models": {"model": 8}}
 
     def after_round(period):
@@ -40,9 +45,20 @@ def test_a_model_has_one_merge_at_a_time_and_its_result_ends_it(tmp_path, kv):
         return [(job.id, job.state) for job in jobs.list()]
 
     assert after_round(1) == after_round(1) == after_round(2) == [("model.1", "queued")]
-    (tmp_path / "model.1").touch()
-    assert after_round(1) == after_round(1) == [("model.1", "cancelled")]
-    assert after_round(2) == [("model.1", "cancelled"), ("model.2", "queued")]
+    with jobs.claim(timeout=20):
+        (tmp_path / "model.1").touch()
+        assert after_round(1) == after_round(2) == [("model.1", "running")]
+    assert after_round(1) == [("model.1", "succeeded")]
+    assert after_round(2) == [("model.1", "succeeded"), ("model.2", "queued")]
+
+
+@pytest.mark.parametrize(("script", "code"), [('touch "$1"', 0), ('touch "$1"; exit 7', 0), ("exit 7", 7), ("true", 1)])
+def test_the_result_decides_and_a_failure_keeps_its_exit_code(tmp_path, script, code):
+    new_merge = runpy.run_path(str(EXAMPLE / "scheduler.py"))["new_merge"]
+    platform = tomllib.loads((EXAMPLE / "platform.toml").read_text())
+    platform |= {"command": f"sh -c '{script}'", "models": {"a model": 8}}
+    job = new_merge("a model", tmp_path / "result", platform)
+    assert subprocess.call(["sh", "-c", job.payload], cwd=tmp_path) == code
 
 
 HOUR_S = 20.0
@@ -86,6 +102,8 @@ def test_26_hours_with_failures_all_the_time(real_cluster, tmp_path):
                 merged_at = results.get(f"{model}.{period}")
                 assert merged_at is not None, f"{model} was not merged in period {period}"
                 assert merged_at < (period + 1) * every_s
+        states = platform.states()
+        assert {states[f"{model}.{period}"] for model in sizes["models"] for period in periods[:-1]} == {"succeeded"}
         assert platform.events("hangs")
         assert platform.events("fails")
         assert platform.events("ends-late")
