@@ -157,10 +157,15 @@ class JobSupervisor(Supervisor):
         return [each for each in found if each.identity == self._waiting[each.pid].process.identity]
 
     def _release(self, processes: Sequence[Process]) -> None:
+        # timeout(1) passes the signal on to the group that it has made, so its orphans must not get another one.
+        leaders = {each.pid for each in processes if each.pid != each.session}
+        members = [each for each, _, _ in self._waiting.values() if each.group in leaders]
+        reached = [each for each in members if runs_under_timeout(each.pid)]
+        self._terminated.update(each.identity for each in reached)
         self.terminate_each(processes)
-        for each in processes:
-            del self._waiting[each.pid]
-            self._terminated_at[each.pid] = lease_clock()
+        for pid in {each.pid for each in (*processes, *reached)}:
+            del self._waiting[pid]
+            self._terminated_at[pid] = lease_clock()
 
 
 class CommandSupervisor(JobSupervisor):

@@ -264,6 +264,14 @@ def test_the_child_gets_sigterm_when_the_command_is_gone(start, tree):
     assert job.signals_at(1) == before + 1
 
 
+@pytest.mark.slow
+def test_the_orphan_of_a_script_under_timeout_gets_sigterm_once(start):
+    job = start(shell(f'timeout 600 sh -c "{CHILD}; true"'))
+    job.stop()
+    wait_until(lambda: job.read("signals") and len(job.supervisor.running()) == 1, "timeout to pass it on and exit")
+    assert {seconds: job.signals_at(seconds) for seconds in AT_ONCE} == AT_ONCE
+
+
 def test_sigterm_comes_earlier_when_sigkill_does(start):
     job = start(python("handle(); process('fork')"))
     job.stop()
