@@ -51,7 +51,7 @@ nav:
       - quick-start.md
   - How-to:
       - Programs: [programs.md, client.md, http.md, recipes.md, merges.md, testing.md]
-      - Jobs: [jobs.md, workers.md, sweeps.md]
+      - Jobs: [jobs.md, workers.md, sweeps.md, job-state.md]
       - Sharing: [pools.md, teams.md, usage.md]
       - PyTorch: [torch.md, spot-machines.md, torchft.md, torch-store.md]
       - Other libraries: [celery.md, integrations.md]

@@ -73,10 +73,13 @@ for group; do
         zookeeper)  # only its library, which has the server's code; the package `zookeeperd` would start a service
             { has java && exists /usr/share/java/zookeeper.jar; } ||
                 install "the benchmarks of locks" --no-install-recommends libzookeeper-java default-jre-headless || true ;;
+        slurm)  # the tests start daemons of their own
+            has munged slurmctld slurmd sbatch ||
+                (export RUNLEVEL=1 && install "the tests with Slurm" --no-install-recommends slurm-wlm) || true ;;
         systemd)
             has systemd-nspawn debootstrap || install "the runbooks" systemd-container debootstrap || true ;;
         *)
-            echo "usage: $0 network|browser|promtool|postgresql|zookeeper|systemd ..., or $0 --only PACKAGE..." >&2
+            echo "usage: $0 network|browser|promtool|postgresql|zookeeper|slurm|systemd ..., or $0 --only PACKAGE..." >&2
             exit 2 ;;
     esac
 done

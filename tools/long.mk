@@ -8,6 +8,7 @@ test-long-units: $(DEV)
 test-long-processes: $(DEV) network-tools
 	$(PYTEST) -n 4 --dist loadfile --no-loadscope-reorder --tier long -m "not crowd" $(PROCESS_TESTS) \
 		--ignore tests/etcd_clients/test_patroni.py --ignore tests/integration/test_expensive_requests.py
+	@$(MAKE) test-slurm
 # These run one at a time. Up to 600 clients in one process renew leases of two seconds, and that process needs a core of
 # its own. Celery's workers need both cores to get work done before they are killed.
 # The teams of test-week get their shares only if jobs start without delay.
@@ -101,6 +102,11 @@ test-etcd-clients: $(DEV) network-tools
 test-patroni: $(DEV)
 	@tools/install_packages.sh postgresql
 	$(PYTEST) -rs tests/etcd_clients/test_patroni.py
+
+# examples/slurm on a real Slurm of one node; needs root; two minutes.
+test-slurm: $(DEV)
+	@tools/install_packages.sh slurm
+	$(PYTEST) tests/slurm
 
 # Kubernetes' API server, with raftkv as its etcd, and the Helm chart; needs micromamba; four minutes.
 test-kubernetes: $(DEV)

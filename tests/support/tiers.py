@@ -30,6 +30,7 @@ MARKERS_OF_PATH = {
     "installs": ("long",),
     "kubernetes": ("long",),
     "orchestrators": ("long",),
+    "slurm": ("long", "integration"),
     "systemd": ("long",),
     "upgrade": ("long",),
     "integration/test_kill.py": (),  # It has the killed leader of `make test`, and marks its other tests itself.

@@ -85,3 +85,13 @@ def test_teams(make_cluster, shell):
             kv.put(key, "1")
         with kv.pool("gpus").acquire({"gpu": 8}, timeout=10):
             assert [request.tenant for request in kv.pool("gpus").queue()] == ["speech"]
+
+
+async def test_job_state(healthy, kv, start):
+    """tests/slurm runs the page's commands for Slurm."""
+    for code in snippets("docs/job-state.md"):
+        await run(code, {"kv": kv})
+    watch = start(*RAFTKV, "job", "watch", "--queue", "pods", "--existing")
+    watch.wait_logged("a succeeded\n")
+    kv.jobs("pods").remove("a")
+    watch.wait_logged("a succeeded\na removed\n")
