@@ -77,6 +77,7 @@ ROWS: dict[str, tuple[Needs, str]] = {
     "job resume": (KEYS, "--queue a/jobs"),
     "job workers": (KEYS, "--queue a/jobs"),
     "job drain": (KEYS, "machine --queue a/jobs"),
+    "job declare-gone": (KEYS, "machine --queue a/jobs"),
     "job reinstate": (KEYS, "machine --queue a/jobs"),
     "rendezvous list": (USER, ""),
     "rendezvous show": (THE_ROLE_ROOT, "run"),

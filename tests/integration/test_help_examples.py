@@ -122,6 +122,7 @@ def job(shell):
     shell.run("drain", "reinstate", "remove")
     worker.send(signal.SIGTERM)
     assert worker.wait_exit(60) == 0
+    shell.run("declare-gone")
     jobs.submit_all(raftkv.NewJob("true", job_id=f"run-{n}", hold=n == 9) for n in (8, 9))
     jobs.submit("true", labels={"sweep": "lr"})
     shell.run("prioritize", "unblock", "cancel", "retry", "claim")

@@ -132,6 +132,7 @@ def jobs(kv: Client, name: str) -> None:
         work.drain("machine")
         work.wait_drained("machine", 5)
         work.reinstate("machine")
+        work.declare_gone("machine")
         work.usage()
 
 

@@ -22,6 +22,7 @@ ACTIONS = {
     "workers": machines.WORKERS,
     "drain": machines.DRAIN,
     "reinstate": machines.REINSTATE,
+    "declare-gone": machines.DECLARE_GONE,
     "claim": claim.CLAIM,
     "heartbeat": claim.HEARTBEAT,
     "complete": claim.COMPLETE,

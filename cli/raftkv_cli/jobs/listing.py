@@ -10,12 +10,11 @@ from raftkv.client.recipes.base.adapter import blocking, run
 from raftkv.client.recipes.jobs import tooling
 from raftkv.client.recipes.jobs.model.job import QUEUED, RUNNING, SUBMITTED, Job, State, machine_of
 from raftkv.client.recipes.jobs.model.options import user_resources
+from raftkv.client.recipes.jobs.queries.explain import why_not_queued
 from raftkv.client.recipes.jobs.queries.machine_search import machines_by_queue
-from raftkv.client.recipes.jobs.queries.short_reasons import why_not_queued
 from raftkv.errors import PermissionDenied
 from raftkv_cli.call import Call
 from raftkv_cli.jobs import sweep
-from raftkv_cli.jobs.machines import silent_workers
 from raftkv_cli.jobs.options import (
     FILTERS,
     ID,
@@ -80,7 +79,7 @@ def list_active(call: Call) -> None:
         listed = (jobs.list(state=state, labels=chosen["labels"], limit=0 if owner else limit) for state in states)
         # A job can change its state between two reads, so it can be listed twice.
         active = {job.id: job for each in listed for job in each if owner in (None, shown_owner(job))}
-        reasons = tooling.explain_briefly(jobs, [job for job in active.values() if job.state == QUEUED])
+        reasons = tooling.explain_briefly(jobs, [*active.values()])
         found += [(readable(queue), job, reasons.get(job.id) or situation(job)) for job in active.values()]
     found.sort(key=lambda one: (ACTIVE_STATES.index(one[1].state), one[0], -one[1].priority, one[1].order))
     found = found[: limit or None]
@@ -152,7 +151,7 @@ def situation(job: Job) -> str:
 def show(call: Call) -> None:
     jobs = jobs_of(call)
     job, why = jobs.show(call.arguments["ID"]), jobs.explain(call.arguments["ID"])
-    silent = silent_workers(call, job)
+    silent = tooling.silent_workers(jobs, job)
     if call.output == "json":
         write_json(asdict(job) | {"why": why, "owner": job.owner, "silent_workers": silent})
         return
@@ -165,7 +164,8 @@ def show(call: Call) -> None:
     rows = {"waits": waits, "why": why, "progress": job.progress, "link": job.link}
     if silent:
         rows["not answering"] = (
-            f"{', '.join(silent)}; unless it is stopping or comes back, the attempt fails after --ttl"
+            f"{', '.join(silent)}; unless it is stopping or comes back, the attempt fails after --ttl. "
+            "If the machine is off, `raftkv job declare-gone` frees the job at once"
         )
     rows |= {"owner": job.owner, "class": job.priority_class, "sigterm": job.sigterm}
     rows |= description_of(job) | {"result": job.result, "error": job.error}

@@ -1,4 +1,4 @@
-"""`raftkv job workers`, `drain` and `reinstate`: the machines of a queue."""
+"""`raftkv job workers`, `drain`, `reinstate` and `declare-gone`: the machines of a queue."""
 
 import os
 from contextlib import suppress
@@ -10,11 +10,13 @@ from raftkv.client.recipes.base.idle_workers import WAKE_UP_KEY
 from raftkv.client.recipes.base.names import prefix_of
 from raftkv.client.recipes.base.reports import warn
 from raftkv.client.recipes.base.waiting import Deadline
-from raftkv.client.recipes.jobs.model.job import NAME_BYTES_MAX, RUNNING, Job, machine_of, shortened
+from raftkv.client.recipes.jobs.model.job import NAME_BYTES_MAX, machine_of, shortened
 from raftkv.client.recipes.jobs.model.options import user_resources
 from raftkv.client.recipes.jobs.placement.amounts import numbers_of, without
 from raftkv.client.recipes.jobs.placement.records import MachineRecord, is_silent, read_machines
 from raftkv.client.recipes.jobs.queries.machine_search import QueueMachines, machines_by_queue, machines_of
+from raftkv.client.recipes.jobs.storage.table import JobTable
+from raftkv.client.recipes.jobs.worker import gone
 from raftkv.client.recipes.jobs.worker.drain import DrainedMachine, machine_named, suggestion, undrained_among
 from raftkv.client.recipes.jobs.worker.registry import Worker
 from raftkv.errors import PermissionDenied
@@ -109,6 +111,21 @@ def reinstate(call: Call) -> None:
     if not own:
         warn("%s, so there was nothing to reinstate", unknown(machine, named, queues))
     call.show_ok()
+
+
+def declare_gone(call: Call) -> None:
+    """Frees the machine's jobs in the queues of --queue, or else in all queues in which it has a worker."""
+    call.opened.enter_context(warnings_on_stderr(call.verb))
+    machine, named, kv = machine_named(call.arguments["MACHINE"]), named_queues(call), blocking(call.client)
+    queues = {prefix: run(machines_of(kv, prefix)) for prefix in named} or run(machines_by_queue(kv))
+    own = [prefix for prefix, machines in queues.items() if machine in machines.known]
+    freed = run(gone.declare_gone([JobTable(kv, prefix) for prefix in own], machine))
+    if not own:  # this is no error, because the machine's leases may have expired just now
+        warn("%s, so there was nothing to free", unknown(machine, named, queues))
+    if others := {other for prefix in own for other in queues[prefix].other_queues.get(machine, ())} - queues.keys():
+        warn("%s also worked on %s, where nothing was freed", machine, listed(sorted(others)))
+    jobs = [{"queue": readable(prefix[:-1]), "id": job_id} for prefix, ids in freed.items() for job_id in ids]
+    call.show({"ok": True, "jobs": jobs}, f"freed {len(jobs)} {'job' if len(jobs) == 1 else 'jobs'}")
 
 
 def unknown(machine: str, named: Sequence[bytes], queues: Mapping[bytes, QueueMachines]) -> str:
@@ -212,14 +229,6 @@ def workers(call: Call) -> None:
         write_message("job", why_queue_is_doubtful(call))
 
 
-def silent_workers(call: Call, job: Job) -> list[str]:
-    """For a job that runs under `job work`: its workers whose presence lease is gone, as they do not answer."""
-    if job.state != RUNNING or not job.history or "amounts" not in job.history[-1]:
-        return []
-    records = run(read_machines(blocking(call.client), prefix_of(queue_of(call))))
-    return sorted(set(job.owners) - {record.name for record in records.values()})
-
-
 def used_of(record: MachineRecord) -> dict[str, float]:
     return without(numbers_of(record.resources), [record.free])
 
@@ -248,6 +257,16 @@ DRAIN = Action(
     examples=(
         ("raftkv job drain gpu-7 --wait --reason 'new driver'", "returns when the machine has finished its jobs"),
     ),
+)
+DECLARE_GONE = Action(
+    declare_gone,
+    "free the jobs and the quota of a failed machine at once",
+    (Argument("MACHINE", "name of the machine"),),
+    (QUEUES,),
+    "Make sure first that the machine is off. If it is only cut off from the cluster, its jobs keep running beside "
+    "their next attempts, and both may write the same files. The attempts count as lost. Exit code 1: the machine "
+    "still answers, and nothing was changed.",
+    examples=(("raftkv job declare-gone gpu-7", "instead of waiting for the --ttl of its worker"),),
 )
 REINSTATE = Action(
     reinstate,

@@ -476,6 +476,27 @@ class Jobs(WorkQueue):
         """
         run(self._async.wait_drained(machine, timeout))
 
+    def declare_gone(self, machine: str) -> Sequence[str]:
+        """Free the jobs of this queue that a failed machine holds, and their quota, without waiting for its `ttl`.
+
+        Make sure first that the machine is off. If it is only cut off from the cluster, its jobs keep running beside
+        their next attempts. The attempts count as lost. A machine that comes back gets jobs again unless it is drained.
+
+        Args:
+            machine: The name of a worker, with or without `:NUMBER`.
+
+        Returns:
+            The ids of the jobs that the machine held. If the queue has no worker on it, a warning is logged.
+
+        Raises:
+            JobState: The machine still answers, and nothing was changed. `raftkv job work` counts as answering for ten
+                seconds after its failure, and any other worker for up to half of its `ttl`.
+            PermissionDenied: The user may not write the queue, or is no administrator of its pool.
+            InvalidRequest: The name is empty.
+            RaftKVError: The cluster is unavailable, or has refused the call. The call can be repeated.
+        """
+        return run(self._async.declare_gone(machine))
+
     def drained(self) -> Sequence[DrainedMachine]:
         """List the drained machines, including those that have no worker now.
 

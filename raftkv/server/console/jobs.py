@@ -36,8 +36,7 @@ from raftkv.client.recipes.jobs.older_clients.indexes import Snapshot
 from raftkv.client.recipes.jobs.placement.pool_of_queue import pool_of_queue
 from raftkv.client.recipes.jobs.placement.pool_order import demand_of
 from raftkv.client.recipes.jobs.placement.records import kind_of
-from raftkv.client.recipes.jobs.queries.explain import reason
-from raftkv.client.recipes.jobs.queries.short_reasons import short_reasons, why_not_queued
+from raftkv.client.recipes.jobs.queries.explain import reason, short_reasons, why_not_queued
 from raftkv.client.recipes.jobs.storage.entries import INDEXED_STATES
 from raftkv.client.recipes.jobs.storage.keys import (
     CLAIM_TABLE,
@@ -207,8 +206,8 @@ async def list_(call: RouteCall, queue_id: str) -> Json:
     total = None
     if table is not None and not (found.search or found.sweep):
         total = await call.count((prefix + table, prefix_range_end(prefix + table)))
-    reasons = await _short_reasons(call, prefix, found.waiting)
-    tenants = await _expected_tenants(call, prefix, found.waiting)
+    reasons = await _short_reasons(call, prefix, found.active)
+    tenants = await _expected_tenants(call, prefix, found.active)
     rows = (row | {"why": reasons.get(row["id"])} | tenants.get(row["id"], {}) for row in found.rows)
     return page(rows, following, total) | {"complete": is_complete}
 
@@ -230,13 +229,13 @@ async def _expected_tenants(call: RouteCall, prefix: bytes, jobs: Sequence[Job])
 
 
 async def _short_reasons(call: RouteCall, prefix: bytes, jobs: Sequence[Job]) -> dict[str, str]:
-    """Why these jobs wait, in the words of `raftkv job list --active`, by the ids of their rows."""
+    """What holds up these jobs, in the words of `raftkv job list --active`, by the ids of their rows."""
     cut = partial(shortened, bytes_max=PAYLOAD_LISTED)
     reasons = {job.id: why_not_queued(job, _in_utc, cut) for job in jobs if job.state == SUBMITTED}
     # The jobs are listed even if their reasons take too long, or if the user may not read the keys of the workers.
     with suppress(TimeoutError, PermissionDenied):
         async with asyncio.timeout(REASONS_TIMEOUT_S):
-            reasons |= await short_reasons(JobTable(call.kv, prefix), [job for job in jobs if job.state == QUEUED])
+            reasons |= await short_reasons(JobTable(call.kv, prefix), jobs)
     return {to_id(job_id.encode()): why for job_id, why in reasons.items()}
 
 
@@ -256,7 +255,7 @@ class _Page:
         self.search = search
         self.sweep = sweep
         self.rows: list[Json] = []
-        self.waiting: list[Job] = []
+        self.active: list[Job] = []
         self._deadline = 0.0  # The page's time limit starts when the first job is examined.
 
     @property
@@ -279,8 +278,8 @@ class _Page:
         texts = (job.id, job.owner, job.payload, job.error, job.progress, job.result, *job.owners, *job.labels.values())
         if not self.search or any(self.search in text.casefold() for text in (*texts, tenant_of(job))):
             self.rows.append(_row(job))
-            if job.state in (SUBMITTED, QUEUED):
-                self.waiting.append(replaced(job, payload=""))  # a page of payloads could take a gigabyte
+            if not job.has_ended:
+                self.active.append(replaced(job, payload=""))  # a page of payloads could take a gigabyte
 
 
 def _unpack(document: KeyValue) -> Job | None:

@@ -472,7 +472,9 @@ class Oracle:
         unused = {grant.id: grant.demand[POOL]["gpu"] for grant in grants if grant.id not in used}
         # A killed worker may have taken a grant without starting a process. And the other ranks of its gang renew the
         # grant until they end, but must not revoke it while the lost rank may be running.
-        if any(world.loop.now < host.killed_until + TTL_S for host in world.hosts.values()):
+        if any(
+            world.loop.now < host.killed_until + TTL_S and not host.is_declared_gone for host in world.hosts.values()
+        ):
             self._unused_gpus = sum(unused.values())
             return {}
         text = "a grant of {} GPUs is held without a running job"

@@ -16,7 +16,7 @@ from raftkv.client.recipes.jobs.queries import explain
 from raftkv.client.recipes.jobs.storage import usage
 from raftkv.client.recipes.jobs.storage.runs import read_runs
 from raftkv.client.recipes.jobs.upkeep import cron, settling
-from raftkv.client.recipes.jobs.worker import failing_machines
+from raftkv.client.recipes.jobs.worker import failing_machines, gone
 from raftkv.client.recipes.jobs.worker.claim import AsyncJobClaim
 from raftkv.client.recipes.jobs.worker.failing_machines import Period
 from tests.sim.fleet.promises import FAILURES, PRIORITY, PROGRESS, REASONS, RECURRING, ROOM, STOPS, TENANTS, Broken
@@ -64,6 +64,18 @@ async def two_models(world):
         await world.submit(Spec(f"sweep{number}", HOUR_S, {"gpu": 4}, "a100"))
     await world.loop.sleep(10)
     await world.submit(Spec("small", 60, {"gpu": 1}, "t4", team="speech"))
+
+
+async def gone_machine(world):
+    await world.create_pool(12, classes={}, quotas={"vision": {"gpu": 4}})
+    await boot(world, "a", "b")
+    await world.submit(Spec("gang", HOUR_S, {"gpu": 1}, workers=2))
+    await world.submit(Spec("single", HOUR_S, {"gpu": 2}))
+    await world.loop.sleep(10)
+    await boot(world, "c")
+    await world.kill(host := next(one.host for one in world.running if one.id == "single"))
+    await world.loop.sleep(15)
+    await world.declare_gone(host)
 
 
 async def merge_during_a_sweep(world):
@@ -183,6 +195,13 @@ def each_job_with_an_offer_is_called_the_next_one(patch):
     patch(explain, "why_not_placed", why)
 
 
+def a_gone_machine_keeps_its_grants(patch):
+    async def no_grants(*_):
+        return {}
+
+    patch(gone, "_grants_of", no_grants)
+
+
 def each_user_has_a_line(patch):
     line_of = PoolOrder._line_of
     patch(PoolOrder, "_line_of", lambda order, kind: line_of(order, kind)._replace(tenant=kind.owner))
@@ -258,6 +277,7 @@ PLANTED = [
     (PRIORITY, two_priorities({}, {"priority": 100, "model": "a100"}, **WEIGHT), a_turn_stays_with_its_job),
     (PRIORITY, two_priorities({"model": "a100"}, {"priority": 100}, **WEIGHT), only_quotas_make_teams),
     (PRIORITY, room_for_all_and_quota_for_one, all_priorities_ask_together),
+    (PROGRESS, gone_machine, a_gone_machine_keeps_its_grants),
     (ROOM, two_models, jobs_ask_the_pool_without_room),
     (PROGRESS, two_models, jobs_ask_the_pool_without_room),
     (PROGRESS, merge_during_a_sweep, jobs_without_a_grant_come_last),

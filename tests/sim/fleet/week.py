@@ -260,6 +260,9 @@ class Week:
                 if kind == "drain":
                     await world.drain(host)
                 await (world.kill if kind == "power" else world.stop)(host)
+                if kind == "power" and number % 2:
+                    await world.loop.sleep(15 + noticed_s)
+                    await world.declare_gone(host)
                 if kind == "gpu":
                     world.replace_gpus(host)
                 await world.loop.sleep(seconds)

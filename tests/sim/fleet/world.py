@@ -102,6 +102,8 @@ class Host:
     worker: "Worker | None" = None
     killed_until: float = float("-inf")
     """Until when the leases of a killed worker may exist."""
+    is_declared_gone: bool = False
+    """Whether an operator has freed the grants of the worker that was killed last."""
 
     @property
     def is_up(self) -> bool:
@@ -296,6 +298,7 @@ class World:
     async def kill(self, host: Host) -> None:
         """Cut the power of the machine. The cluster gets no message."""
         worker, host.worker, host.killed_until = host.worker, None, self.loop.now + TTL_S
+        host.is_declared_gone = False
         self.note(f"{host.name} loses power")
         self.cluster.disconnect(worker.kv)
         worker.task.cancel()
@@ -304,6 +307,14 @@ class World:
             process.exit(LOST)
         await asyncio.gather(worker.task, return_exceptions=True)
         await worker.kv.close()
+
+    async def declare_gone(self, host: Host) -> None:
+        """Free the jobs and the quota of a machine without power. From then on, it excuses no wait."""
+        self.note(f"{host.name} is declared gone")
+        await asyncio.gather(*(self.kv.jobs(queue).declare_gone(host.name) for queue in host.queues))
+        self.note(f"{host.name} holds nothing any more")
+        host.is_declared_gone = self.loop.now < host.killed_until - TTL_S / 2  # later, its leases may have expired
+        host.killed_until = min(host.killed_until, self.loop.now)
 
     async def drain(self, host: Host) -> None:
         """Drain the machine in all its queues, and wait until its jobs have ended."""

@@ -49,6 +49,7 @@ from raftkv.client.recipes.jobs.storage.usage import Grouping, Usage, read_usage
 from raftkv.client.recipes.jobs.submitting import Submitter
 from raftkv.client.recipes.jobs.upkeep.settling import Upkeep
 from raftkv.client.recipes.jobs.worker import drain as drains
+from raftkv.client.recipes.jobs.worker import gone
 from raftkv.client.recipes.jobs.worker.claim import AsyncJobClaim
 from raftkv.client.recipes.jobs.worker.drain import DrainedMachine
 from raftkv.client.recipes.jobs.worker.job_worker import JobWorker
@@ -581,6 +582,33 @@ class AsyncJobs(AsyncWorkQueue):
         """
         name = drains.machine_named(as_text(machine))
         await drains.wait_drained(self._table, name, timeout, self._workers.other_queues)
+
+    async def declare_gone(self, machine: str) -> Sequence[str]:
+        """Free the jobs of this queue that a failed machine holds, and their quota, without waiting for its `ttl`.
+
+        Make sure first that the machine is off. If it is only cut off from the cluster, its jobs keep running beside
+        their next attempts. The attempts count as lost. A machine that comes back gets jobs again unless it is drained.
+
+        Args:
+            machine: The name of a worker, with or without `:NUMBER`.
+
+        Returns:
+            The ids of the jobs that the machine held. If the queue has no worker on it, a warning is logged.
+
+        Raises:
+            JobState: The machine still answers, and nothing was changed. `raftkv job work` counts as answering for ten
+                seconds after its failure, and any other worker for up to half of its `ttl`.
+            PermissionDenied: The user may not write the queue, or is no administrator of its pool.
+            InvalidRequest: The name is empty.
+            RaftKVError: The cluster is unavailable, or has refused the call. The call can be repeated.
+        """
+        name = drains.machine_named(as_text(machine))
+        freed = await gone.declare_gone([self._table], name)
+        if not freed:
+            similar = drains.suggestion(name, {worker.machine for worker in await self._workers.list()})
+            queue = self._prefix[:-1].decode(errors="replace")
+            warn("queue %r has no worker on %r%s, so there was nothing to free", queue, name, similar)
+        return freed.get(self._prefix, [])
 
     async def drained(self) -> Sequence[DrainedMachine]:
         """List the drained machines, including those that have no worker now.

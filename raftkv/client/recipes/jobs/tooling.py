@@ -9,7 +9,7 @@ from raftkv.client.recipes.base.adapter import iterate, run
 from raftkv.client.recipes.base.paging import pages
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
 from raftkv.client.recipes.jobs.model.job import Job, State
-from raftkv.client.recipes.jobs.queries.short_reasons import short_reasons
+from raftkv.client.recipes.jobs.queries import explain
 from raftkv.client.recipes.jobs.storage.bulk import Action
 from raftkv.client.recipes.jobs.worker.claim import AsyncJobClaim
 from raftkv.common.units import Revision
@@ -42,9 +42,14 @@ def scan_by_id_prefix(jobs: BlockingJobs, id_prefix: str) -> Iterator[Job]:
         yield from filter(None, map(table.job_of, documents))
 
 
-def explain_briefly(jobs: BlockingJobs, queued: Sequence[Job]) -> dict[str, str]:
-    """Say in a few words why each of these queued jobs waits, by id. Raises RaftKVError."""
-    return run(short_reasons(jobs._async._table, queued))
+def explain_briefly(jobs: BlockingJobs, active: Sequence[Job]) -> dict[str, str]:
+    """Say in a few words what holds up these queued or running jobs, by id. Raises RaftKVError."""
+    return run(explain.short_reasons(jobs._async._table, active))
+
+
+def silent_workers(jobs: BlockingJobs, job: Job) -> list[str]:
+    """The workers of a job that runs under `job work` which do not answer. Raises RaftKVError."""
+    return run(explain.silent_workers(jobs._async._table, [job])).get(job.id, [])
 
 
 def change_where(

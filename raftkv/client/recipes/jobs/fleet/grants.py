@@ -26,11 +26,12 @@ from raftkv.client.recipes.jobs.fleet.mirror import Mirror
 from raftkv.client.recipes.jobs.model.tenants import tenant_from
 from raftkv.client.recipes.jobs.placement.pool_order import Answer, AnswerState, binds_users, demand_of
 from raftkv.client.recipes.jobs.placement.records import GrantRecord, Kind, request_id
+from raftkv.client.recipes.jobs.placement.request_leases import revoke
 from raftkv.client.recipes.jobs.storage.keys import FleetKeys
 from raftkv.client.recipes.pool import AsyncGrant, AsyncPool, Granted, PoolInfo
 from raftkv.client.sansio import pool_requests
 from raftkv.client.sansio.requests import draw_lease_id
-from raftkv.client.sansio.txn import Compare, CreateRevision, Delete, Get, Put, Value, missing
+from raftkv.client.sansio.txn import Compare, Delete, Get, Put, Value, missing
 from raftkv.common.units import Revision
 from raftkv.errors import (
     InvalidRequest,
@@ -82,28 +83,6 @@ async def begin_using(kv: ClientOperations, grant: GrantRecord) -> str | None:
         except Unsupported:  # with members before 0.3.2, `max_run` counts from the grant
             pass
     return str(record["tenant"])
-
-
-async def revoke(kv: ClientOperations, lease_id: int) -> None:
-    """Revoke a request's lease.
-
-    Unlike `revoke_all`, this raises in an outage, so that the caller retries: a grant that is left over blocks other
-    requests.
-    """
-    with suppress(LeaseNotFound):
-        await kv.lease_revoke(lease_id)
-
-
-async def withdraw_unused_requests(kv: ClientOperations, keys: FleetKeys) -> None:
-    """Withdraw the unused requests if the queue has no machine left, because then no placer will take them over."""
-    no_machine = CreateRevision(keys.machines, prefix=True) == 0
-    for entry in await kv.get_prefix(keys.requests):
-        if entry.lease and not entry.value:
-            is_unused = kv.txn().if_(no_machine, Value(entry.key) == b"").then(Delete(entry.key))
-            if (await is_unused.commit()).succeeded:
-                await revoke(kv, entry.lease)
-            elif await kv.count(keys.machines):
-                return
 
 
 @dataclass

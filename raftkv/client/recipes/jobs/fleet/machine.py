@@ -21,7 +21,6 @@ from raftkv.client.recipes.base.outages import PAUSE_S, through_outages, while_v
 from raftkv.client.recipes.base.paging import page, read
 from raftkv.client.recipes.base.reports import warn
 from raftkv.client.recipes.base.waiting import Deadline
-from raftkv.client.recipes.jobs.fleet.grants import withdraw_unused_requests
 from raftkv.client.recipes.jobs.fleet.loops import keep_trying, noting_full, side_by_side, wait_for_event
 from raftkv.client.recipes.jobs.fleet.placer import serve_as_placer
 from raftkv.client.recipes.jobs.fleet.starting import Interruption, Start, Started
@@ -36,7 +35,9 @@ from raftkv.client.recipes.jobs.placement.records import (
     read_machines,
     unpack_offer,
 )
+from raftkv.client.recipes.jobs.placement.request_leases import withdraw_unused_requests
 from raftkv.client.recipes.jobs.storage.keys import QUEUED_TABLE, FleetKeys
+from raftkv.client.recipes.jobs.storage.leases import remaining_s
 from raftkv.client.recipes.pool import AsyncPool
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Get, Operation, Put
@@ -181,6 +182,7 @@ class Machine:
             self._published = {}
             self._available_since = monotonic()
             try:
+                await self._drop_revoked_leases()
                 loops = [keep_trying(kv, "start jobs", partial(self._take_offers, presence, run_job), LeaseNotFound)]
                 for queue, jobs in self._queues.items():
                     placer = partial(serve_as_placer, jobs, presence, self._pool, self._ttl)
@@ -217,6 +219,16 @@ class Machine:
             others = ",".join(queue for queue in self._queues if queue not in drained)
             starts = f"but it starts jobs of {others}" if others else "and starts no job until `reinstate`"
             warn("this machine is drained in %s, %s", ",".join(drained), starts)
+
+    async def _drop_revoked_leases(self) -> None:
+        """Give up the leases of claims that were revoked while this machine was absent (worker/gone.py).
+
+        The next renewal would notice that only after minutes, during which no job could start here.
+        """
+        for jobs in self._queues.values():
+            lease = await jobs._shared_lease.enter()
+            if await remaining_s(self._kv, lease.id) is None:
+                await jobs._shared_lease.end(lease)
 
     async def _register(self, jobs: AsyncJobs) -> None:
         jobs._workers.set_resources(self._resources)

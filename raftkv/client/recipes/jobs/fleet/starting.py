@@ -12,13 +12,14 @@ from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.block import free_eventually
 from raftkv.client.recipes.base.outages import Expiring
 from raftkv.client.recipes.base.paging import ranges_of
-from raftkv.client.recipes.jobs.fleet.grants import begin_using, revoke, share_lease
+from raftkv.client.recipes.jobs.fleet.grants import begin_using, share_lease
 from raftkv.client.recipes.jobs.fleet.loops import side_by_side
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
 from raftkv.client.recipes.jobs.model.job import QUEUED
 from raftkv.client.recipes.jobs.older_clients.claims import counted_claims
 from raftkv.client.recipes.jobs.placement.amounts import used_by
 from raftkv.client.recipes.jobs.placement.records import Offer, Rank, pack, request_id, unpack_rank
+from raftkv.client.recipes.jobs.placement.request_leases import revoke
 from raftkv.client.recipes.jobs.storage.keys import FleetKeys
 from raftkv.client.recipes.jobs.worker.claim import AsyncJobClaim
 from raftkv.client.recipes.jobs.worker.starting import StartedJob

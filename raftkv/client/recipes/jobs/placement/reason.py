@@ -9,32 +9,36 @@ from raftkv.client.recipes.jobs.placement.amounts import used_by
 from raftkv.client.recipes.jobs.placement.avoidance import Failures
 from raftkv.client.recipes.jobs.placement.plan import Fleet
 from raftkv.client.recipes.jobs.placement.pool_order import JOBS
-from raftkv.client.recipes.jobs.placement.records import is_next, kind_of, read_machines, read_offers, request_id
+from raftkv.client.recipes.jobs.placement.records import (
+    MachineRecord,
+    is_next,
+    kind_of,
+    read_offers,
+    request_id,
+)
 from raftkv.client.recipes.jobs.storage.keys import QUEUED_TABLE, FleetKeys
 from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.recipes.pool import AsyncPool, describe_latest_start, describe_shares
-from raftkv.client.sansio.txn import Get, Range
+from raftkv.client.sansio.txn import Range
 from raftkv.errors import PermissionDenied, PoolRequestNotFound
 
 COMPARED_MAX: Final = 64
 
 
-async def why_not_placed(table: JobTable, job: Job, drained: Mapping[str, object], failures: Failures) -> str:
+async def why_not_placed(
+    table: JobTable, job: Job, machines: Mapping[int, MachineRecord], drained: Mapping[str, object], failures: Failures
+) -> str:
     """Explain in sentences why the job has not started.
 
     Returns "" if no machine could run it, in which case other workers may.
     """
     keys, kind = FleetKeys(table.prefix), kind_of(job)
-    machines = await read_machines(table.kv, table.prefix)
     usable = {lease: record for lease, record in machines.items() if record.machine not in drained}
     able = Fleet(usable, failures).able(kind)
     if not able:
         return ""
     if len(able) < job.workers:
         return f"It needs {job.workers} machines at once, and only {len(able)} can do it."
-
-    if (full := await table.kv.get_kv(keys.full)) is not None:
-        return f"No job can start: {full.value.decode(errors='replace')}."
 
     pool = machines[able[0]].pool
     if pool and (why := await _why_without_grant(table, keys, job, pool)):
@@ -80,10 +84,7 @@ async def _why_line_waits(table: JobTable, keys: FleetKeys, job: Job, pool: str)
 
 
 async def _why_without_grant(table: JobTable, keys: FleetKeys, job: Job, pool: str) -> str:
-    kind_id = kind_of(job).id
-    refusals, requests = await read(table.kv, Get(keys.refusal(kind_id)), Range(prefix=keys.requests_of(kind_id)))
-    if refusals.kvs:
-        return f"Pool {pool} gives it no grant: {refusals.kvs[0].value.decode(errors='replace')}."
+    (requests,) = await read(table.kv, Range(prefix=keys.requests_of(kind_of(job).id)))
     waits = f"It waits for a grant of pool {pool}"
     for entry in sorted(requests.kvs, key=lambda entry: entry.create_revision):
         if entry.value:

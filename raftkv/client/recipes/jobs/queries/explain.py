@@ -1,18 +1,26 @@
-"""Explains in sentences why a job is not running, for `jobs.explain`, `raftkv job show` and the console."""
+"""Explains why jobs do not run: in a few words for lists, and in sentences for one job.
 
-from typing import Final, Mapping, NamedTuple, Sequence
+`_obstacles` finds the causes for both, from keys that are read once for all jobs. Only the sentences for one job read
+further, for its position in the queue and in the pool.
+"""
+
+from typing import Callable, Container, Final, Mapping, NamedTuple, Sequence
 
 from raftkv.client.process.clock import time
+from raftkv.client.recipes.base.adapter import runtime_of
 from raftkv.client.recipes.base.operations import ClientOperations
-from raftkv.client.recipes.base.paging import page, read
+from raftkv.client.recipes.base.paging import page, pages, read
 from raftkv.client.recipes.jobs.model.job import (
     CANCELLED,
     FAILED,
     QUEUED,
+    RUNNING,
     SUBMITTED,
     SUCCEEDED,
     TIMED_OUT,
     Job,
+    as_id,
+    machine_of,
     queue_name,
 )
 from raftkv.client.recipes.jobs.model.label_entries import LABEL, is_label_entry
@@ -20,12 +28,19 @@ from raftkv.client.recipes.jobs.model.options import user_resources
 from raftkv.client.recipes.jobs.model.resources import GPU_MODEL, has_all
 from raftkv.client.recipes.jobs.placement.avoidance import NAMES_LISTED, Failures, failed_attempts, listed_machines
 from raftkv.client.recipes.jobs.placement.reason import why_not_placed
-from raftkv.client.recipes.jobs.placement.records import is_silent, read_machines
+from raftkv.client.recipes.jobs.placement.records import (
+    Kind,
+    MachineRecord,
+    is_silent,
+    kind_of,
+    read_machines,
+    read_offers,
+)
 from raftkv.client.recipes.jobs.storage import label_waits
-from raftkv.client.recipes.jobs.storage.keys import QUEUED_TABLE, RUNNING_TABLE
+from raftkv.client.recipes.jobs.storage.keys import AT_WORK_TABLE, CLAIM_TABLE, QUEUED_TABLE, RUNNING_TABLE, FleetKeys
 from raftkv.client.recipes.jobs.storage.runs import read_runs
 from raftkv.client.recipes.jobs.storage.table import JobTable
-from raftkv.client.recipes.jobs.upkeep.cron import why_waiting
+from raftkv.client.recipes.jobs.upkeep.cron import next_run_text, why_waiting
 from raftkv.client.recipes.jobs.worker.drain import read_drained
 from raftkv.client.recipes.jobs.worker.registry import Census, Worker, WorkerTable, avoided_among
 from raftkv.client.sansio.txn import Range
@@ -45,6 +60,72 @@ class Workers(NamedTuple):
     """Workers that have claimed this job, and wait for its remaining workers."""
     elsewhere: int
     """Workers that have claimed other jobs for several workers, and wait for those to start."""
+
+
+class _QueueState(NamedTuple):
+    """What is read once for all queued jobs."""
+
+    is_paused: bool
+    workers: Sequence[Worker]
+    usable: Sequence[Worker]
+    """The workers whose machines answer and are not drained."""
+    machines: Mapping[int, MachineRecord]
+    """The machines of `job work` that answer, by their presence lease."""
+    pools: Mapping[str, str]
+    """The pool of each of these machines, by the name of its worker."""
+    silent: set[str]
+    """The names of the workers of `job work` that do not answer. They stay registered for their whole TTL."""
+    drains: Mapping[str, object]
+    refusals: Mapping[bytes, str]
+    asking: set[bytes]
+    """The prefix of the requests of each kind that has an unused request to the pool."""
+
+
+class _Obstacle(NamedTuple):
+    """What keeps a queued job from starting, apart from the jobs before it."""
+
+    words: str = ""
+    sentence: str = ""
+    """Empty if the sentences about the job's position name this obstacle."""
+    is_refusal: bool = False
+    """Whether the cluster or the pool refuses the start."""
+
+
+async def short_reasons(table: JobTable, jobs: Sequence[Job]) -> dict[str, str]:
+    """A few words for each queued job among these, and for each running one whose machine does not answer, by id."""
+    reasons = {job_id: _not_answering(names) for job_id, names in (await silent_workers(table, jobs)).items()}
+    if not (queued := [job for job in jobs if job.state == QUEUED]):
+        return reasons
+    state = await _read_state(table)
+    obstacles, offered = await _obstacles(table, queued, state), await _offered(table, state)
+    failed = {kind_of(job): job for job in queued if job.attempt}
+    avoids = await _avoidance(table, WorkerTable(table, {}), failed, state.usable) if failed else {}
+    for job, obstacle in zip(queued, obstacles, strict=True):
+        machines = offered.get(job.id)
+        waits = f"waits for room on {listed_machines(sorted(machines))}" if machines else "waits for its turn"
+        if job.attempt:
+            reasons[job.id] = f"{failed_attempts(job)}; {obstacle.words or avoids.get(kind_of(job), '') + waits}"
+        else:
+            reasons[job.id] = obstacle.words or waits
+    return reasons
+
+
+async def silent_workers(table: JobTable, jobs: Sequence[Job]) -> dict[str, list[str]]:
+    """The workers that do not answer, by the id of each job among these that runs under `job work` and has some."""
+    running = [job for job in jobs if job.state == RUNNING and job.history and "amounts" in job.history[-1]]
+    present = {one.name for one in (await read_machines(table.kv, table.prefix)).values()} if running else set()
+    return {job.id: names for job in running if (names := sorted(set(job.owners) - present))}
+
+
+def why_not_queued(job: Job, clock: Callable[[float], str], shortened: Callable[[str], str]) -> str:
+    """What a job in the state "submitted" waits for. `clock` formats a Unix time, and `shortened` a list of ids."""
+    if job.waits_for:
+        return f"{'needs' if {*job.waits_for} <= {*job.needs} else 'waits for'} {shortened(', '.join(job.waits_for))}"
+    if job.cron:
+        return f"repeats {next_run_text(job) or job.cron}"
+    if not job.starts:
+        return "on hold"
+    return f"{'repeats' if job.every else 'starts'} {clock(job.starts)}"
 
 
 async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
@@ -67,41 +148,123 @@ async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
     return _why_ended(job)
 
 
+async def _read_state(table: JobTable) -> _QueueState:
+    kv, keys = table.kv, FleetKeys(table.prefix)
+    is_paused = await kv.get_kv(table.paused_key) is not None
+    workers, drains = await WorkerTable(table, {}).list(), await read_drained(table)
+    machines = await read_machines(kv, table.prefix)
+    pools = {record.name: record.pool for record in machines.values()}
+    silent = {one.name for one in workers if is_silent(one.name, one.resources, pools)}
+    usable = [one for one in workers if one.machine not in drains and one.name not in silent]
+    refusals = {entry.key: entry.value.decode(errors="replace") for entry in await kv.get_prefix(keys.refusals)}
+    asking = {entry.key.rpartition(b"/")[0] + b"/" for entry in await kv.get_prefix(keys.requests) if not entry.value}
+    return _QueueState(is_paused, workers, usable, machines, pools, silent, drains, refusals, asking)
+
+
+async def _obstacles(table: JobTable, queued: Sequence[Job], state: _QueueState) -> list[_Obstacle]:
+    """The first obstacle of each job: the queue, its last attempt, the machines, or the pool."""
+    if state.is_paused:
+        return [_Obstacle("the queue is paused", "The queue is paused.")] * len(queued)
+    at_work = await _still_at_work(table, [job.id for job in queued if job.has_run])
+    by_kind: dict[Kind, _Obstacle] = {}
+    found = []
+    for job in queued:
+        if (kind := kind_of(job)) not in by_kind:
+            by_kind[kind] = _obstacle_of_kind(FleetKeys(table.prefix), kind, state)
+            # Each kind is compared with all workers, and the console runs this in the event loop of a member.
+            await runtime_of(table.kv).let_tasks_run()
+        found.append(_last_attempt(sorted(at_work[job.id]), state.silent) if job.id in at_work else by_kind[kind])
+    return found
+
+
+def _last_attempt(workers: Sequence[str], silent: Container[str]) -> _Obstacle:
+    """The obstacle of a job on whose last attempt these workers may still be at work."""
+    sentence = f"Its last attempt was told to stop, but has not ended yet on {', '.join(workers[:NAMES_LISTED])}."
+    if lost := [name for name in workers if name in silent]:
+        words = f"waits for its last attempt; {_not_answering(lost)}"
+        return _Obstacle(words, f"{sentence} Not answering: {_machines_of(lost)}.")
+    return _Obstacle(f"waits for its last attempt to stop on {_machines_of(workers)}", sentence)
+
+
+def _not_answering(workers: Sequence[str]) -> str:
+    return f"not answering: {_machines_of(workers)}"
+
+
+def _machines_of(workers: Sequence[str]) -> str:
+    return listed_machines(sorted({*map(machine_of, workers)}))
+
+
+def _obstacle_of_kind(keys: FleetKeys, kind: Kind, state: _QueueState) -> _Obstacle:
+    """What keeps all jobs of a kind from starting. It is empty if they only wait behind other jobs."""
+    needs = dict(kind.resources)
+    if not any(has_all(worker.resources, needs) for worker in state.workers):
+        return _Obstacle("no worker has what it needs" if state.workers else "the queue has no worker")
+    usable = {worker.name for worker in state.usable if has_all(worker.resources, needs)}
+    if not usable:
+        return _Obstacle("its machines are drained or do not answer")
+    # A worker in Python can take several ranks of a job, but a machine takes only one.
+    if len(usable) < kind.workers and usable <= state.pools.keys():
+        return _Obstacle(f"needs {kind.workers} machines, and only {len(usable)} can do it")
+    if full := state.refusals.get(keys.full):
+        return _Obstacle("the cluster is full", f"No job can start: {full}.", is_refusal=True)
+    if refusal := state.refusals.get(keys.refusal(kind.id)):
+        pool = next(iter(state.pools.values()), "")  # all machines of a queue have the same pool
+        return _Obstacle(f"no grant: {refusal}", f"Pool {pool} gives it no grant: {refusal}.", is_refusal=True)
+    return _Obstacle("waits for a grant of the pool" if keys.requests_of(kind.id) in state.asking else "")
+
+
+async def _offered(table: JobTable, state: _QueueState) -> dict[str, set[str]]:
+    """The machines that each job is offered to, by its id."""
+    offered: dict[str, set[str]] = {}
+    for lease, offers in (await read_offers(table.kv, table.prefix, state.machines)).items():
+        name = state.machines[lease].machine
+        for offer in offers:
+            if name and not offer.has_left:
+                offered.setdefault(offer.job_id, set()).add(name)
+    return offered
+
+
+async def _avoidance(
+    table: JobTable, registry: WorkerTable, failed: Mapping[Kind, Job], usable: Sequence[Worker]
+) -> dict[Kind, str]:
+    """The first words of the reason, for each kind that avoids machines. `failed` has one retried job of each kind."""
+    failures, avoids = await registry.failures.read(), {}
+    for kind, job in failed.items():
+        await runtime_of(table.kv).let_tasks_run()
+        able = [one for one in usable if has_all(one.resources, job.resources)]
+        awaited = await registry.awaited(able, job, failures.suspects)
+        if avoided := sorted(avoided_among(awaited, job, failures)):
+            is_brief = not any(one in failures.suspects or one in failures.set_aside for one in avoided)
+            avoids[kind] = f"avoids {listed_machines(avoided)}{' for up to a minute' if is_brief else ''} and "
+    return avoids
+
+
 async def _why_queued(table: JobTable, job: Job) -> str:
-    """Name the first obstacle of a queued job: the queue, its last attempt, the machines, or the other workers."""
-    if await table.kv.get_kv(table.paused_key) is not None:
-        return "The queue is paused."
-    if job.has_run and (names := await _still_at_work(table, job)):
-        return f"Its last attempt was told to stop, but has not ended yet on {', '.join(names[:NAMES_LISTED])}."
+    state = await _read_state(table)
+    (obstacle,) = await _obstacles(table, [job], state)
+    if obstacle.sentence:
+        return obstacle.sentence + (_attempts_so_far(job) if obstacle.is_refusal else "")
     registry = WorkerTable(table, {})
-    drains, failures = await read_drained(table), await registry.failures.read()
-    if why := await why_not_placed(table, job, drains, failures):
+    failures = await registry.failures.read()
+    if why := await why_not_placed(table, job, state.machines, state.drains, failures):
         return why + _attempts_so_far(job)
-    listed = await registry.list()
-    able = [worker for worker in listed if has_all(worker.resources, job.resources)]
+    able = [worker for worker in state.workers if has_all(worker.resources, job.resources)]
     if job.resources and not able:
         own = user_resources(job.resources)
-        if not own or any(has_all(worker.resources, own) for worker in listed):
+        if not own or any(has_all(worker.resources, own) for worker in state.workers):
             newer = " that is newer than version 0.6.0" if job.sigterm else ""
             return f"It needs a worker of `raftkv job work`{newer}, and this queue has none for it."
         return f"No worker has what it needs: {', '.join(map(_shown_resource, own.items()))}."
-    return await _why_unclaimed(table, registry, job, able, drains, failures)
+    return await _why_unclaimed(table, registry, job, able, state, failures)
 
 
 async def _why_unclaimed(
-    table: JobTable,
-    registry: WorkerTable,
-    job: Job,
-    able: Sequence[Worker],
-    drains: Mapping[str, object],
-    failures: Failures,
+    table: JobTable, registry: WorkerTable, job: Job, able: Sequence[Worker], state: _QueueState, failures: Failures
 ) -> str:
     """Explain why none of the `able` workers, which have the resources for a queued job, has started it."""
     machines = {worker.machine for worker in able}
-    drained = sorted(machines & drains.keys())
-    # A machine of `job work` stays registered for its whole TTL after it has failed.
-    present = {record.name for record in (await read_machines(table.kv, table.prefix)).values()}
-    answering = {worker.machine for worker in able if not is_silent(worker.name, worker.resources, present)}
+    drained = sorted(machines & state.drains.keys())
+    answering = {worker.machine for worker in able if worker.name not in state.silent}
     silent = sorted(machines.difference(answering, drained))
     usable = [worker for worker in able if worker.machine not in (*drained, *silent)]
     avoided = avoided_among(await registry.awaited(usable, job, failures.suspects), job, failures)
@@ -133,11 +296,22 @@ def _shown_resource(resource: tuple[str, object]) -> str:
     return f"{name}={value!r} (a text, not a number)" if is_mistakable else f"{name}={value}"
 
 
-async def _still_at_work(table: JobTable, job: Job) -> list[str]:
-    """The names of the workers that have lost their claims on a job, but have not stopped working on it yet."""
-    at_work = await table.at_work(job.id)
-    tokens = {claim.create_revision for claim in await table.claims(job.id)}
-    return sorted({entry.value.decode(errors="replace") for entry in at_work if entry.create_revision not in tokens})
+async def _still_at_work(table: JobTable, ids: Sequence[str]) -> dict[str, set[str]]:
+    """The workers that have lost their claims on these jobs but have not stopped their work yet, by the job's id."""
+    if not ids:
+        return {}
+    only, start = ids[0].encode() + b"/" if len(ids) == 1 else b"", len(table.prefix + AT_WORK_TABLE)
+    at_work = [entry async for some in pages(table.kv, table.prefix + AT_WORK_TABLE + only) for entry in some]
+    claims = {
+        entry.key async for some in pages(table.kv, table.prefix + CLAIM_TABLE + only, keys_only=True) for entry in some
+    }
+    found: dict[str, set[str]] = {}
+    for entry in at_work:
+        job_id = as_id(entry.key[start:].partition(b"/")[0])
+        prefix = table.at_work_prefix(job_id)
+        if entry.key.startswith(prefix) and table.claims_prefix(job_id) + entry.key[len(prefix) :] not in claims:
+            found.setdefault(job_id, set()).add(entry.value.decode(errors="replace"))
+    return found
 
 
 async def _workers_for(table: JobTable, job: Job, census: Census) -> Workers:

@@ -129,6 +129,10 @@ class JobKeys:
     def retried_key(self, job_id: str) -> bytes:
         return self.prefix + RETRIED_TABLE + job_id.encode()
 
+    def worker_key(self, lease: int) -> bytes:
+        # The "w" keeps this apart from the key of a lock, which ends in the bare lease id.
+        return self.prefix + WORKER_TABLE + b"w%x" % lease
+
     def drained_key(self, machine: str) -> bytes:
         return self.prefix + DRAINED_TABLE + machine.encode()
 
@@ -201,7 +205,7 @@ class FleetKeys:
         self.requests = prefix + FLEET_TABLE + b"g/"
         self.refusals = prefix + FLEET_TABLE + b"n/"
         self.full = self.refusals + b"full"
-        self._ranks = prefix + FLEET_TABLE + b"r/"
+        self.ranks = prefix + FLEET_TABLE + b"r/"
 
     def machine(self, presence: int) -> bytes:
         return self.machines + b"%x" % presence
@@ -219,7 +223,7 @@ class FleetKeys:
         return self.refusals + kind_id.encode()
 
     def ranks_of(self, job_id: str) -> bytes:
-        return self._ranks + job_id.encode() + b"/"
+        return self.ranks + job_id.encode() + b"/"
 
     def rank(self, job_id: str, claim_key: bytes) -> bytes:
         return self.ranks_of(job_id) + claim_key.rpartition(b"/")[2]

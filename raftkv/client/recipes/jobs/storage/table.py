@@ -26,6 +26,7 @@ from raftkv.client.recipes.jobs.model.job import (
     replaced,
     size_bytes_max,
     unpack_running_entry,
+    without_workers,
 )
 from raftkv.client.recipes.jobs.model.label_entries import is_label_entry
 from raftkv.client.recipes.jobs.older_clients.marks import UNMARKED_ENTRY, is_own_entry, marked
@@ -39,6 +40,7 @@ from raftkv.client.recipes.jobs.storage.keys import (
     INDEXED,
 )
 from raftkv.client.recipes.jobs.storage.leases import ExpiryLeases, grant_for, has_own_lease, revoke_all
+from raftkv.client.recipes.jobs.storage.presence import silent_claims
 from raftkv.client.recipes.jobs.storage.reading import OPERATIONS_AT_ONCE, JobReader
 from raftkv.client.recipes.jobs.storage.sweep_failures import FAILURES, counted_s
 from raftkv.client.results import KeyValue, OperationResult, RangeResult, TxnResult
@@ -444,8 +446,17 @@ class JobTable(JobReader):
             await self.kv.delete(at_work_key)  # no wake-up is needed: workers poll while they skip a job
 
     async def time_out(self, job: Job, who: str) -> Job | None:
-        """Terminate the attempt of a running job whose run limit has passed."""
-        return await self.write(job, job.timed_out(who), missing(self.timer_key(job.id)))
+        """Terminate the attempt of a running job whose run limit has passed. `who` is the worker that has noticed it.
+
+        If a worker is lost or does not answer, nothing shows that the job has run for so long, and the attempt counts
+        as lost. That worker's key in `u/` still holds back the next attempt.
+        """
+        claims, running = await self.claims(job.id), await self.kv.get_kv(self.running_key(job.id))
+        silent = await silent_claims(self, [claim for claim in claims if claim.value != who.encode()])
+        alive = [claim.value.decode(errors="replace") for claim in claims if claim not in silent]
+        lost = 0 if running is None else unpack_running_entry(running)[0] - len(alive)
+        ended = without_workers(job, lost, alive) if lost > 0 else job.timed_out(who)
+        return await self.write(job, ended, missing(self.timer_key(job.id)))
 
     async def end_stalled(self, job: Job, who: str) -> Job | None:
         """Terminate the attempt of a running job whose progress limit has passed."""

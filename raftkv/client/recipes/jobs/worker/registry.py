@@ -122,10 +122,6 @@ class WorkerTable:
         """Forget the failures of a worker's machine."""
         await self.failures.reinstate(machine_of(worker))
 
-    def _worker_key(self, lease: int) -> bytes:
-        # The "w" keeps this apart from the key of a lock, which ends in the bare lease id.
-        return self._table.prefix + WORKER_TABLE + b"w%x" % lease
-
     def _back_prefix(self, worker: str) -> bytes:
         return self._table.prefix + EXPECTED_TABLE + machine_of(worker).encode() + b"/"
 
@@ -147,12 +143,12 @@ class WorkerTable:
         kv, prefix = self._table.kv, self._table.prefix
         about = {"name": name, "resources": self.resources, "obeys_drains": True}
         value = json.dumps(about | {"queues": queues} if queues else about)
-        put = Put(self._worker_key(lease.id), value, lease=lease.id)
+        put = Put(self._table.worker_key(lease.id), value, lease=lease.id)
         reads = page(self._back_prefix(name)), page(FleetKeys(prefix).machines, limit=1)
         expected, machines = ranges_of(await kv.txn().then(put, *reads).commit())
         for machine in filter(None, map(unpack_machine, machines.kvs)):
             if machine.pool and not queues:
-                await kv.delete(self._worker_key(lease.id))
+                await kv.delete(self._table.worker_key(lease.id))
                 raise InvalidRequest(
                     f"the jobs of queue {printable(prefix[:-1])!r} need a grant of pool {machine.pool!r}, with which "
                     f"{machine.name} works on it: use `raftkv job work --pool {machine.pool}`, or another queue"
@@ -175,7 +171,7 @@ class WorkerTable:
         # The report on the job follows. It matters more, and raises the error if there is one.
         with suppress(RaftKVError):
             for claim in await table.claims(job_id):
-                if claim.create_revision == token and (own := await table.kv.get_kv(self._worker_key(claim.lease))):
+                if claim.create_revision == token and (own := await table.kv.get_kv(table.worker_key(claim.lease))):
                     key = self._back_prefix(claim.value.decode(errors="replace")) + b"%x" % claim.lease
                     await table.kv.put(key, own.value, lease=await table.expiry_leases.get(BACK_S))
 
@@ -195,7 +191,7 @@ class WorkerTable:
 
     def _by_lease(self, entries: Iterable[KeyValue]) -> dict[int, _WorkerRecord]:
         """Decode the workers among keys below `v/`, by their lease."""
-        own = (entry for entry in entries if entry.lease and entry.key == self._worker_key(entry.lease))
+        own = (entry for entry in entries if entry.lease and entry.key == self._table.worker_key(entry.lease))
         return {entry.lease: about for entry in own if (about := _unpack(entry)) is not None}
 
     def _expected(self, entry: KeyValue) -> tuple[int, _WorkerRecord] | None:
@@ -252,10 +248,14 @@ class WorkerTable:
         )
         return sorted(workers, key=lambda worker: (worker.name, worker.jobs))
 
+    async def registered_on(self, machine: str) -> dict[int, _WorkerRecord]:
+        """The registered workers on a machine, by the lease of their claims."""
+        workers = self._by_lease((await self._read(WORKER_TABLE))[0])
+        return {lease: one for lease, one in workers.items() if machine_of(one.name) == machine}
+
     async def ignoring_drains(self, machine: str) -> builtins.list[str]:
         """The names of the registered workers on a machine whose version is too old to obey a drain."""
-        workers = self._by_lease((await self._read(WORKER_TABLE))[0]).values()
-        return sorted(one.name for one in workers if machine_of(one.name) == machine and not one.obeys_drains)
+        return sorted(one.name for one in (await self.registered_on(machine)).values() if not one.obeys_drains)
 
     async def other_queues(self) -> dict[str, set[bytes]]:
         """For each machine of `job work`: the prefixes of the other queues that it works on."""

@@ -6,7 +6,7 @@ import pytest
 
 from raftkv import NewJob
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
-from raftkv.client.recipes.jobs.queries.short_reasons import short_reasons
+from raftkv.client.recipes.jobs.queries.explain import short_reasons
 from raftkv.errors import JobState, NotAcquired
 
 SWEEP = {"sweep": "lr"}

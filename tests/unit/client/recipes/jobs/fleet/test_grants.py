@@ -8,8 +8,8 @@ from random import Random
 import pytest
 
 from raftkv.client.recipes.jobs.placement.pool_order import ASKING_MAX
+from raftkv.client.recipes.jobs.queries.explain import short_reasons
 from raftkv.client.recipes.jobs.queries.pool_requests import jobs_by_request
-from raftkv.client.recipes.jobs.queries.short_reasons import short_reasons
 from raftkv.client.recipes.jobs.storage.table import JobTable
 from tests.support.cases import first_quick
 
