@@ -8,11 +8,12 @@ So a rule such as "after a minute" keeps its time, and takes effect at the next 
 
 import asyncio
 import math
+from contextlib import contextmanager
 from functools import partialmethod
 from heapq import heappop, heappush
 from itertools import count
 from random import Random
-from typing import Any, Callable
+from typing import Any, Callable, Iterator
 
 from raftkv.client.client import AsyncClient
 from raftkv.errors import DeadlineExceeded, Unreachable
@@ -58,6 +59,15 @@ class Loop(VirtualLoop):
         woken = asyncio.Event()
         self.after(seconds, woken.set)
         await woken.wait()
+
+    @contextmanager
+    def without_skips(self) -> Iterator[None]:
+        """Count the block as a request that is under way."""
+        self.in_flight += 1
+        try:
+            yield
+        finally:
+            self.in_flight -= 1
 
     def skip(self, seconds: float) -> None:
         """Advance the cluster's clock by `seconds`, or until a task has something to do."""
@@ -109,11 +119,8 @@ class Loop(VirtualLoop):
             self._user = kv._user_name
             answer = self._cluster._execute(command)
             self._user = ROOT
-        self.in_flight += 1
-        try:
+        with self.without_skips():
             await asyncio.sleep(self._chance.uniform(*LATENCY_S))
-        finally:
-            self.in_flight -= 1
         if answer[0] != OK:
             raise error_of(answer)
         return answer

@@ -73,9 +73,7 @@ async def gone_machine(world):
     await world.submit(Spec("single", HOUR_S, {"gpu": 2}))
     await world.loop.sleep(10)
     await boot(world, "c")
-    await world.kill(host := next(one.host for one in world.running if one.id == "single"))
-    await world.loop.sleep(15)
-    await world.declare_gone(host)
+    await world.kill(next(one.host for one in world.running if one.id == "single"), declared_after_s=15)
 
 
 async def merge_during_a_sweep(world):

@@ -259,10 +259,10 @@ class Week:
                     await world.loop.sleep(4 * seconds)
                 if kind == "drain":
                     await world.drain(host)
-                await (world.kill if kind == "power" else world.stop)(host)
-                if kind == "power" and number % 2:
-                    await world.loop.sleep(15 + noticed_s)
-                    await world.declare_gone(host)
+                if kind == "power":
+                    await world.kill(host, declared_after_s=15 + noticed_s if number % 2 else None)
+                else:
+                    await world.stop(host)
                 if kind == "gpu":
                     world.replace_gpus(host)
                 await world.loop.sleep(seconds)

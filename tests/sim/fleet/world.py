@@ -295,8 +295,8 @@ class World:
         await worker.kv.close()
         host.worker = None
 
-    async def kill(self, host: Host) -> None:
-        """Cut the power of the machine. The cluster gets no message."""
+    async def kill(self, host: Host, declared_after_s: float | None = None) -> None:
+        """Cut the power of the machine. The cluster gets no message, until an operator declares it gone."""
         worker, host.worker, host.killed_until = host.worker, None, self.loop.now + TTL_S
         host.is_declared_gone = False
         self.note(f"{host.name} loses power")
@@ -305,16 +305,19 @@ class World:
         for process in [one for one in self.running if one.host is host]:
             self.killed.append(process)
             process.exit(LOST)
+        if declared_after_s is not None:
+            await self.loop.sleep(declared_after_s)
+            await self._declare_gone(host)
         await asyncio.gather(worker.task, return_exceptions=True)
         await worker.kv.close()
 
-    async def declare_gone(self, host: Host) -> None:
+    async def _declare_gone(self, host: Host) -> None:
         """Free the jobs and the quota of a machine without power. From then on, it excuses no wait."""
         self.note(f"{host.name} is declared gone")
-        await asyncio.gather(*(self.kv.jobs(queue).declare_gone(host.name) for queue in host.queues))
+        with self.loop.without_skips():
+            await asyncio.gather(*(self.kv.jobs(queue).declare_gone(host.name) for queue in host.queues))
         self.note(f"{host.name} holds nothing any more")
-        host.is_declared_gone = self.loop.now < host.killed_until - TTL_S / 2  # later, its leases may have expired
-        host.killed_until = min(host.killed_until, self.loop.now)
+        host.is_declared_gone, host.killed_until = True, min(host.killed_until, self.loop.now)
 
     async def drain(self, host: Host) -> None:
         """Drain the machine in all its queues, and wait until its jobs have ended."""
