@@ -52,10 +52,12 @@ async def dispatch(queue: str, ttl_s: int, interval_s: float) -> None:
     async with raftkv.connect() as kv, asyncio.TaskGroup() as tasks:
         tasks.create_task(reconcile_regularly())
         async for job in kv.jobs(queue).watch(existing=True, on_removed=forget):
-            if job.state == "queued":
-                queued[job.id] = job
-            else:
+            if job.state != "queued":
                 forget(job.id)
+            elif job.resources or job.workers > 1:  # a command, a directory or an environment is a resource too
+                print(f"job {job.id!r} is skipped: batch.sh runs only a payload without resources", file=sys.stderr)
+            else:
+                queued[job.id] = job
 
 
 if __name__ == "__main__":
