@@ -12,6 +12,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 import raftkv
+from raftkv.errors import RaftKVError
 
 BATCH_SCRIPT = Path(__file__).with_name("batch.sh")
 
@@ -42,15 +43,21 @@ async def dispatch(queue: str, ttl_s: int, interval_s: float) -> None:
     def forget(job_id: str) -> None:
         queued.pop(job_id, None)
 
-    async def reconcile_regularly() -> None:
+    async def reconcile_regularly(kv: raftkv.AsyncClient) -> None:
         # Changes of jobs are not enough: raftkv sees none when Slurm drops a batch job that has not started.
         while True:
             await asyncio.sleep(interval_s)
+            try:
+                if await kv.jobs(queue).is_paused():
+                    continue  # a batch job would only occupy its node
+            except RaftKVError as error:
+                print(error, file=sys.stderr)
+                continue
             in_order = sorted(queued.values(), key=lambda job: (-job.priority, job.order))
             await asyncio.to_thread(reconcile, queue, [job.id for job in in_order], ttl_s)
 
     async with raftkv.connect() as kv, asyncio.TaskGroup() as tasks:
-        tasks.create_task(reconcile_regularly())
+        tasks.create_task(reconcile_regularly(kv))
         async for job in kv.jobs(queue).watch(existing=True, on_removed=forget):
             if job.state != "queued":
                 forget(job.id)

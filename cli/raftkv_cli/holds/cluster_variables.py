@@ -35,7 +35,7 @@ def cluster_variables(call: Call) -> dict[str, str]:
     if other := next((name for name in differing if name not in FILES or not has_endpoints), ""):
         write_message(
             call.verb,
-            f"{other} and {variable_of(other)} name different clusters: COMMAND keeps the caller's variables, "
+            f"{other} and {variable_of(other)} may name different clusters: COMMAND keeps the caller's variables, "
             f"and gets none of these options; unset {variable_of(other)} to pass them on",
         )
         return {}

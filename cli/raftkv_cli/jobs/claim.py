@@ -228,7 +228,7 @@ CLAIM = Action(
         Option("--token", "take over the claim on job ID that has this token", "TOKEN", convert=fencing_token),
         Option("--resources", "what this worker has", "NAME=VALUE,..."),
         WORKER,
-        WAIT._replace(help="maximum time to wait (0: not at all; default: no limit, but with ID only in an outage)"),
+        WAIT._replace(help="maximum time to wait (0: not at all; default: no limit, but with ID not for the job)"),
         CONFLICT,
         ttl_option("the claim expires without a heartbeat, or after this process fails"),
         grace_option("the claim is lost"),
@@ -246,7 +246,8 @@ CLAIM = Action(
         "complete or fail. Or let another process take the claim over with ID and --token. That continues the attempt "
         "with a new token and --ttl, so it succeeds only once.\n\n"
         "If job ID cannot start, for example because it runs elsewhere or has finished, the command says why and exits "
-        "with --conflict-exit-code."
+        "with --conflict-exit-code. A stale --token gives 1. If no member answers at the start, it exits with 4, "
+        "whatever --wait says."
     ),
     examples=(
         ("raftkv job claim -- sh -c '. \"$RAFTKV_JOB_FILE\"'", "runs the next job, a line for the shell"),

@@ -81,4 +81,4 @@ def test_the_variables_of_another_cluster_are_not_mixed_with_the_options(passed,
     found, said = passed(ALL, variables)
     assert found == {}
     [line] = said.splitlines()
-    assert f"RAFTKV_{next(iter(variables)).upper()} name different clusters" in line
+    assert f"RAFTKV_{next(iter(variables)).upper()} may name different clusters" in line

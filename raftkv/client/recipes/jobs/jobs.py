@@ -187,7 +187,7 @@ class AsyncJobs(AsyncWorkQueue):
             env: Additional environment variables for that command. Everyone who can read the job sees them.
             sigterm: Which processes get SIGTERM when `raftkv job work` stops the job: only the "command", which then
                 stops its own children, or "all" at once. By default, a program that handles the signal gets it before
-                its children. Workers of version 0.6.0 or older do not claim a job with this option.
+                its children. Workers older than version 0.7.0 do not claim a job with this option.
             after: The older name of `delay`. It is ignored if that is given.
             pause: The older name of `retry_delay`. It is ignored if that is given.
 

@@ -109,6 +109,21 @@ async def test_a_retry_waits_until_a_cancelled_claim_is_known_to_be_unused(queue
     await queue.claim(job_id="a")
 
 
+@pytest.mark.parametrize("is_removed", [False, True])
+async def test_a_job_that_waits_for_a_cancelled_claim_names_the_token_that_frees_it(queue, is_removed):
+    token = await (await queue.claim()).detach(DAY)
+    await queue.cancel("a")
+    if is_removed:
+        await queue.remove("a")
+    await (queue.submit("x", job_id="a") if is_removed else queue.retry("a"))
+    with pytest.raises(NotAcquired, match=f"token {token}"):
+        await queue.claim(job_id="a")
+    assert f"token {token}" in await queue.explain("a")
+    with pytest.raises(FencingTokenStale):
+        await queue.nack("a", token)
+    await queue.claim(job_id="a")
+
+
 async def test_the_run_limit_spans_a_handover(queue, process, memory_cluster):
     await queue.submit("x", job_id="c", run_limit=100)
     token = await (await queue.claim(job_id="c")).detach(DAY)

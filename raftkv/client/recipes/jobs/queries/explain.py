@@ -42,6 +42,7 @@ from raftkv.client.recipes.jobs.storage.runs import read_runs
 from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.recipes.jobs.upkeep.cron import next_run_text, why_waiting
 from raftkv.client.recipes.jobs.worker.drain import read_drained
+from raftkv.client.recipes.jobs.worker.handover import how_to_release
 from raftkv.client.recipes.jobs.worker.registry import Census, Worker, WorkerTable, avoided_among
 from raftkv.client.sansio.txn import Range
 
@@ -242,6 +243,8 @@ async def _avoidance(
 async def _why_queued(table: JobTable, job: Job) -> str:
     state = await _read_state(table)
     (obstacle,) = await _obstacles(table, [job], state)
+    if not state.is_paused and (advice := await how_to_release(table, job.id)):
+        return f"Its last attempt has not ended yet. Its {advice}."
     if obstacle.sentence:
         return obstacle.sentence + (_attempts_so_far(job) if obstacle.is_refusal else "")
     registry = WorkerTable(table, {})

@@ -18,7 +18,7 @@ from raftkv.client.recipes.jobs.placement.pool_of_queue import pool_of_queue
 from raftkv.client.recipes.jobs.storage.dependencies import recheck_dependencies
 from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.recipes.jobs.upkeep.settling import Upkeep
-from raftkv.client.recipes.jobs.worker.handover import confirm_end, move_claim
+from raftkv.client.recipes.jobs.worker.handover import confirm_end, how_to_release, move_claim
 from raftkv.client.recipes.jobs.worker.starting import JobStarter, StartedJob
 from raftkv.client.sansio.txn import Get
 from raftkv.common.units import Revision
@@ -124,7 +124,8 @@ class ClaimById:
         if drained.kvs:
             return f"{machine_of(self._starter.worker)} is drained"
         if await self._starter.is_still_worked_on(job):
-            return "the worker of its last attempt has not stopped yet"
+            advice = await how_to_release(self._table, job.id)
+            return "the worker of its last attempt has not stopped yet" + (advice and f"; its {advice}")
         return ""
 
     async def _has_changed(self, job: Job) -> bool:

@@ -75,9 +75,28 @@ async def detach_claim(
         raise
 
 
+def is_detached(table: JobTable, job_id: str, entry: KeyValue) -> bool:
+    """Whether a claim has a lease of its own. `entry` is the claim's key in `c/` or in `u/`."""
+    return entry.lease == lease_id_of(table.claims_prefix(job_id), entry.key.rpartition(b"-")[2])
+
+
+async def how_to_release(table: JobTable, job_id: str) -> str:
+    """For a queued job, the advice on the detached claim of its last attempt, or "" if it has none.
+
+    The token is named because it may have been lost with the pod, and the lease can last for days.
+    """
+    for entry in await table.at_work(job_id):
+        if is_detached(table, job_id, entry):
+            return (
+                f"claim is detached: if nothing works on it, `nack` with the token {entry.create_revision} is refused, "
+                "but lets the job start"
+            )
+    return ""
+
+
 async def revoke_if_detached(table: JobTable, job_id: str, entry: KeyValue) -> None:
-    """Revoke the lease of a released claim if it was detached. `entry` is the claim's key in `c/` or in `u/`."""
-    if entry.lease == lease_id_of(table.claims_prefix(job_id), entry.key.rpartition(b"-")[2]):
+    """Revoke the lease of a released claim if it was detached."""
+    if is_detached(table, job_id, entry):
         await revoke_all(table.kv, [entry.lease])
 
 
