@@ -758,7 +758,8 @@ class AsyncJobs(AsyncWorkQueue):
             raise InvalidRequest("wait_all needs at least one label")
         if iscoroutinefunction(on_progress):
             raise TypeError("on_progress must be a plain function, because it is not awaited")
-        return await wait_for_all(self._table, as_labels(labels), on_progress, Deadline(timeout))
+        deadline = Deadline(timeout)
+        return await wait_for_all(self._table, as_labels(labels), on_progress, deadline)
 
     # Working.
 
