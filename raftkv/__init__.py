@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from raftkv.client.blocking.queue import Queue as Queue
     from raftkv.client.blocking.rendezvous import Store as Store
     from raftkv.client.blocking.semaphore import Semaphore as Semaphore
-    from raftkv.client.blocking.verbs import Guarded as Guarded
+    from raftkv.client.blocking.verbs_writes import Guarded as Guarded
     from raftkv.client.client import AsyncClient, connect
     from raftkv.client.kept_lease import AsyncKeptLease
     from raftkv.client.recipes.barrier import AsyncBarrier as AsyncBarrier
@@ -82,7 +82,7 @@ if TYPE_CHECKING:
     from raftkv.client.threads.watch import Watch as Watch
     from raftkv.client.threads_client import Client
     from raftkv.client.tls import Tls
-    from raftkv.client.verbs import AsyncGuarded as AsyncGuarded
+    from raftkv.client.verbs.writes import AsyncGuarded as AsyncGuarded
     from raftkv.errors import *  # noqa: F403
     from raftkv.errors import FencingTokenStale, LockLost, NotAcquired, NotHeld, RaftKVError, WatchCompacted
     from raftkv.integrations.filelock import FileLock as FileLock
@@ -103,7 +103,7 @@ _NAMES = {
     "client.blocking.queue": "Claim Queue",
     "client.blocking.rendezvous": "Store",
     "client.blocking.semaphore": "Semaphore",
-    "client.blocking.verbs": "Guarded",
+    "client.blocking.verbs_writes": "Guarded",
     "client.client": "connect AsyncClient",
     "client.kept_lease": "AsyncKeptLease",
     "client.recipes.barrier": "AsyncBarrier AsyncDoubleBarrier",
@@ -127,7 +127,7 @@ _NAMES = {
     "client.threads.watch": "Watch",
     "client.threads_client": "Client",
     "client.tls": "Tls",
-    "client.verbs": "AsyncGuarded",
+    "client.verbs.writes": "AsyncGuarded",
     "integrations.filelock": "FileLock",
 }
 """The public names, by the module that defines them. All error classes are public, too.

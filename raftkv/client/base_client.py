@@ -12,7 +12,7 @@ from raftkv.client.engine_choice import Factory, remember
 from raftkv.client.options import Options
 from raftkv.client.process.pickling import PickledByArguments, check_login
 from raftkv.client.sansio.requests import Bytes, LiveLease
-from raftkv.client.verbs import AsyncVerbs
+from raftkv.client.verbs.combined import AsyncVerbs
 
 if TYPE_CHECKING:
     from raftkv.client.recipes.barrier import AsyncBarrier, AsyncDoubleBarrier

@@ -13,11 +13,11 @@ from inspect import iscoroutinefunction
 from typing import Any, Callable, ClassVar, ContextManager, Final, Iterator
 
 import raftkv
-from raftkv.client.blocking.verbs import Verbs, Writes
+from raftkv.client.blocking.verbs_combined import Verbs
 from raftkv.client.recipes.base.block import Block
 from raftkv.client.recipes.base.names import printable
 from raftkv.client.sansio import tracing
-from raftkv.client.verbs import AsyncVerbs, AsyncWrites
+from raftkv.client.verbs.combined import AsyncVerbs
 from raftkv.errors import MissingExtra, NotAcquired, RaftKVError
 
 try:
@@ -26,7 +26,7 @@ try:
 except ImportError:
     raise MissingExtra("traces need opentelemetry-api: pip install '.[opentelemetry]' in raftkv's clone") from None
 
-CALLS: Final = ((AsyncVerbs, Verbs), (AsyncWrites, Writes))
+CALLS: Final = tuple(zip(AsyncVerbs.__mro__, Verbs.__mro__, strict=True))
 WAITS: Final = (
     (raftkv.AsyncLock, "acquire"),
     (raftkv.AsyncSemaphore, "acquire"),

@@ -11,7 +11,7 @@ from raftkv.client.engine import AsyncSubmit
 from raftkv.client.options import Options
 from raftkv.client.results import LeaseInfo, lease_info
 from raftkv.client.sansio import requests
-from raftkv.client.verbs import AsyncVerbs
+from raftkv.client.verbs.combined import AsyncVerbs
 from raftkv.common.units import Milliseconds
 from raftkv.errors import Unsupported
 from raftkv.server.api.local import LocalApi

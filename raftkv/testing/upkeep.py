@@ -6,7 +6,7 @@ from typing import Any, Callable
 
 from raftkv.client.options import Options
 from raftkv.client.threads.dispatcher import run
-from raftkv.client.verbs import AsyncVerbs
+from raftkv.client.verbs.combined import AsyncVerbs
 from raftkv.server.upkeep import RETRY_S, JobUpkeep
 from raftkv.wire.commands import OK, Answer, Command, error_of
 

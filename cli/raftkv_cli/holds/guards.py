@@ -9,7 +9,7 @@ from raftkv_cli.spec import Failed, Option, integer_at_least
 
 if TYPE_CHECKING:
     from raftkv import Client
-    from raftkv.client.blocking.verbs import Guarded
+    from raftkv.client.blocking.verbs_writes import Guarded
 
 
 def parse_guard(text: str) -> tuple[bytes, int]:

@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING, Any, Mapping, Self
 
 import raftkv.client.process.at_exit  # noqa: F401  # registers its exit handler before a program registers its own
-from raftkv.client.blocking.verbs import Verbs
+from raftkv.client.blocking.verbs_combined import Verbs
 from raftkv.client.engine_choice import Factory, remember
 from raftkv.client.options import Options
 from raftkv.client.process.pickling import PickledByArguments, check_login

@@ -3,7 +3,7 @@
 import threading
 from typing import Any, Self, cast
 
-from raftkv.client.blocking.verbs import Guarded
+from raftkv.client.blocking.verbs_writes import Guarded
 from raftkv.client.process.pickling import refuse_pickle
 from raftkv.client.recipes.base.adapter import Blocking, BlockingHold, run
 from raftkv.client.recipes.base.claims import AsyncClaimBase, AsyncWorkQueue, _shown

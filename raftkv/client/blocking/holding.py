@@ -3,7 +3,7 @@
 import threading
 from typing import Any, Literal, Self, cast, overload
 
-from raftkv.client.blocking.verbs import Guarded
+from raftkv.client.blocking.verbs_writes import Guarded
 from raftkv.client.recipes.base.adapter import Blocking, run, run_or_abandon
 from raftkv.client.recipes.base.holding import AsyncAcquirable, AsyncFencedRecipe, AsyncParticipant
 from raftkv.client.recipes.base.waiting import own_timeout

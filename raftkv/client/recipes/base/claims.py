@@ -27,7 +27,7 @@ from raftkv.errors import LeaseNotFound, LockLost, NotAcquired, NotHeld, RaftKVE
 if TYPE_CHECKING:
     import asyncio
 
-    from raftkv.client.verbs import AsyncGuarded
+    from raftkv.client.verbs.writes import AsyncGuarded
 
 C = TypeVar("C")
 

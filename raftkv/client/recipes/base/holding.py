@@ -62,7 +62,7 @@ from raftkv.errors import (
 if TYPE_CHECKING:
     import asyncio
 
-    from raftkv.client.verbs import AsyncGuarded
+    from raftkv.client.verbs.writes import AsyncGuarded
 
 TTL_S: Final = 10.0
 

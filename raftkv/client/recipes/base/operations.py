@@ -1,6 +1,6 @@
 """What recipes need from a client. The asyncio client has it, and adapter.py provides it for the blocking client.
 
-client/verbs.py documents each method. A recipe that needs another one adds it here and to SyncAdapter.
+client/verbs/ documents each method. A recipe that needs another one adds it here and to SyncAdapter.
 """
 
 from types import TracebackType
