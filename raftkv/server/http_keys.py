@@ -24,7 +24,7 @@ from raftkv.server.protocols.http.server import error_response
 from raftkv.server.replica.reads import LARGE_ANSWER_BYTES
 from raftkv.server.transport.addresses import remote_address, split_address
 from raftkv.server.transport.tls import common_name_of
-from raftkv.wire import builders
+from raftkv.wire import builders, causes
 from raftkv.wire.commands import COMPARE_MOD, NOT_EQUAL
 from raftkv.wire.identity import ANONYMOUS, Caller, at_address
 from raftkv.wire.layouts import GetAnswer, view
@@ -39,7 +39,6 @@ _HEADERS: Final = {
     "Cross-Origin-Resource-Policy": "same-origin",
     "X-Content-Type-Options": "nosniff",
 }
-_VALUE_HEADERS: Final = {"Content-Type": "application/octet-stream", "Content-Disposition": "attachment"}
 
 # The first row that fits an error counts.
 _STATUSES: Final[dict[int, tuple[type[errors.RaftKVError], ...]]] = {
@@ -85,11 +84,17 @@ class HttpKeys:
         asked, address = read_head(request), remote_address(request.transport)
         caller = at_address(await self._caller(request, address), address)
         value = await read_value(request, self._api.limits.value_bytes_max)
-        if request.method in ("GET", "HEAD"):
-            return await self._read(request, asked, caller)
-        host = split_address(address)[0] if address else ""
-        self._api.service.writers.count(caller.user, host, len(asked.key) + len(value), 1)
-        return await self._write(asked, value if request.method == "PUT" else None, caller)
+        try:
+            if request.method in ("GET", "HEAD"):
+                return await self._read(request, asked, caller)
+            host = split_address(address)[0] if address else ""
+            self._api.service.writers.count(caller.user, host, len(asked.key) + len(value), 1)
+            return await self._write(asked, value if request.method == "PUT" else None, caller)
+        except errors.PermissionDenied as error:
+            if causes.cause_of(error) == causes.NO_KEY_PERMISSION:
+                rights, key = _needed_rights(request.method, asked), asked.key.decode(errors="backslashreplace")
+                error.args = (f"user {caller.user!r} has no permission to {rights} {key!r}", *error.args[1:])
+            raise
 
     async def _caller(self, request: web.BaseRequest, address: str) -> Caller:
         """The user who sent the request. Its rights are checked with each command. Raises RaftKVError."""
@@ -116,7 +121,7 @@ class HttpKeys:
         is_large = request.method == "GET" and len(found.value) > LARGE_ANSWER_BYTES
         body = LargeBody([found.value], request, self._answer_budget) if is_large else found.value
         length = {"Content-Length": str(len(found.value))}  # For HEAD, aiohttp would leave out a length of 0.
-        return web.Response(body=body, headers=_VALUE_HEADERS | _etag(found.mod_revision) | length)
+        return web.Response(body=body, headers=_value_headers(found.value) | _etag(found.mod_revision) | length)
 
     async def _write(self, asked: KeyRequest, value: bytes | None, caller: Caller) -> web.Response:
         """Put the value, or delete the key if it is None."""
@@ -152,6 +157,22 @@ def _conditions(asked: KeyRequest, expected: Revision) -> list[list[Any]]:
     return conditions
 
 
+def _needed_rights(method: str, asked: KeyRequest) -> str:
+    if method in ("GET", "HEAD"):
+        return "read"
+    return "read and write" if asked.if_match or asked.if_none_match else "write"
+
+
+def _value_headers(value: bytes) -> dict[str, str]:
+    """Browsers render nothing of this type. Without a charset, clients would guess the encoding of a text."""
+    try:
+        value.decode()
+        charset = "; charset=utf-8"
+    except UnicodeDecodeError:
+        charset = ""
+    return {"Content-Type": f"application/octet-stream{charset}", "Content-Disposition": "attachment"}
+
+
 def _etag(revision: Revision) -> dict[str, str]:
     return {"ETag": f'"{revision}"'} if revision else {}
 
@@ -167,6 +188,9 @@ def _failure(error: errors.RaftKVError) -> web.Response:
     # An unknown outcome has a status of its own, so that a script need not parse the body.
     if error.may_have_happened:
         return error_response(504, error.code, error.message, may_have_happened=True)
+    if isinstance(error, (errors.OutcomeUnknown, errors.LeadershipLost)):
+        # Only a step before the write is uncertain, such as the grant of its lease.
+        error = errors.Unreachable("the leader changed or did not answer, and the key is unchanged: try again")
     status = next((status for status, classes in _STATUSES.items() if isinstance(error, classes)), 503)
     response = error_response(status, error.code, error.message)
     if status == 401:

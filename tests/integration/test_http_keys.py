@@ -14,6 +14,8 @@ from urllib.parse import quote
 import pytest
 
 import raftkv
+from raftkv.errors import LeadershipLost, OutcomeUnknown
+from raftkv.server.http_keys import _failure
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.console import Browser
@@ -90,7 +92,7 @@ def test_a_value_comes_back_as_it_was_sent_and_only_as_a_download(ask, kv):
             assert written.etag == read.etag == head.etag == f'"{kv.get_kv("v.html").mod_revision}"'
             assert head.headers["Content-Length"] == str(len(value))
             assert dict(read.headers).items() >= {
-                ("Content-Type", "application/octet-stream"),
+                ("Content-Type", "application/octet-stream" + "; charset=utf-8" * value.isascii()),
                 ("Content-Disposition", "attachment"),
                 ("X-Content-Type-Options", "nosniff"),
                 ("Cross-Origin-Resource-Policy", "same-origin"),
@@ -100,7 +102,7 @@ def test_a_value_comes_back_as_it_was_sent_and_only_as_a_download(ask, kv):
 
 @pytest.mark.parametrize(("method", "query"), [("PUT", ""), ("PUT", "?ttl=1h"), ("DELETE", ""), ("GET", "")])
 def test_conditions(ask, kv, method, query):
-    matching, others = ('"{0}"', "{0}", "*", '"1", "{0}", 999999'), ('"1"', "1, 999999")
+    matching, others = ('"{0}"', "{0}", "*", '"1", "{0}", 999999', '"{0}",', ", 1,, {0}"), ('"1"', "1, 999999")
     cases = [({"If_Match": text}, text in matching) for text in matching + others]
     cases += [({"If_None_Match": text}, text in others) for text in (*matching, *others, 'W/"{0}"')]
     cases += [({"If_Match": "1, {0}", "If_None_Match": text}, text == "1") for text in ("1", "{0}", "*")]
@@ -114,6 +116,28 @@ def test_conditions(ask, kv, method, query):
         else:
             assert etag.strip('"') in reply.refusal(412)
             assert (reply.etag, kv.get("c")) == (etag, SECRET)
+
+
+def test_a_text_names_its_charset(ask):
+    for encoding, charset in (("utf-8", "utf-8"), ("latin-1", None), ("utf-16", None)):
+        ask("PUT", "/kv/text", "25 °C".encode(encoding))
+        read = ask("GET", "/kv/text")
+        assert (read.body.decode(encoding), read.headers.get_content_charset()) == ("25 °C", charset)
+
+
+def test_the_tag_of_a_proxy_matches_no_revision(ask):
+    etag = ask("PUT", "/kv/cached", "v").etag
+    for tag in (f'{etag[:-1]}-gzip"', 'W/"abc"', f'"a,{etag[1:-1]},b"'):
+        assert ask("GET", "/kv/cached", If_None_Match=tag).body == b"v"
+        assert ask("HEAD", "/kv/cached", If_None_Match=f"{tag}, {etag}").status == 304
+        ask("PUT", "/kv/cached", If_None_Match=tag).refusal(400)
+
+
+@pytest.mark.parametrize("kind", [OutcomeUnknown, LeadershipLost])
+def test_the_code_of_an_error_agrees_with_its_outcome(kind):
+    for may_have_happened, expected in ((True, (504, kind.code)), (False, (503, "unreachable"))):
+        response = _failure(kind(may_have_happened=may_have_happened))
+        assert (response.status, json.loads(response.body)["code"]) == expected
 
 
 def test_conditions_on_a_missing_key(ask):
@@ -217,8 +241,9 @@ def test_logins_and_rights(make_cluster):
             reply = ask(method, f"/kv/a/2{query}", **headers)
             reply.refusal(401)
             assert reply.headers["WWW-Authenticate"].startswith("Basic")
-        ask(method, f"/kv/b/1{query}", **basic(*ANN)).refusal(403)
-        ask(method, f"/kv/b/1{query}", If_Match="1", **basic(*ANN)).refusal(403)
+        for condition, rights in (({}, "write"), ({"If_Match": "1"}, "read and write")):
+            message = ask(method, f"/kv/b/1{query}", **condition, **basic(*ANN)).refusal(403)
+            assert message == f"user 'ann' has no permission to {'read' if method == 'GET' else rights} 'b/1'"
         assert ask(method, f"/kv/a/2{query}", **basic(*ANN)).status in (200, 204)
     assert ask("GET", "/kv/b/1", Authorization=f"Bearer {browser.cookie.partition('=')[2]}").body == b"1"
     before = node.status()["commit_index"]

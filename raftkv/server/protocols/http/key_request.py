@@ -23,6 +23,8 @@ BODY_TIMEOUT_S: Final = 30.0
 TAGS_MAX: Final = 32
 
 _TAG: Final = re.compile(r'(?P<weak>W/)?(?P<quote>"?)(?P<revision>[1-9][0-9]{0,17})(?P=quote)')
+_ANY_TAG: Final = re.compile(r'(W/)?"[^"]*"')
+_LIST_ITEM: Final = re.compile(r'(?:"[^"]*"|[^,])+')
 _TTL: Final = re.compile(r"([0-9]{1,15}(?:\.[0-9]+)?)([smhd]?)")
 _UNIT_SECONDS: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86_400}
 
@@ -111,7 +113,9 @@ def _read_query(request: web.BaseRequest) -> float | None:
 def _read_tags(request: web.BaseRequest, name: str) -> Tags | None:
     if name not in request.headers:
         return None
-    texts = [text.strip(" \t") for text in ",".join(request.headers.getall(name)).split(",")]
+    items = _LIST_ITEM.findall(",".join(request.headers.getall(name)))
+    # Empty items do not count (RFC 9110, 5.6.1.2). An empty list is refused, because it comes from an unset variable.
+    texts = [text for item in items if (text := item.strip(" \t"))] or [""]
     if texts == ["*"]:
         return Tags(())
     if len(texts) > TAGS_MAX:
@@ -120,6 +124,10 @@ def _read_tags(request: web.BaseRequest, name: str) -> Tags | None:
     for text in texts:
         tag = _TAG.fullmatch(text)
         if tag is None:
+            # A cache may send a tag that a proxy has changed, such as "7-gzip". It matches no revision, so a read gets
+            # the value. A write would lose its condition.
+            if name == "If-None-Match" and request.method in ("GET", "HEAD") and _ANY_TAG.fullmatch(text):
+                continue
             raise InvalidRequest(
                 f'{name} must be * or the ETag of the key, which is a revision such as "7"; '
                 "for a key that must not exist, send 'If-None-Match: *'"
@@ -128,7 +136,7 @@ def _read_tags(request: web.BaseRequest, name: str) -> Tags | None:
         if tag["weak"] and name == "If-Match":
             raise InvalidRequest("If-Match takes no weak ETag: leave out the W/, which a proxy may have added")
         revisions.append(int(tag["revision"]))
-    return Tags(tuple(revisions))
+    return Tags(tuple(revisions)) if revisions else None
 
 
 async def read_value(request: web.BaseRequest, bytes_max: int) -> bytes:
