@@ -14,6 +14,7 @@ IF_REVISION = f"--if-revision N, with the mod_revision from {DETAILS}"
 COMPARE_AND_SET = f"raftkv put KEY VALUE {IF_REVISION}"
 TIME_LEFT = f"raftkv lease ttl ID, with the lease_id from {DETAILS}; a key without one does not expire"
 PUT_FILE = "raftkv put KEY - < FILE"
+FILE_SUFFIXES = (".json", ".yaml", ".yml", ".toml", ".hcl", ".ini", ".conf", ".cfg", ".xml", ".txt", ".pem", ".crt")
 
 VERB_ALIASES: dict[tuple[str, ...], str] = {
     ("delete",): "del",
@@ -137,8 +138,9 @@ def surplus_advice(verb: str, surplus: Sequence[str]) -> str:
 
 
 def is_file_reference(value: str) -> bool:
-    """Whether a value is consul's `@FILE`, also of a missing file. A plain word such as `@daily` is not."""
-    return value.startswith("@") and ("/" in value or "." in value or os.path.isfile(value[1:]))
+    """Whether a value is consul's `@FILE`. A missing file counts only if it cannot be a name such as `@org/team`."""
+    is_path = value.startswith(("@/", "@./", "@../", "@~/")) or value.lower().endswith(FILE_SUFFIXES)
+    return value.startswith("@") and (is_path or os.path.isfile(value[1:]))
 
 
 def same_verb(words: Sequence[str]) -> tuple[str, int]:

@@ -35,6 +35,8 @@ RESULTS = ("=", "!=", ">", "<")
 SCRIPT_BYTES_MAX = 16 * 1024 * 1024
 ESCAPES = {"n": b"\n", "t": b"\t", "r": b"\r", "0": b"\0", '"': b'"', "\\": b"\\"}
 TYPOGRAPHIC = "“”„‟‘’‚‛«»‹›"
+NAME_CONTINUES = re.compile(r"\.?[\w-]|/(?!>)", re.ASCII)
+STRING_PREFIX = re.compile(rb"\b[bfru]{1,2}$")
 EMPTY_PART = "# nothing"
 FROM_KEY = b"\0"
 RANGES = {b"--prefix": b"", b"--from-key": FROM_KEY}
@@ -255,13 +257,29 @@ def is_inner_quote(line: Line, quote: str, before: bytearray) -> bool:
     A script makes such a word from "$value". Pieces that it joins on purpose, as in "$host":"$port", are accepted.
     """
     following, other_quote = line.next(), "'" if quote == '"' else '"'
-    if following in ("", other_quote) or line.text.find(quote, line.position) < 0:
+    closing = line.text.find(quote, line.position)
+    if following in ("", other_quote) or closing < 0:
         return False
-    if quote == "'" and before.endswith((b'"', b'":', b'": ')):  # a variable in JSON: '{"a": '$a'}'
-        return False
-    if not before or before[-1] in b" \t\n=:,([{>":
+    if quote == "'":
+        is_between_strings = before.startswith((b"{", b"[")) and b'"' in before and before.count(b'"') % 2 == 0
+        if is_between_strings or before.endswith((b'"', b'":', b'": ')):  # a variable in JSON: '{"a": ['$a']}'
+            return False
+        if before[-1:].isalpha() and following.isalpha():  # an apostrophe, or b'text'
+            return True
+    if before.endswith((b"{", b"[")):
         return True
-    return following.isalnum() and not before[-1:].isdigit()  # b"text", but not "$width"x"$height"
+    # "$value" ends with its quote, and a quotation neither starts nor ends in the middle of a name or a path.
+    if (
+        not line.text.endswith(quote)
+        or before.endswith((b"/", b"-", b"_", b".", b"@"))
+        or NAME_CONTINUES.match(line.text, closing + 1)
+    ):
+        return False
+    if not before or before[-1] in b" \t\n=:,(>":
+        return True
+    if before[-1:].isalnum():  # b"text", but not "run"$number"" or "$width"x"$height"
+        return following.isalnum() and STRING_PREFIX.search(before[-3:]) is not None
+    return following.isalnum()
 
 
 def read_quoted(line: Line, quote: str) -> bytes:

@@ -48,7 +48,23 @@ def test_no_error_prints_a_value(cli, recording_cluster, line, stdin):
 
 
 @pytest.mark.parametrize(
-    "word", ['"{"lr": 0.1}"', '"["a b"]"', '"[""]"', '""a""', '"say "hi""', '"dir="/a""', "'{'a': 1}'", "'b'a''"]
+    "word",
+    [
+        '"{"lr": 0.1}"',
+        '"["a b"]"',
+        '"[""]"',
+        '""a""',
+        '"say "hi""',
+        '"dir="/a""',
+        "'{'a': 1}'",
+        "'b'a''",
+        '"b"a""',
+        '"<a b="c"/>"',
+        '"a;"b";c"',
+        '"say "hi"."',
+        "'rock'n'roll'",
+        """'{"run": "echo 'a'"}'""",
+    ],
 )
 @pytest.mark.parametrize("start", ["\nput k ", "value(k) = "])
 def test_txn_refuses_a_value_that_would_lose_quotes(cli, recording_cluster, start, word):
@@ -65,6 +81,16 @@ def test_txn_refuses_a_value_that_would_lose_quotes(cli, recording_cluster, star
         '"a"/b/"c"',
         '"a""b"',
         '"4"x"3"',
+        '"s3://bucket/"run7"/ckpt"',
+        '"""model"',
+        '"name=""model"',
+        '"http://host:"80"/a"',
+        '"model"v2".pt"',
+        '"run"7""',
+        '"lr="1",size="2',
+        """'{"name":"run-'7'"}'""",
+        """'{"name":"run'7'"}'""",
+        """'{"a":['1','2']}'""",
         r'"{\"a\": 1}"',
         shlex.quote("say 'hi'"),
         """'{"a": '5'}'""",

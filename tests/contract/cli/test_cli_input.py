@@ -62,3 +62,10 @@ def test_put_stores_a_value_with_an_at_sign(cli, recording_cluster, tmp_path, mo
     monkeypatch.chdir(tmp_path)
     assert cli("put", "k", value) == (0, b"OK\n", "")
     assert recording_cluster.kv.get("k") == value.encode()
+
+
+@pytest.mark.parametrize("value", ["@daily", "@org/team", "@example.org", "@scope/package@1.2"])
+def test_the_put_of_consul_stores_a_name_with_an_at_sign(cli, recording_cluster, tmp_path, monkeypatch, value):
+    monkeypatch.chdir(tmp_path)
+    assert cli("kv", "put", "k", value) == (0, b"OK\n", "")
+    assert recording_cluster.kv.get("k") == value.encode()

@@ -44,4 +44,5 @@ def test_every_verb_of_the_table_loads_and_has_unique_options(name):
 
 def test_the_syntax_of_consul_for_a_missing_file_gets_advice(bad_usage):
     """This is a guess about the value, and therefore no contract."""
-    assert "put KEY - < FILE" in bad_usage("kv", "put", "k", "@missing.yaml")
+    for value in ("@missing.yaml", "@./missing", "@~/missing", "@/dev/stdin"):
+        assert "put KEY - < FILE" in bad_usage("kv", "put", "k", value)
