@@ -236,6 +236,15 @@ _CAUSE_OF_ERRNO: Final = {
     errno.EHOSTUNREACH: causes.NO_ROUTE,
     errno.ENETUNREACH: causes.NO_ROUTE,
 }
+# Windows has the numbers of Winsock, and others for asyncio's proactor. `os.strerror` knows neither.
+_WINDOWS_ERRORS: Final = {
+    **dict.fromkeys(
+        ("WinError 10061", "Errno 10061", "WinError 1225"), ("connection refused", causes.CONNECTION_REFUSED)
+    ),
+    **dict.fromkeys(("WinError 10060", "Errno 10060", "WinError 121"), ("timed out", causes.TIMED_OUT)),
+    **dict.fromkeys(("WinError 10065", "Errno 10065", "WinError 1232"), ("no route to host", causes.NO_ROUTE)),
+    **dict.fromkeys(("WinError 10051", "Errno 10051", "WinError 1231"), ("network is unreachable", causes.NO_ROUTE)),
+}
 # These are words of OpenSSL and of `_without_numbers`. The first match counts.
 _CAUSE_OF_TLS_WORDS: Final = {
     "connection closed": causes.NO_TLS,
@@ -268,6 +277,8 @@ def _describe(reason: BaseException | str) -> tuple[str, str]:
         return (reason.strerror or text).lower(), causes.UNKNOWN_HOST
     # Take the first error number from the text. asyncio adds a prefix, and joins the errors of all addresses of a host
     # name, as in "Multiple exceptions: [Errno 111] ...".
+    if described := _WINDOWS_ERRORS.get(text.partition("[")[2].partition("]")[0]):
+        return described
     number = text.partition("[Errno ")[2].partition("]")[0]
     if number.isdecimal():
         return os.strerror(int(number)).lower(), _CAUSE_OF_ERRNO.get(int(number), "")

@@ -146,3 +146,16 @@ def test_the_reasons_of_a_pool_are_those_that_released_placers_compare():
         "behind an earlier request of its tenant",
         "below the threshold",
     )
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("[WinError 10061] a", causes.CONNECTION_REFUSED),
+        ("[Errno 10065] a", causes.NO_ROUTE),
+        ("Multiple exceptions: [WinError 1225] a, [WinError 121] b", causes.CONNECTION_REFUSED),
+        ("[WinError 121] a", causes.TIMED_OUT),
+    ],
+)
+def test_the_errors_of_windows_have_causes(text, cause):
+    assert causes.cause_of(connect_error(OSError(text))) == cause
