@@ -80,7 +80,16 @@ def new_thread(
     """
     if not is_brief:
         _prepare_for_forks()
-    return threading.Thread(target=target, args=arguments, name=name, daemon=True)
+    return threading.Thread(target=_run_thread, args=(target, arguments), name=name, daemon=True)
+
+
+def _run_thread(target: Callable[..., object], arguments: tuple[object, ...]) -> None:
+    try:
+        target(*arguments)
+    finally:
+        # Under gevent, a thread also continues in a forked child, where `threading` has unregistered it and would print
+        # a KeyError when it exits. This call registers it again.
+        threading.current_thread()
 
 
 def _prepare_for_forks() -> None:
