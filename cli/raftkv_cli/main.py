@@ -3,6 +3,7 @@
 Every error is one line on stderr. RAFTKV_DEBUG=1 shows the traceback of an internal error.
 """
 
+import gc
 import os
 import signal
 import sys
@@ -57,6 +58,9 @@ def entry() -> int:
         if code == exit_codes.INTERRUPTED and os.name == "posix" and (os.isatty(0) or os.isatty(2)):
             # On Ctrl-C, a shell aborts its loop or script only if the child was killed by SIGINT, not if it exited.
             signal.raise_signal(signal.SIGINT)
+    # Collecting all modules at exit takes a sixth of the CPU time of a put, and the verb has closed what it opened.
+    # Python still joins threads, runs the functions of `atexit` and flushes the output.
+    gc.freeze()
     return code
 
 
