@@ -25,6 +25,8 @@ if TYPE_CHECKING:  # Importing limits loads dataclasses, which would slow the co
 
 PREFACE: Final = b"RKV1"
 PROTOCOL_VERSION: Final = 1
+# A client of this name may write the largest value that any protocol accepts, because an export can contain it.
+IMPORT_CLIENT: Final = "raftkv-import"
 
 # The answer is a map: protocol, version, cluster_id, cluster_name, member_id, member_name, incarnation, limits, leader
 # (a MemberHint of rows.py, or None) and members (a list of those).
@@ -110,7 +112,7 @@ def _unpack_options(limits: "Limits") -> dict[str, Any]:
 def hello_options(
     *, cluster_name: str | None, session: bytes | None, client: str, extra: Mapping[str, Any] | None = None
 ) -> dict[str, Any]:
-    """The options of a HELLO. `session` has SESSION_ID_BYTES, and `client` is a name for logs."""
+    """The options of a HELLO. `session` has SESSION_ID_BYTES, and `client` is the client's name."""
     return {
         "protocol": PROTOCOL_VERSION,
         "cluster_name": cluster_name,

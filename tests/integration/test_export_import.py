@@ -5,6 +5,8 @@ import os
 import resource
 import subprocess
 import sys
+from contextlib import closing
+from http.client import HTTPConnection
 
 import pytest
 
@@ -71,12 +73,14 @@ def test_to_etcd_and_back_as_a_user_of_one_prefix(healthy, etcd):
     assert "lease_id" in json.loads(run(etcd, "export", "moved/lock", *ann)[1])
 
 
-@pytest.mark.parametrize("size", [MIB + 1, 5 * MIB])
-def test_a_value_that_a_member_refuses_is_found_before_the_first_write(healthy, size):
-    text = lines("large/a", 200) + lines("large/b", 1, "x" * size)
-    code, _, errors = run(healthy.endpoints, "import", stdin=text)
-    assert code == 1 and "line 201" in errors and "raftkv limits set" in errors
-    assert run(healthy.endpoints, "export", "large/")[1] == b""
+def test_a_value_that_a_member_refuses_is_found_before_the_first_write(make_cluster):
+    endpoints = make_cluster(size=1).start().endpoints
+    for size, limit in ((3 * MIB // 2 + 1, ""), (5 * MIB, ""), (MIB + 1, "value_bytes_max=1MiB")):
+        if limit:
+            assert run(endpoints, "limits", "set", limit)[0] == 0
+        code, _, errors = run(endpoints, "import", stdin=lines("large/a", 200) + lines("large/b", 1, "x" * size))
+        assert code == 1 and "line 201" in errors and "raftkv limits set" in errors
+        assert run(endpoints, "export", "large/")[1] == b""
 
 
 def test_a_disk_that_is_full_after_a_whole_line(healthy, tmp_path):
@@ -94,3 +98,17 @@ def test_a_disk_that_is_full_after_a_whole_line(healthy, tmp_path):
         )
     assert (done.returncode, done.stderr) == (1, b"raftkv export: File too large\n")
     assert "cut off" in run(healthy.endpoints, "import", str(tmp_path / "keys"))[2]
+
+
+def test_a_cluster_imports_the_large_values_of_its_other_protocols(healthy, kv):
+    value, endpoint = b"x" * 1_570_000, healthy.followers()[0].client_endpoint
+    with closing(HTTPConnection(endpoint, timeout=30)) as connection:
+        connection.request("PUT", "/kv/vocabulary", value)
+        assert connection.getresponse().status == 204
+    export = run(endpoint, "export", "vocabulary")[1]
+    # Under another name than it advertises, a follower forwards the first write.
+    for endpoints in (healthy.endpoints, endpoint.replace("127.0.0.1", "localhost")):
+        kv.delete("vocabulary")
+        assert run(endpoints, "import", "--timeout", "30", stdin=export)[0] == 0
+        assert kv.get("vocabulary") == value
+    assert "value_too_large" in run(endpoint, "put", "vocabulary", "-", stdin=value)[2]

@@ -12,6 +12,7 @@ from typing import Iterator
 from raftkv.client.results import KeyValue
 from raftkv.common.printable import json_line
 from raftkv.errors import PermissionDenied, RaftKVError
+from raftkv.wire.protocol import IMPORT_CLIENT
 from raftkv_cli.call import Call, one_row
 from raftkv_cli.connection.connect import is_etcd, open_client
 from raftkv_cli.input import source
@@ -33,7 +34,9 @@ def run(call: Call) -> None:
     if "FILE" not in call.arguments and sys.stdin is not None and sys.stdin.isatty():
         raise UsageError("FILE is missing: name a file, or pipe an export into this command")
     # On etcd, a session needs rights on keys of its own, which a user of one prefix does not have.
-    client = call.opened.enter_context(open_client(call.settings, session=not is_etcd(call.settings)))
+    client = call.opened.enter_context(
+        open_client(call.settings, session=not is_etcd(call.settings), client_name=IMPORT_CLIENT)
+    )
     file = call.opened.enter_context(open_import_file(name))
     target = Target(client, file.place, call.seconds("--lease-ttl"))
     try:

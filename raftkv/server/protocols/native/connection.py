@@ -59,6 +59,7 @@ from raftkv.wire.protocol import (
     CHANGE_MEMBERS,
     FORWARD,
     HELLO,
+    IMPORT_CLIENT,
     MOVE_LEADER,
     PING,
     PREFACE,
@@ -162,6 +163,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         limits = self._limits = api.service.limits_in_force.native
         self._key_bytes_max = limits.key_bytes_max
         self._plain_value_bytes_max = plain_value_bytes_max(limits)
+        self._is_import = False
         self._buffers = buffers or RequestBuffers(limits)
         self._part: RequestPart | None = None  # The incomplete request at the end of the last read, if any.
         # The bytes of deferred requests. They wait for a later event loop iteration, or until fewer are in flight.
@@ -500,7 +502,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         # A put without options and within the size limits skips validation and auditing, because it needs neither.
         if not count_plain_puts((command,), 0, self._key_bytes_max, self._plain_value_bytes_max):
             try:
-                validate(command, self._limits)
+                validate(command, self._write_limits())
                 if command[0] == AUTH_ENABLE:
                     self._api.authenticator.check_peers()
             except RaftKVError as error:
@@ -518,6 +520,9 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             writes = self._writes
         writes.add(request_id, command, timeout_ms)
         writes.size_bytes += size_bytes
+
+    def _write_limits(self) -> Limits:
+        return self._api.limits if self._is_import else self._limits
 
     def _audit(self, command: Command, session: bytes | None) -> None:
         on_answer = audit.begin(self._service, command, self._caller, session)
@@ -629,7 +634,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             if inner[0] in LEADER_ONLY:
                 check_lease_request(inner, self._limits)
             else:
-                validate(inner, self._limits)
+                validate(inner, self._write_limits())
                 if inner[0] not in CLIENT_WRITES:
                     raise InvalidRequest("FORWARD accepts only writes: any member answers reads")
                 if inner[0] == AUTH_ENABLE:
@@ -676,6 +681,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         check_session(options.get("session"))
         self._session = options.get("session")
         self._has_greeted = True
+        self._is_import = options.get("client") == IMPORT_CLIENT
         self._progress_id = request_id if options.get(WITH_PROGRESS) is True else 0
         self._cancel_timer()
         self._answer_now(request_id, [OK, self._api.view.hello()])
