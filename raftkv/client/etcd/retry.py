@@ -121,7 +121,8 @@ def classify(number: int, text: str) -> Failure:
     if number == UNAVAILABLE:
         hint = " (does it want TLS, etcds://?)" if words == "Socket closed" else ""
         return Failure(_error("unreachable", words + hint), Outcome.UNCERTAIN)
-    if number in (CANCELLED, UNKNOWN, INTERNAL):
+    # A member of raftkv sends this text if it has dropped the answer.
+    if number in (CANCELLED, UNKNOWN, INTERNAL) or words.startswith("the write was applied"):
         return Failure(_error("unreachable", words or f"gRPC status {number}"), Outcome.UNCERTAIN)
     if number == UNIMPLEMENTED:
         return Failure(_error("unsupported", f"this version of etcd does not support it: {words}"), Outcome.FINAL)

@@ -114,6 +114,7 @@ _STATUSES: Final[dict[str, Status]] = {
 # The gRPC codes of errors that only raftkv has. The text is the error's own message.
 _NUMBERS: Final[dict[str, int]] = {
     "invalid_request": INVALID_ARGUMENT,
+    "answer_dropped": FAILED_PRECONDITION,  # The write was applied, and some clients would repeat it after `Unknown`.
     "not_a_number": INVALID_ARGUMENT,
     "protocol_error": INVALID_ARGUMENT,
     "fencing_token_stale": FAILED_PRECONDITION,

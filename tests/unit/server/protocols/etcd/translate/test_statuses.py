@@ -19,7 +19,7 @@ NEVER_IN_THIS_API = {
     *("client_closed", "missing_extra", "config", "data_directory_in_use", "wrong_data_directory"),
     *("incarnation_mismatch", "disk_failure"),
 }
-UNKNOWN_ON_PURPOSE = {"internal", "answer_dropped"}  # No client of etcd repeats a call that ends so.
+UNKNOWN_ON_PURPOSE = {"internal"}
 
 
 def test_every_error_has_a_status_or_a_reason_to_have_none() -> None:
@@ -56,6 +56,7 @@ def test_an_unknown_outcome_has_a_text_after_which_no_client_retries() -> None:
         (DuplicateKey(), Status(3, "etcdserver: duplicate key given in txn request")),
         (WatchCompacted(), Status(11, "etcdserver: mvcc: required revision has been compacted")),
         (AuthOldRevision(), Status(16, "etcdserver: invalid auth token")),
+        (from_code("answer_dropped", "text", may_have_happened=True), Status(9, "etcdserver: text")),
         (InvalidRequest("what it is"), Status(3, "etcdserver: what it is")),
         (from_code("of_tomorrow", "text", may_have_happened=False), Status(UNKNOWN, "text")),
     ],
