@@ -6,7 +6,9 @@ Limits are tiny, so that each is reached within seconds. Times are virtual; `_us
 from dataclasses import dataclass, field, replace
 from random import Random
 
+import raftkv
 from raftkv.common.limits import Limits
+from raftkv.server.replica.answer_weights import AnswerLimits
 
 
 @dataclass(slots=True, kw_only=True)
@@ -24,6 +26,7 @@ class Knobs:
     fast_failover: bool = True
     lease_reads: bool = False
     limits: Limits = field(default_factory=Limits)
+    answer_limits: AnswerLimits | None = None  # if set, memory for answers is also short now and then
     apply_budget_bytes: int = 64 * 1024
     snapshot_bytes_per_tick: int = 0
     long_logs: bool = False  # members with even ids keep their whole log, and can send it where others send a snapshot
@@ -201,6 +204,12 @@ def with_bounds_on_snapshots(knobs: Knobs, random: Random) -> Knobs:
         snapshot_resume_ms_max=random.choice((500, 60_000)),
     )
     return replace(knobs, limits=limits, long_logs=random.random() < 0.2)
+
+
+def with_large_answers(knobs: Knobs, random: Random) -> Knobs:
+    """Most answers count as large: their writes are deferred, and followers fetch them in pieces."""
+    limits = AnswerLimits(random.choice((2_000, 30_000)), random.choice((8, 400)), random.choice((16, 256)))
+    return replace(knobs, answer_limits=limits, version=raftkv.__version__)
 
 
 def with_repairs(knobs: Knobs, random: Random) -> Knobs:

@@ -121,7 +121,7 @@ class Process:
         record = [machine.node_id, machine.name, machine.incarnation, machine.address, machine.peer_address]
         record.append(self.knobs.version)
         record.append(machine.node_id % 3 if self.knobs.priorities else 0)
-        return Service(
+        service = Service(
             raft=self.raft,
             state_machine=self.storage,
             forwarder=self,
@@ -132,7 +132,11 @@ class Process:
             own_record=lambda: record,
             first_read_context=self._random.getrandbits(48) or 1,
             draw_id=world.draw_member_id,
+            answer_limits=self.knobs.answer_limits,
         )
+        if self.knobs.answer_limits is not None:
+            service.hold_back_large_answers(lambda: self.now_ms() % 1_000 >= 100)
+        return service
 
     def now_ms(self) -> Milliseconds:
         """The machine's monotonic clock."""

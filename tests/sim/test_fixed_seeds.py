@@ -8,9 +8,12 @@ import subprocess
 import sys
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
+from raftkv.server.replica.answer_transfer import OutgoingAnswers
+from raftkv.server.replica.write_queue import WriteQueue
 from raftkv.wire.commands import RANGE, TXN
 
 from .__main__ import replay_of
@@ -54,6 +57,17 @@ def test_five_seeds_with_the_whole_data_model():
         past += sum(attempt.command[0] == RANGE for attempt in attempts)
         waits += sum(len(waiter.waited) for waiter in data.waiters)
     assert heard > 500 and gone > 2 and transactions > 100 and past > 25 and waits > 25
+
+
+@pytest.mark.slow
+def test_two_seeds_with_large_answers():
+    with (
+        patch.object(OutgoingAnswers, "fetch", autospec=True, side_effect=OutgoingAnswers.fetch) as fetched,
+        patch.object(WriteQueue, "pop_deferred", autospec=True, side_effect=WriteQueue.pop_deferred) as deferred,
+    ):
+        for seed in (7, 15):
+            run(seed, data=True)
+    assert fetched.call_count > 5 and deferred.call_count > 5
 
 
 @pytest.mark.slow

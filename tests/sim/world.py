@@ -22,7 +22,7 @@ from . import users as users_module
 from .checks import Checks
 from .client import SimClient
 from .history import History
-from .knobs import Knobs, draw_knobs
+from .knobs import Knobs, draw_knobs, with_large_answers
 from .leases import OWNERS, LeaseOwner, Promises
 from .ledger import Ledger
 from .machine import Machine
@@ -56,6 +56,8 @@ class World:
     ) -> None:
         self.seed = seed
         self.knobs = draw_knobs(self.stream("knobs")) if knobs is None else knobs
+        if knobs is None and data and seed % 8 == 7:
+            self.knobs = with_large_answers(self.knobs, self.stream("answers"))
         self.knobs.leases = self.knobs.leases or leases
         if self.knobs.leases:
             leases_module.adapt(self.knobs)

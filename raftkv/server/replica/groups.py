@@ -9,7 +9,7 @@ from typing import Final, Protocol, Sequence
 
 from raftkv.common.units import Milliseconds
 from raftkv.errors import RaftKVError
-from raftkv.wire.commands import LEASE_TTL, Answer, Command, WriteGroupItems, failure
+from raftkv.wire.commands import LEASE_TTL, Answer, Command, WriteGroupItems, command_bytes, failure
 from raftkv.wire.identity import ANONYMOUS, Caller
 from raftkv.wire.protocol import KEEP_ALIVE
 
@@ -37,7 +37,7 @@ class ResponseSink(Protocol):
     def on_answers(self, group: "Group", answers: Sequence[Answer]) -> None:
         """Receive one answer per command, in order.
 
-        A batch of reads may be answered in several calls. `group` then holds only the commands that this call answers.
+        A batch may be answered in several calls. `group` then holds only the commands that this call answers.
         """
         ...
 
@@ -118,9 +118,26 @@ class Group:
             self.timeout_ms = timeout_ms
 
     def part(self, start: int, end: int | None) -> "Group":
-        """A new batch with only the read requests at positions `start` up to `end` (exclusive)."""
-        request_ids, commands = self.request_ids[start:end], self.commands[start:end]
-        return Group(self.sink, request_ids, commands, deadline_ms=self.deadline_ms, caller=self.caller)
+        """A new batch with only the requests at positions `start` up to `end` (exclusive)."""
+        part = Group(
+            self.sink,
+            self.request_ids[start:end],
+            self.commands[start:end],
+            deadline_ms=self.deadline_ms,
+            size_bytes=self._bytes_before(end) - self._bytes_before(start),
+            caller=self.caller,
+            session=self.session,
+            register=self.register,
+            ack_below=self.ack_below,
+        )
+        part.since_ms = self.since_ms
+        return part
+
+    def _bytes_before(self, end: int | None) -> int:
+        # The sizes of the parts must add up to `size_bytes`, even if a member of another version has computed that.
+        if not self.size_bytes or end is None or end >= len(self.commands):
+            return self.size_bytes
+        return min(self.size_bytes, sum(map(command_bytes, self.commands[:end])))
 
     def refuse(self, error: RaftKVError) -> None:
         """Answer every command with `error`. Its `may_have_happened` says whether writes may have been executed."""

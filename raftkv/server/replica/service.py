@@ -14,7 +14,7 @@ from operator import itemgetter
 from typing import Any, Callable, Final, NamedTuple, Sequence
 
 from raftkv.common.limits import Limits
-from raftkv.common.units import NO_NODE, Milliseconds, NodeId
+from raftkv.common.units import NO_NODE, Index, Milliseconds, NodeId
 from raftkv.errors import (
     LeadershipLost,
     NoQuorum,
@@ -34,6 +34,7 @@ from raftkv.server.replica.admission import (
     refusal_of_reads,
     refusals_by_cost,
 )
+from raftkv.server.replica.answer_weights import AnswerLimits, EntryWeight, are_plain_puts
 from raftkv.server.replica.forwarding import Forwarder, Forwarding
 from raftkv.server.replica.groups import LEADER_ONLY, Group
 from raftkv.server.replica.leader_wait import LeaderWait
@@ -133,6 +134,7 @@ class Service:
         own_record: Callable[[], list[Any]],
         first_read_context: int,
         draw_id: Callable[[], NodeId],
+        answer_limits: AnswerLimits | None = None,
     ) -> None:
         self.run_queue = RunQueue()
         self._raft = raft
@@ -145,9 +147,11 @@ class Service:
         self._read_executor = ReadExecutor(state_machine, self._clock_ms)
         self._lessor = Lessor(state_machine, self._submit_first, self._pending_reads, self.run_queue)
         self._write_queue = WriteQueue(limits.entry_bytes_max)
-        self._forwarding = Forwarding(
-            forwarder, first_read_context, limits, lambda: state_machine.store.limits_in_force.peer_message_bytes
-        )
+        self._answer_limits = answer_limits or AnswerLimits()
+        self._has_memory_for_answers: Callable[[], bool] = lambda: True
+        self._prefers_deferred = False  # Entries of deferred writes and of new writes alternate.
+        self._moving_index: Index = 0  # The last proposed entry that may move keys.
+        self._forwarding = Forwarding(forwarder, first_read_context, limits, self._answer_limits, state_machine)
         history = AutoCompaction(age_ms_max=limits.history_ms_max, revisions_max=limits.history_revisions_max)
         self.leader_wait = LeaderWait(limits, self.submit)
         self._system_proposals = SystemProposals(
@@ -353,6 +357,7 @@ class Service:
         """Make large answers and watch events wait while `has_room` returns False, meaning that memory is short."""
         hub = self._state_machine.watches
         self._read_executor.has_room = hub.has_room = hub.waits.has_room = has_room
+        self._has_memory_for_answers = self._forwarding.incoming.has_room = has_room
 
     def report_dropped_writes(self, listener: OnDropped) -> None:
         """Have `listener` called for each group of writes that is refused or given up."""
@@ -436,9 +441,10 @@ class Service:
         self.now_ms = now_ms
         self.run_queue.schedule()
         self._lessor.tick(now_ms)
-        self.space.tick(now_ms, self._proposed_writes.pending_bytes)
+        self.space.tick(now_ms, self._proposed_writes.pending_bytes + self._write_queue.deferred_bytes)
         self.watch_service.tick(now_ms)
         self._forwarding.expire_old_leader(now_ms)
+        self._forwarding.incoming.fetch_more(now_ms)
         if self._raft.leader != NO_NODE:
             self._failover_until_ms = now_ms + self._raft.election_timeout_ms
             if len(self.leader_wait):
@@ -523,7 +529,9 @@ class Service:
     def on_forward(self, request_id: int, source: NodeId, payload: bytes) -> None:
         """Handle requests that a follower has forwarded, or another member's REPORT query."""
         group = self._forwarding.receive(request_id, source, payload, self.now_ms)
-        if group.commands[0] == [REPORT, SPACE]:
+        if group is None:
+            self.run_queue.schedule(WRITES)  # The follower has fetched answers, so there may be room for more.
+        elif group.commands[0] == [REPORT, SPACE]:
             group.sink.on_answers(group, [[OK, list(self.space.own_size())]])
         elif group.commands[0][0] == REPORT:
             group.sink.on_answers(group, [self.answer_report(group.commands[0])])
@@ -532,7 +540,7 @@ class Service:
 
     def on_forward_answer(self, request_id: int, payload: bytes) -> None:
         """The leader answered requests that this member forwarded."""
-        self._forwarding.on_answer(request_id, payload)
+        self._forwarding.on_answer(request_id, payload, self.now_ms)
 
     def on_peer_reset(self, peer: NodeId) -> None:
         """The connection to that member was reset: its answers to forwarded requests are lost."""
@@ -646,7 +654,7 @@ class Service:
 
         Writes wait while ENTRIES_IN_FLIGHT_MAX entries are not applied yet, the store has too much data that is not
         on disk yet, or leadership is being transferred. Near the quota, large writes also wait until compaction has
-        freed space (space.py).
+        freed space (space.py). Writes with large answers wait until there is memory for those (answer_weights.py).
         """
         queue, proposed, raft = self._write_queue, self._proposed_writes, self._raft
         while (
@@ -656,19 +664,56 @@ class Service:
             and raft.transfer is None
             and self._state_machine.store.has_room
         ):
-            space = self.space
-            if space.credit_bytes > 0 and not space.is_slowing:
-                groups = queue.pop_entry(self.now_ms, proposed.commit_latency_ms)
-            else:
-                groups = queue.pop_within(space.credit_bytes)
-                if not groups:
-                    return  # Writes are throttled near the quota. The next tick allows more bytes.
-            if groups:
-                data = encode_batch(self._clock_ms(), list(map(Group.items, groups)))
-                index, term = raft.propose(ENTRY_COMMANDS, data)
-                proposed.add(index, term, groups, self.now_ms)
-                space.written_bytes += len(data)
-                space.credit_bytes -= len(data)
+            if queue.deferred and (self._prefers_deferred or not queue.has_new) and self._propose_deferred():
+                continue
+            if not queue.has_new or not (self._propose_new() or self._propose_deferred()):
+                return  # The writes wait for memory, or are throttled near the quota. The next tick tries again.
+
+    def _propose_new(self) -> bool:
+        """Propose, defer or refuse the next queued writes. Returns False if they are throttled."""
+        queue, space = self._write_queue, self.space
+        if space.credit_bytes > 0 and not space.is_slowing:
+            groups = queue.pop_entry(self.now_ms, self._proposed_writes.commit_latency_ms)
+        else:
+            groups = queue.pop_within(space.credit_bytes)
+            if not groups:
+                return False
+        moves_keys = False
+        if queue.deferred or not are_plain_puts(groups):
+            weight, deferred_bytes = self._new_weight(), queue.deferred_bytes
+            groups = queue.defer_excess(groups, weight, self._has_memory_for_answers())
+            space.credit_bytes -= queue.deferred_bytes - deferred_bytes  # They are not throttled a second time.
+            moves_keys, self._prefers_deferred = weight.moves_keys, True
+        if groups:
+            space.credit_bytes -= self._propose(groups, moves_keys)
+        return True
+
+    def _propose_deferred(self) -> bool:
+        """Propose an entry of deferred writes. Returns False if all of them must wait."""
+        weight, latency_ms = self._new_weight(), self._proposed_writes.commit_latency_ms
+        groups = self._write_queue.pop_deferred(weight, self._has_memory_for_answers(), self.now_ms, latency_ms)
+        self._prefers_deferred = False
+        if groups:
+            self._propose(groups, weight.moves_keys)
+        return bool(groups)
+
+    def _new_weight(self) -> EntryWeight:
+        store = self._state_machine.store
+        is_readable = self._state_machine.refusal is None and not store.is_applying
+        # Unapplied entries of an earlier leader, and those that move keys, can make any key large.
+        is_known = self._clock_base_ms is not None and store.applied_index >= self._moving_index
+        pending_bytes = self._proposed_writes.pending_bytes if is_known else None
+        return EntryWeight(store, self._answer_limits, is_readable, pending_bytes)
+
+    def _propose(self, groups: list[Group], moves_keys: bool) -> int:
+        """Propose one entry, and return its size."""
+        data = encode_batch(self._clock_ms(), list(map(Group.items, groups)))
+        index, term = self._raft.propose(ENTRY_COMMANDS, data)
+        self._proposed_writes.add(index, term, groups, self.now_ms)
+        self.space.written_bytes += len(data)
+        if moves_keys:
+            self._moving_index = index
+        return len(data)
 
     def _clock_ms(self) -> Milliseconds:
         """The replicated time: the cluster's clock, which the leader writes into each entry.

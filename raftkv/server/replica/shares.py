@@ -257,21 +257,21 @@ class _Admitted:
     It passes the answers on, together with the errors for the refused writes of the batch.
     """
 
-    takes_answers = True
-
     def __init__(self, group: Group, refusals: dict[int, Answer], claims: Claims, claimed: Tally) -> None:
         self._group = group
         self._sink = group.sink
+        self._unanswered = len(group.commands) - len(refusals)
         self._refusals = refusals
         self._claims = claims
         self._claimed = claimed
 
+    @property
+    def takes_answers(self) -> bool | None:
+        return self._sink.takes_answers
+
     def part(self) -> Group:
         """The commands that were not refused."""
         whole, refusals = self._group, self._refusals
-        if not refusals:
-            whole.sink = self
-            return whole
         kept = [position for position in range(len(whole.commands)) if position not in refusals]
         commands = [whole.commands[position] for position in kept]
         return Group(
@@ -279,7 +279,7 @@ class _Admitted:
             kept,
             commands,
             deadline_ms=whole.deadline_ms,
-            size_bytes=sum(map(command_bytes, commands)),
+            size_bytes=sum(map(command_bytes, commands)) if refusals else whole.size_bytes,
             caller=whole.caller,
             session=whole.session,
             register=whole.register,
@@ -287,11 +287,21 @@ class _Admitted:
         )
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
-        for name, amount in self._claims:
-            self._claimed.add(name, -amount)
-        whole, rest = self._group, iter(answers)
-        whole.sink = self._sink
-        self._sink.on_answers(whole, [self._refusals.get(at) or next(rest) for at in range(len(whole.commands))])
+        self._unanswered -= len(answers)
+        if not self._unanswered:
+            for name, amount in self._claims:
+                self._claimed.add(name, -amount)
+        answered, refusals, rest = self._group, self._refusals, iter(answers)
+        start, end = 0, len(answered.commands)
+        if len(answers) + len(refusals) < end:
+            # The writes were spread over several entries. A refusal goes with the admitted write before it, if any.
+            start, end = group.request_ids[0], group.request_ids[-1] + 1
+            if all(at in refusals for at in range(start)):
+                start = 0
+            while end in refusals:
+                end += 1
+            answered = answered.part(start, end)
+        self._sink.on_answers(answered, [refusals.get(at) or next(rest) for at in range(start, end)])
 
     # WriteQueue keeps writes in order per sink (receiver of answers). So this wrapper must equal the sink that it
     # wraps.

@@ -6,6 +6,7 @@ from typing import Callable, Final, Sequence
 
 from raftkv.common.units import Index, Milliseconds, Term
 from raftkv.errors import DeadlineExceeded, LeadershipLost, RaftKVError
+from raftkv.server.replica.answer_weights import EntryWeight
 from raftkv.server.replica.groups import NEVER_MS, NOBODY, Group
 from raftkv.server.store.alarms import needs_space
 from raftkv.server.store.tally import Tally
@@ -31,13 +32,19 @@ class WriteQueue:
     be committed after its deadline, and be retried. So the queue refuses a write that has spent most of its time
     waiting and has only a few commit latencies left. That write was certainly not executed, and the writes behind it
     gain its time.
+
+    A write whose answer does not fit into the entry, or into memory, is deferred, and so are its client's later writes.
+    Deferred writes still count as queued. They get entries of their own, in which their clients take turns.
     """
 
     __slots__ = (
         "_entry_bytes_max",
         "_groups",
+        "_with_large_answer",
         "bytes_by_user",
         "commands_by_user",
+        "deferred",
+        "deferred_bytes",
         "on_dropped",
         "pending_commands",
         "size_bytes",
@@ -47,13 +54,22 @@ class WriteQueue:
         self.on_dropped: OnDropped = _ignore
         self._entry_bytes_max = entry_bytes_max
         self._groups: list[Group] = []
+        self.deferred: dict[object, deque[Group]] = {}  # The deferred writes of each client.
+        self.deferred_bytes = 0
+        # The first deferred write of these clients has a large answer. It is not measured again while memory is short.
+        self._with_large_answer: set[object] = set()
         self.size_bytes = 0
         self.pending_commands = 0
         self.bytes_by_user = Tally()
         self.commands_by_user = Tally()
 
     def __len__(self) -> int:
-        return len(self._groups)
+        return len(self._groups) + sum(map(len, self.deferred.values()))
+
+    @property
+    def has_new(self) -> bool:
+        """Whether there are writes that were not deferred."""
+        return bool(self._groups)
 
     def add(self, group: Group, now_ms: Milliseconds) -> None:
         """Append a group of writes to the queue."""
@@ -93,8 +109,7 @@ class WriteQueue:
         size_bytes = examined = 0
         needed_until = now_ms + COMMIT_LATENCIES_LEFT_MIN * commit_latency_ms
         for group in self._groups:
-            deadline_ms = group.deadline_ms
-            if deadline_ms <= needed_until and deadline_ms - now_ms <= now_ms - group.since_ms:
+            if group.deadline_ms <= needed_until and _has_mostly_waited(group, now_ms):
                 too_late.append(group)
             elif groups and size_bytes + group.size_bytes > self._entry_bytes_max:
                 break
@@ -110,6 +125,79 @@ class WriteQueue:
             self._count(too_late, -1)
             self._refuse(too_late, _deadline_error())
         return groups
+
+    def defer_excess(self, groups: list[Group], weight: EntryWeight, has_memory: bool) -> list[Group]:
+        """Of the writes that were popped for an entry, return those whose answers fit, and defer the others."""
+        taken: list[Group] = []
+        for group in groups:
+            client = _client_of(group)
+            only_small = not has_memory or group.sink.takes_answers is False
+            count = 0 if client in self.deferred else weight.add(group, only_small)
+            if count == len(group.commands):
+                taken.append(group)
+                continue
+            if count:
+                taken.append(group.part(0, count))
+            rest = group.part(count, None) if count else group
+            self.deferred.setdefault(client, deque()).append(rest)
+            self._count_deferred([rest], 1)
+        return taken
+
+    def pop_deferred(
+        self, weight: EntryWeight, has_memory: bool, now_ms: Milliseconds, commit_latency_ms: Milliseconds
+    ) -> list[Group]:
+        """Like `pop_entry`, for the deferred writes whose answers fit now."""
+        taken: list[Group] = []
+        too_late: list[Group] = []
+        bytes_left = self._entry_bytes_max
+        needed_until = now_ms + COMMIT_LATENCIES_LEFT_MIN * commit_latency_ms
+        for client in list(self.deferred):
+            waiting, taken_before = self.deferred[client], len(taken)
+            # The newest sink decides, because a session may have left a stalled connection for another one.
+            only_small = not has_memory or waiting[-1].sink.takes_answers is False
+            if only_small and client in self._with_large_answer:
+                continue
+            self._with_large_answer.discard(client)
+            while waiting and (not taken or waiting[0].size_bytes <= bytes_left):
+                group = waiting.popleft()
+                if group.deadline_ms <= needed_until and _has_mostly_waited(group, now_ms):
+                    too_late.append(group)
+                    continue
+                count = weight.add(group, only_small)
+                if count:
+                    taken.append(group if count == len(group.commands) else group.part(0, count))
+                    bytes_left -= taken[-1].size_bytes
+                if count < len(group.commands):
+                    waiting.appendleft(group.part(count, None) if count else group)
+                    if weight.has_met_large:
+                        self._with_large_answer.add(client)
+                    break
+            if not waiting:
+                del self.deferred[client]
+            elif len(taken) > taken_before:
+                self.deferred[client] = self.deferred.pop(client)  # The other clients come first in the next entry.
+            if weight.is_full:
+                break
+        self._count_deferred(taken + too_late, -1)
+        if too_late:
+            self._refuse(too_late, _deadline_error())
+        return taken
+
+    def _count_deferred(self, groups: list[Group], sign: int) -> None:
+        self._count(groups, sign)
+        self.deferred_bytes += sign * sum(map(_size_of, groups))
+
+    def _remove_deferred(self, until_ms: Milliseconds) -> list[Group]:
+        """Remove and return the deferred writes whose deadline is `until_ms` or earlier."""
+        removed: list[Group] = []
+        for client, waiting in list(self.deferred.items()):
+            removed += [group for group in waiting if group.deadline_ms <= until_ms]
+            self.deferred[client] = deque([group for group in waiting if group.deadline_ms > until_ms])
+            if not self.deferred[client]:
+                del self.deferred[client]
+        self._with_large_answer.clear()
+        self._count_deferred(removed, -1)
+        return removed
 
     def _take_smallest_groups(self) -> list[Group]:
         """Take the smallest groups of writes, so that a single write does not wait behind other clients' large batches.
@@ -150,7 +238,7 @@ class WriteQueue:
         """
         first: dict[object, Group] = {}
         for group in self._groups[:SMALLEST_GROUPS_AMONG]:
-            first.setdefault(group.session or group.sink, group)
+            first.setdefault(_client_of(group), group)
         return sorted(first.values(), key=_size_of)
 
     def _remove(self, taken: list[Group]) -> None:
@@ -161,6 +249,8 @@ class WriteQueue:
 
     def expire(self, now_ms: Milliseconds) -> None:
         """Refuse the queued writes whose deadline has passed."""
+        if self.deferred:
+            self._refuse(self._remove_deferred(now_ms), _deadline_error())
         late = [group for group in self._groups if group.deadline_ms <= now_ms]
         if not late:
             return
@@ -172,12 +262,24 @@ class WriteQueue:
         """Empty the queue: this member does not lead any more, or is shutting down."""
         groups, self._groups = self._groups, []
         self._count(groups, -1)
-        self._refuse(groups, error)
+        deferred = [group for waiting in self.deferred.values() for group in waiting]
+        self.deferred.clear()
+        self._with_large_answer.clear()
+        self._count_deferred(deferred, -1)
+        self._refuse(deferred + groups, error)
 
     def _refuse(self, groups: list[Group], error: RaftKVError) -> None:
         for group in groups:
             self.on_dropped(group, error)
             group.refuse(error)
+
+
+def _client_of(group: Group) -> object:
+    return group.session or group.sink
+
+
+def _has_mostly_waited(group: Group, now_ms: Milliseconds) -> bool:
+    return group.deadline_ms - now_ms <= now_ms - group.since_ms
 
 
 def _deadline_error() -> DeadlineExceeded:

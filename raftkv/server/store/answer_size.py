@@ -3,6 +3,8 @@
 A read that exceeds its limit is refused. A write is applied in full whatever its answer, because every version must
 apply an entry alike. Only its answer is dropped. So these limits are not replicated, and may differ between versions.
 What a session keeps is replicated (sessions.py), so an answer is built for as long as its session might keep it.
+
+The leader fills an entry so that its answers fit (replica/answer_weights.py). The limit per entry is a safeguard.
 """
 
 from typing import Any, Final, Sequence

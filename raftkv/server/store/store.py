@@ -519,9 +519,11 @@ class Store:
         indexes = self._mvcc.indexes
         return [] if indexes is None else indexes.order.ranges()
 
-    def list_keys(self, start: bytes, items_max: int) -> tuple[Collection[bytes], bytes | None]:
+    def list_keys(
+        self, start: bytes, items_max: int, end: bytes | None = None
+    ) -> tuple[Collection[bytes], bytes | None]:
         """The next keys from `start` on, in no order, and the key to continue at (None at the end)."""
-        return self._mvcc.list_keys(start, None, items_max)
+        return self._mvcc.list_keys(start, end, items_max)
 
     def scan_keys(self, start: bytes, end: bytes | None, items_max: int) -> tuple[int, bytes | None]:
         """Count about `items_max` of the current keys in [start, end). Also returns the key to continue at, or None."""

@@ -66,7 +66,7 @@ def test_keys_watches_locks_and_jobs_work_through_a_follower(healthy, follower, 
 
 
 def test_a_delete_returns_all_previous_values(kv, endpoints, prefix):
-    values = fill(kv, prefix, 6, 1_000_000)
+    values = fill(kv, prefix, 41, 1_000_000)
     with raftkv.Client(endpoints, **PATIENT) as client:
         deleted = client.delete_range(prefix, f"{prefix}z", prev_kv=True)
     assert {each.key: each.value for each in deleted.prev_kvs} == values
@@ -83,8 +83,8 @@ async def test_concurrent_large_puts_are_applied_once(endpoints, prefix):
 
 
 async def test_concurrent_transactions_each_get_their_large_answer(kv, endpoints, prefix):
-    values = fill(kv, prefix, 3, 200_000)
-    keys = [*values] * 10
+    values = fill(kv, prefix, 3, 1_000_000)
+    keys = [*values] * 50
     async with raftkv.connect(endpoints, **PATIENT) as client:
         calls = [client.txn().if_(Version(key) == 0).then(Put(key, "new")).else_(Get(key)).commit() for key in keys]
         results = await asyncio.gather(*calls)
@@ -99,7 +99,7 @@ def test_concurrent_deletes_by_the_api_of_etcd_each_get_their_previous_value(kv,
             (previous,) = json.load(connection.getresponse())["prev_kvs"]
         return base64.b64decode(previous["value"])
 
-    values = fill(kv, prefix, 20, 200_000)
+    values = fill(kv, prefix, 100, 200_000)
     with ThreadPoolExecutor(len(values)) as threads:
         assert list(threads.map(delete, values)) == list(values.values())
     assert kv.count(prefix=prefix) == 0

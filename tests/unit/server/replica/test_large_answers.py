@@ -118,9 +118,10 @@ def test_a_transaction_of_several_steps_waits_for_room() -> None:
     assert sink.ends == 1
 
 
-def test_the_answers_to_forwarded_writes_fit_into_a_message() -> None:
+def test_the_answers_for_a_follower_of_0_6_fit_into_a_message() -> None:
     follower, leader, sink = Bench(), with_big_value(), ResponseRecorder()
     follower.follow(2)
+    leader.store.cluster.members[1]["version"] = "0.6.0"
     commands = [transaction_group(sink, TXN, gets).commands[0] for gets in (5, 9, 1)]
     follower.service.forward(Group(sink, [1, 2, 3], commands, deadline_ms=1_000_000))
     ((request_id, _, payload),) = follower.forwarder.forwarded
