@@ -60,6 +60,7 @@ def test_five_seeds_with_the_whole_data_model():
 
 
 @pytest.mark.slow
+@pytest.mark.plain_build
 def test_two_seeds_with_large_answers():
     with (
         patch.object(OutgoingAnswers, "fetch", autospec=True, side_effect=OutgoingAnswers.fetch) as fetched,

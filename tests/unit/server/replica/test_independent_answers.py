@@ -12,6 +12,8 @@ from raftkv.wire.builders import append, delete, lease_grant, put, range_, take,
 from raftkv.wire.commands import IGNORE_VALUE, OK, PREV_KV, command_bytes
 from tests.unit.server.replica.teams import Teams
 
+pytestmark = pytest.mark.plain_build
+
 VALUE = b"v" * 20_000
 KEYS = [b"k/%d" % number for number in range(10)]
 LARGE = txn([], [put(b"mark", b""), *[range_(KEYS[0])] * 4])
