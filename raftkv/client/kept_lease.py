@@ -8,6 +8,7 @@ different lock, and a lock whose release has failed is still freed with its leas
 `blocking/kept_lease.py` is generated from this file.
 """
 
+from contextlib import nullcontext, suppress
 from types import TracebackType
 from typing import Awaitable, Callable, Final, Protocol
 from weakref import WeakMethod
@@ -18,13 +19,26 @@ from raftkv.client.options import LanTimeout
 from raftkv.client.process import fork
 from raftkv.client.process.pickling import refuse_pickle
 from raftkv.client.process.reprs import shown
-from raftkv.client.results import GrantedLease, TxnResult, granted_lease
+from raftkv.client.results import GrantedLease, TxnResult, granted_lease, txn_result
+from raftkv.client.sansio import tracing
 from raftkv.client.sansio.lease_schedule import Renewal
-from raftkv.client.sansio.requests import draw, draw_lease_id, lease_grant
+from raftkv.client.sansio.requests import draw, draw_lease_id, lease_grant, leased_txn
 from raftkv.client.sansio.txn import CreateRevision, Delete, Txn
 from raftkv.common.units import Revision
-from raftkv.errors import InvalidRequest, LeaseExists, LeaseNotFound, RaftKVError, TooManyLeases, Unsupported
+from raftkv.errors import (
+    InvalidRequest,
+    LeaseExists,
+    LeaseNotFound,
+    NoSpace,
+    OutcomeUnknown,
+    PermissionDenied,
+    RaftKVError,
+    TooManyLeases,
+    Unsupported,
+)
 from raftkv.wire.commands import RESERVED, Answer, Command
+from raftkv.wire.layouts import LeasedTxnAnswer, view
+from raftkv.wire.leased_txn import put_of
 
 WITHDRAW_S: Final = LanTimeout(2.0)
 """The timeout for revoking a lease that is no longer needed. It is short, because the lease also expires by itself."""
@@ -108,6 +122,10 @@ class AsyncKeptLease:
         self._uses_reserve = False
         """Whether the lease backs a lock, a claim or another hold, for which the cluster reserves some of its leases.
         """
+        self._first_txn: Callable[[int], Command] | None = None
+        """Given the lease's id, makes a transaction that puts its first key. It is sent with the grant, if possible."""
+        self._first_written: tuple[bytes, TxnResult] | None = None
+        """The key that was put with the grant, and the result of its transaction."""
         self._is_ended = False
         """Whether the lease was revoked, dropped or left idle. That must happen once: a later lock may have its id."""
 
@@ -145,7 +163,7 @@ class AsyncKeptLease:
             else:
                 if reused:  # all processes that are restored from one memory snapshot would grant this id again
                     lease_id = self._draw_id()
-                ttl, renewed_at = await self._grant(lease_id), sent_at
+                ttl, renewed_at = await self._grant_and_write(lease_id) or await self._grant(lease_id), sent_at
             self._renewal = Renewal(lease_id, ttl, renewed_at, draw, self._on_change, shared=bool(self._shared_id))
             # The old Renewal refers to its holder. Keeping it would keep every earlier holder of the lease in memory.
             self._reused = None
@@ -158,8 +176,12 @@ class AsyncKeptLease:
             ends_at = sent_at + (self._client._timeout_s if self._timeout is None else self._timeout)
             # The lease may have been granted, so try to revoke it. Skip that if the whole timeout has passed without
             # an answer, because the revocation would most likely get no answer either.
-            if not self._shared_id and getattr(error, "may_have_happened", True) and clock() < ends_at:
-                await self._withdraw(lease_id)
+            if not self._shared_id and getattr(error, "may_have_happened", True):
+                if self._first_txn is not None:  # its key would block others, so keep trying in the background
+                    with suppress(RaftKVError):
+                        self._get_renewer().drop(lease_id)
+                if clock() < ends_at:
+                    await self._withdraw(lease_id)
             raise
         return self
 
@@ -195,6 +217,25 @@ class AsyncKeptLease:
                 return
             if not reused.is_over(clock()):
                 self._reused = reused
+
+    async def _grant_and_write(self, lease_id: int) -> float:
+        """Grant the lease and run `_first_txn` in one request. Returns the TTL in seconds, or 0 if no key was put."""
+        if self._first_txn is None:
+            return 0.0
+        command = leased_txn(self._ttl, self._first_txn(lease_id))
+        try:
+            with nullcontext() if tracing.tracer is None else tracing.tracer.call("lease_grant"):
+                answer = await self._client._write(command, self._timeout)
+        except (Unsupported, InvalidRequest, LeaseNotFound, NoSpace, PermissionDenied, TooManyLeases) as error:
+            if error.may_have_happened:
+                raise OutcomeUnknown("the grant was not answered, and its repetition was refused") from error
+            # Separate requests work on etcd and older members, can use the reserve, and clean up after a refusal.
+            return 0.0
+        result = txn_result(answer)
+        if not result.succeeded:
+            return 0.0
+        self._first_written = put_of(command).key, result
+        return view(LeasedTxnAnswer, answer).ttl_ms / 1000
 
     async def _grant(self, lease_id: int) -> float:
         """Grant the lease, or renew it if it exists. Returns its TTL in seconds."""

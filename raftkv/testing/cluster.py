@@ -41,6 +41,7 @@ from raftkv.wire.commands import (
     CLIENT_WRITES,
     LEASE_GRANT,
     LEASE_TTL,
+    LEASED_TXN,
     OK,
     READS,
     WITH_KEYS,
@@ -51,7 +52,9 @@ from raftkv.wire.commands import (
     failure,
     unwrap,
 )
+from raftkv.wire.key_leases import is_key_lease
 from raftkv.wire.layouts import KeepAliveCommand, LeaseGrantAnswer, LeaseTtlCommand, NumberAnswer, view
+from raftkv.wire.leased_txn import joined_answer, put_of, split
 from raftkv.wire.protocol import KEEP_ALIVE, MEMBERS, PING, STATUS, WAIT, WATCH_CREATE, WATCH_EVENTS
 from raftkv.wire.validate import validate
 
@@ -360,6 +363,8 @@ class Cluster:
     def _apply(
         self, command: Command, session: bytes | None = None, register: bool = True, ack_below: int = 0
     ) -> Answer:
+        if command[0] == LEASED_TXN:
+            return self._apply_leased(command, session, register, ack_below)
         at_ms = round(1000 * (self.started_at + self.now_s))
         data = encode_batch(at_ms, [[session, register, ack_below, None, 0, [command]]])
         ((answer,),) = self.store.apply(Entry(self.store.applied_index + 1, 1, ENTRY_COMMANDS, data))
@@ -377,6 +382,16 @@ class Cluster:
             if lease is not None and lease.has_lost_key:
                 self.end_lease(lease_id)
         return answer
+
+    def _apply_leased(self, command: Command, session: bytes | None, register: bool, ack_below: int) -> Answer:
+        put = put_of(command)
+        grant, write = split(command, put.lease)
+        granted = self._apply(grant)
+        written = self._apply(write, session, register, ack_below)
+        lease = self.store.leases.get(put.lease)
+        if lease is not None and not lease.keys and is_key_lease(put.lease, put.key):
+            self.end_lease(put.lease)
+        return joined_answer(command, granted, written, self.store.cluster.settings.lease_ttl_ms_min)
 
     def _deliver(self) -> None:
         while self._hub.has_backlog:

@@ -27,6 +27,7 @@ from raftkv.wire.commands import (
     LEASE_GRANT,
     LEASE_REVOKE,
     LEASE_TTL,
+    LEASED_TXN,
     PUBLISH_MEMBER,
     PUT,
     RANGE,
@@ -147,6 +148,10 @@ def compact(revision: Revision) -> Command:
 def lease_grant(ttl_ms: Milliseconds, *, lease: int = 0) -> Command:
     """Grant a lease. If `lease` is 0, the cluster chooses a random id."""
     return [LEASE_GRANT, 0, lease, ttl_ms]
+
+
+def leased_txn(ttl_ms: Milliseconds, inner: Command) -> Command:
+    return [LEASED_TXN, 0, ttl_ms, inner]
 
 
 def lease_revoke(lease: int) -> Command:

@@ -84,6 +84,7 @@ RELEASED_PHRASES: Final = (
     ("unreachable", "this member has lost its data directory", DIRECTORY_LOST),
     # Sessions store the errors of apply and of its validation, so no version adds a cause to them.
     ("invalid_request", "operation 30 is not known", UNKNOWN_OPERATION),  # LIMITS_SET
+    ("invalid_request", "operation 42 is not known", UNKNOWN_OPERATION),  # LEASED_TXN
     ("invalid_request", "operation 69 is not known", UNKNOWN_OPERATION),  # LIMITS
     ("permission_denied", "The user has no permission for this request.", NO_KEY_PERMISSION),
     # The lines of the file `damaged/found` are plain text in all versions.

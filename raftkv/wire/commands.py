@@ -14,7 +14,7 @@ import msgpack
 
 from raftkv.common.units import Milliseconds
 from raftkv.errors import Corruption, RaftKVError, from_code
-from raftkv.wire.layouts import AppendCommand, GuardedCommand, TakeCommand
+from raftkv.wire.layouts import AppendCommand, GuardedCommand, LeasedTxnCommand, TakeCommand
 from raftkv.wire.pools import POOL_READS, POOL_TICK, POOL_WRITES
 from raftkv.wire.users import AUTH_READS, AUTH_WRITES, ISSUE_TOKEN
 
@@ -47,6 +47,7 @@ RECORD_MEMBER: Final = 38
 FORGET_MEMBER: Final = 39
 ALARM: Final = 40
 DOWNGRADE: Final = 41
+LEASED_TXN: Final = 42
 GET: Final = 64
 RANGE: Final = 65
 LEASE_TTL: Final = 66
@@ -68,6 +69,7 @@ CLIENT_WRITES: Final = AUTH_WRITES | frozenset(
         LIMITS_SET,
         TAKE,
         RESERVED,
+        LEASED_TXN,
         ALARM,
         DOWNGRADE,
         *POOL_WRITES,
@@ -207,9 +209,10 @@ def as_read(command: Command) -> Command:
 
 
 def unwrap(command: Command) -> Command:
-    """The command inside a valid GUARDED or RESERVED. Any other command is returned unchanged."""
-    inner: Command = command[-1] if command[0] in (GUARDED, RESERVED) else command
-    return inner
+    """The innermost command of a valid GUARDED, RESERVED or LEASED_TXN. Any other command is returned unchanged."""
+    while command[0] in (GUARDED, RESERVED, LEASED_TXN):
+        command = command[-1]
+    return command
 
 
 def walk(command: Command) -> list[Command]:
@@ -233,6 +236,8 @@ def command_bytes(command: Command) -> int:
     which block the event loop for 33 ms. A write that stores an existing value again has a further surcharge. Without
     it, one entry of 2,000 short appends could need 2 GiB.
     """
+    if command[0] == LEASED_TXN:
+        return _COMMAND_OVERHEAD_BYTES + command_bytes(LeasedTxnCommand(*command).inner)
     total = _guards_bytes(GuardedCommand(*command).guards) if command[0] == GUARDED else 0
     rewrites = 0
     for inner in walk(command):

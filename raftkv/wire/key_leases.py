@@ -17,6 +17,11 @@ def key_lease_id(key: bytes, random: bytes) -> int:
     return _TAG << 48 | int.from_bytes(random) << 24 | crc32(random + key) >> 8
 
 
+def next_key_lease_id(lease_id: int, key: bytes) -> int:
+    """Another id for the same key, in case that this one is in use."""
+    return key_lease_id(key, ((lease_id >> 24) + 1 & 0xFFFFFF).to_bytes(RANDOM_BYTES))
+
+
 def has_key_lease_tag(lease_id: int) -> bool:
     """Whether the id can be that of a key lease. This is too little evidence to revoke the lease."""
     return lease_id >> 48 == _TAG

@@ -111,6 +111,15 @@ class ReservedCommand(NamedTuple):
     inner: list[Any]
 
 
+class LeasedTxnCommand(NamedTuple):
+    """LEASED_TXN: grant the lease that the put of a transaction names, and apply the transaction (leased_txn.py)."""
+
+    op: int
+    sequence: int
+    ttl_ms: int
+    inner: list[Any]  # A TXN, which may be GUARDED. It has one put, in its success branch, and otherwise only ranges.
+
+
 class TakeCommand(NamedTuple):
     """TAKE: delete the first keys with a prefix."""
 
@@ -268,6 +277,16 @@ class TxnAnswer(NamedTuple):
     revision: Revision
     succeeded: bool
     responses: list[list[Any]]  # Each is the answer to an operation, with its `op` in the place of `status`.
+
+
+class LeasedTxnAnswer(NamedTuple):
+    """For LEASED_TXN: the answer to its transaction, and the TTL after it was raised to the minimum."""
+
+    status: int
+    revision: Revision
+    succeeded: bool
+    responses: list[list[Any]]
+    ttl_ms: int
 
 
 class NumberAnswer(NamedTuple):

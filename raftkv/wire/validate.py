@@ -41,6 +41,7 @@ from raftkv.wire.commands import (
     LEASE_GRANT,
     LEASE_REVOKE,
     LEASE_TTL,
+    LEASED_TXN,
     LEASES,
     LIMITS,
     LIMITS_SET,
@@ -60,8 +61,10 @@ from raftkv.wire.commands import (
     UNCOUNTED,
     WITH_KEYS,
     only_reads,
+    unwrap,
 )
 from raftkv.wire.intervals import check_intervals
+from raftkv.wire.layouts import PutCommand
 from raftkv.wire.limit_changes import check_limits_set
 from raftkv.wire.pools import POOL_CHECKS
 from raftkv.wire.settings import Settings
@@ -274,6 +277,23 @@ def _check_reserved(command: Sequence[Any], bounds: Limits | Settings) -> int:
     return _CHECKS[inner[0]](inner, bounds)
 
 
+def _check_leased_txn(command: Sequence[Any], bounds: Limits | Settings) -> int:
+    _, _, ttl_ms, inner = _fields(command, 4, "LEASED_TXN")  # LeasedTxnCommand
+    _check_lease_grant([LEASE_GRANT, 0, 0, ttl_ms], bounds)
+    if type(inner) is not list or len(inner) < 2 or type(inner[0]) is not int or inner[0] not in (TXN, GUARDED):
+        raise InvalidRequest("a write that grants its lease must be a TXN")
+    if type(inner[1]) is not int or inner[1] != 0:
+        raise InvalidRequest("a write that grants its lease must not have a sequence of its own")
+    total = _CHECKS[inner[0]](inner, bounds)
+    txn = unwrap(inner)
+    if txn[0] == TXN:
+        _, _, _, success, failure = txn  # TxnCommand
+        writes = [operation for operation in success + failure if operation[0] != RANGE]
+        if len(writes) == 1 and writes[0][0] == PUT and writes[0] in success and PutCommand(*writes[0]).lease:
+            return total
+    raise InvalidRequest("LEASED_TXN needs a TXN whose only write is a put with a lease in its success branch")
+
+
 def _guard_bytes(guards: Any, bounds: Limits | Settings) -> int:
     if type(guards) is not list:
         raise InvalidRequest("the guards of a write must be a list")
@@ -354,6 +374,7 @@ _CHECKS: Final[dict[int, Callable[[Sequence[Any], Limits | Settings], int]]] = {
     GUARDED: _check_guarded,
     TAKE: _check_take,
     RESERVED: _check_reserved,
+    LEASED_TXN: _check_leased_txn,
     COMPACT: _check_compact,
     LIMITS_SET: check_limits_set,
     LIMITS: _check_limits,

@@ -12,7 +12,7 @@ needs it. Older versions refuse a store of a newer format.
 import re
 from typing import Final, TypeAlias
 
-from raftkv.wire.commands import CLIENT_WRITES, LIMITS_SET, RESERVED, SYSTEM_WRITES, TAKE
+from raftkv.wire.commands import CLIENT_WRITES, LEASED_TXN, LIMITS_SET, RESERVED, SYSTEM_WRITES, TAKE
 from raftkv.wire.pools import POOL_ASK, POOL_ASK_EXTENDED, POOL_CONFIGURE, POOL_SET_MACHINES
 from raftkv.wire.users import ROLE_SET_QUOTA
 
@@ -30,6 +30,7 @@ SINCE: Final[dict[int, Version]] = {
     RESERVED: (0, 3, 1),
     ROLE_SET_QUOTA: (0, 3, 2),
     LIMITS_SET: (0, 3, 2),
+    LEASED_TXN: (0, 7, 0),  # It is logged as older writes, so only the members that pass it on need this version.
 }
 
 FIRST_FORMAT: Final = 1

@@ -11,9 +11,13 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Sequence
 
 from raftkv.client.sansio import requests
-from raftkv.client.sansio.retry import LEADER_READ, WRITE
+from raftkv.client.sansio.key_writes import revision_is
+from raftkv.client.sansio.retry import LEADER_READ, READ, WRITE
 from raftkv.errors import RaftKVError
+from raftkv.wire import builders
 from raftkv.wire.commands import Answer, Command
+from raftkv.wire.key_leases import is_key_lease, key_lease_id
+from raftkv.wire.layouts import LeasedTxnAnswer
 
 from .client import SimClient
 
@@ -146,3 +150,47 @@ class LeaseOwner:
         if answer[2] > 0:
             self._world.promises.promise(self._lease, sent_us, answer[2])
         self._go_on()
+
+
+class ExpiringWriter(LeaseOwner):
+    """Puts a key with a TTL by LEASED_TXN, replaces it, has a further put refused, and reads it.
+
+    The key must have been written exactly once for each success, be on a key lease, and live for its last TTL.
+    """
+
+    def _grant(self) -> None:
+        self._number += 1
+        self._key = b"expiring/%d.%d" % (self.client.place, self._number)
+        self._revision = self._until_us = 0
+        self._put(0, lambda: self._put(self._revision, lambda: self._put(1, self._read)))
+
+    def _put(self, expected: int, then: Any) -> None:
+        def on_answer(sent_us: int, answer: Answer) -> None:
+            done = LeasedTxnAnswer(*answer)
+            if done.succeeded:
+                self._revision = done.revision
+                self._until_us = sent_us + int(done.ttl_ms * 1000 / (1 + self._world.knobs.drift_max)) - ROUNDING_US
+            elif not expected:
+                self._world.checks.violate(f"the put of the new key {self._key!r} found it written already")
+            self._later(self._random.random() * 400_000, then)
+
+        # All puts ask for the same id, so that the leader has to choose others.
+        put = requests.put(self._key, b"", lease=key_lease_id(self._key, b"sim"))
+        txn = builders.txn([revision_is(self._key, expected)], [put])
+        self._ask(requests.leased_txn(self._random.choice((0.5, 2.0)), txn), WRITE, on_answer)
+
+    def _read(self) -> None:
+        self._ask(requests.get(self._key), READ, self._on_read)
+
+    def _on_read(self, sent_us: int, answer: Answer) -> None:
+        if answer[2] is None:
+            is_right = self._world.now_us >= self._until_us
+        else:
+            _, _, mod_revision, _, lease, _ = answer[2]
+            is_right = mod_revision == self._revision and is_key_lease(lease, self._key)
+        if not is_right:
+            self._world.checks.violate(
+                f"{self._key!r} of revision {self._revision}, promised until {self._until_us / 1e6:.6f} s, "
+                f"was read as {answer[2]}"
+            )
+        self._later(0, self._grant)

@@ -23,7 +23,7 @@ from .checks import Checks
 from .client import SimClient
 from .history import History
 from .knobs import Knobs, draw_knobs, with_large_answers
-from .leases import OWNERS, LeaseOwner, Promises
+from .leases import OWNERS, ExpiringWriter, LeaseOwner, Promises
 from .ledger import Ledger
 from .machine import Machine
 from .nemesis import Nemesis
@@ -90,6 +90,8 @@ class World:
         self.promises = Promises(self)
         owners = OWNERS if self.knobs.leases else 0
         self.owners = [LeaseOwner(self, CLIENT_PLACES + 1000 + number) for number in range(owners)]
+        if leases:  # Planted bugs set the knob instead, and their seeds are for worlds without this writer.
+            self.owners.append(ExpiringWriter(self, CLIENT_PLACES + 1000 + owners))
         self.pool_checks = pools_module.PoolChecks(self)
         workers = pools_module.WORKERS if self.knobs.pools else 0
         self.pool_workers = [pools_module.PoolWorker(self, CLIENT_PLACES + 4000 + number) for number in range(workers)]

@@ -19,7 +19,19 @@ from raftkv.client.sansio.requests import PAGE_KEYS, Bytes, LeaseId, Pager, as_b
 from raftkv.client.sansio.retry import LEADER_READ, READ, STALE_READ
 from raftkv.common.units import Revision
 from raftkv.errors import DeadlineExceeded, FencingTokenStale, InvalidRequest
-from raftkv.wire.commands import DELETE_RANGE, GUARDED, PREV_KV, PUT, RANGE, READ_TXN, TXN, Answer, Command, as_read
+from raftkv.wire.commands import (
+    DELETE_RANGE,
+    GUARDED,
+    LEASED_TXN,
+    PREV_KV,
+    PUT,
+    RANGE,
+    READ_TXN,
+    TXN,
+    Answer,
+    Command,
+    as_read,
+)
 from raftkv.wire.layouts import Header, NumberAnswer, TakeCommand, TxnAnswer, TxnCommand, view
 from raftkv.wire.protocol import KEEP_ALIVE
 
@@ -73,7 +85,8 @@ class Writes:
         Raises:
             InvalidRequest: The key is empty, or the key or the value is too large. Or `ttl` is not above 0, or is
                 given with `lease`.
-            TooManyLeases: `ttl` is given, and half of `leases_max`, or of the user's share or quota, is in use.
+            TooManyLeases: `ttl` is given for a key that has none yet, and half of `leases_max`, or of the user's share
+                or quota, is in use.
             LeaseNotFound: The lease does not exist, or has expired.
             NoSpace: A disk is full, or a quota is reached.
             RaftKVError: The cluster is unavailable, or has refused the call.
@@ -382,7 +395,7 @@ class Writes:
             if left_s <= 0:
                 raise DeadlineExceeded(f"not sent within {timeout_s:.3g} s, nothing was changed: give a longer timeout")
             kind = LEADER_READ if command[0] == KEEP_ALIVE else self._write_kind
-            return (self if command[0] == TXN else client)._submit(command, kind, left_s)
+            return (self if command[0] in (TXN, LEASED_TXN) else client)._submit(command, kind, left_s)
 
         return submit
 

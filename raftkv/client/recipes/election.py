@@ -81,8 +81,9 @@ class AsyncElection(AsyncFencedRecipe):
             InvalidRequest: This thread or task already leads through this object.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        join = partial(self._queue.join, None if value is None else as_bytes(value))
-        return self._take(self._holdings.enter(), Deadline(timeout), join)
+        data = None if value is None else as_bytes(value)
+        join, first_txn = partial(self._queue.join, data), partial(self._queue.first_txn, data)
+        return self._take(self._holdings.enter(), Deadline(timeout), join, first_txn)
 
     @asynccontextmanager
     async def lead(self, value: Bytes | None = None, timeout: float | None = None) -> AsyncIterator["AsyncElection"]:

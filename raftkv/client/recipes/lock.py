@@ -15,7 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Sequence
 
 from raftkv.client.recipes.base import owners
-from raftkv.client.recipes.base.adapter import LeaseHandle
+from raftkv.client.recipes.base.adapter import LeaseHandle, new_name_on
 from raftkv.client.recipes.base.holding import TTL_S, AsyncAcquirable, OwnerPlace
 from raftkv.client.recipes.base.key_queue import (
     CANDIDATE,
@@ -38,9 +38,10 @@ from raftkv.client.recipes.base.owners import current_task, process_name
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys
 from raftkv.client.results import KeyValue, RangeResult
 from raftkv.client.sansio.requests import Bytes, as_bytes
-from raftkv.client.sansio.txn import CreateRevision, Delete, Put, missing
+from raftkv.client.sansio.txn import CreateRevision, Delete, Put, Txn, missing
 from raftkv.common.units import Revision
 from raftkv.errors import LockLost, NotAcquired, RaftKVError
+from raftkv.wire.commands import Command
 
 if TYPE_CHECKING:
     import asyncio
@@ -103,6 +104,19 @@ class LockQueue:
         self._ignored_marks = {WRITER, READER, CANDIDATE} - _WAITS_FOR[mark]
         self._last_two = newest_entries(prefix, 2, keys_only=False)
 
+    def first_txn(self, value: bytes | None, lease_id: int) -> Command:
+        """The write of `join`, to be sent with the grant of this lease."""
+        return self._entering(self._new_key(lease_id), value, lease_id).command
+
+    def _new_key(self, lease_id: int) -> bytes:
+        return self._prefix + new_name_on(lease_id).encode() + self._mark
+
+    def _entering(self, key: bytes, value: bytes | None, lease_id: int) -> Txn[Any]:
+        # The same transaction reads the two newest entries, which are this key and the one before it. So an
+        # uncontended lock needs no further read.
+        put = Put(key, process_name() if value is None else value, lease=lease_id)
+        return self._kv.txn().if_(missing(key)).then(put, self._last_two)
+
     async def join(self, value: bytes | None, place: OwnerPlace, deadline: Deadline) -> None:
         """Put the owner's key with this value (None: HOST:PID), and wait until the key holds the lock.
 
@@ -112,12 +126,10 @@ class LockQueue:
         # A try looks before it joins. Otherwise a writer's failing try would turn away the readers behind it.
         if deadline.timeout_s == 0 and not place.key and (first := await self._first_blocker()) is not None:
             raise self._not_free(first, lease, deadline)
-        key = place.key = place.key or self._prefix + lease.new_name().encode() + self._mark
+        written = lease.take_first_written()
+        key = place.key = written[0] if written else place.key or self._new_key(lease.id)
         if not place.token:
-            # The same transaction reads the two newest entries, which are this key and the one before it. So an
-            # uncontended lock needs no further read.
-            put = Put(key, process_name() if value is None else value, lease=lease.id)
-            done = await self._kv.txn().if_(missing(key)).then(put, self._last_two).commit()
+            done = written[1] if written else await self._entering(key, value, lease.id).commit()
             if done.succeeded:
                 place.token, found = done.revision, done.responses[1]
                 assert isinstance(found, RangeResult), "a put and a range"
@@ -232,7 +244,9 @@ class AsyncLock(AsyncAcquirable):
     ) -> None:
         super().__init__(kv, name, "lock", ttl, timeout, lease)
         self._reentrant = reentrant
-        self._join = partial(LockQueue(kv, self._prefix, READER if shared else WRITER).join, as_bytes(owner) or None)
+        queue, value = LockQueue(kv, self._prefix, READER if shared else WRITER), as_bytes(owner) or None
+        self._join = partial(queue.join, value)
+        self._first_txn = partial(queue.first_txn, value)
 
     @property
     def doubt(self) -> "asyncio.Event":
@@ -268,7 +282,7 @@ class AsyncLock(AsyncAcquirable):
     async def _acquire(self, owner: object, timeout: float | None) -> Revision:
         held = self._holdings.of(owner)
         if held is None or not self._may_reenter(held):
-            return await self._take(owner, Deadline(timeout), self._join)
+            return await self._take(owner, Deadline(timeout), self._join, self._first_txn)
         held.check()
         held.depth += 1
         return held.token

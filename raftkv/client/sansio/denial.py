@@ -12,6 +12,7 @@ from raftkv.wire.commands import (
     GUARDED,
     INCREMENT,
     KEY_FIELD,
+    LEASED_TXN,
     PUT,
     RANGE,
     READ_TXN,
@@ -33,7 +34,7 @@ def with_subject(error: RaftKVError, command: Command, user: str | None) -> Raft
 
     Members cannot add this themselves: their answers are replicated state, and must be the same in all versions.
     """
-    if isinstance(error, FencingTokenStale) and command[0] in (GUARDED, TAKE) and "key" in error.details:
+    if isinstance(error, FencingTokenStale) and command[0] in (GUARDED, TAKE, LEASED_TXN) and "key" in error.details:
         error.args = (f"{os.fsdecode(error.details['key'])!r}: {error.message}", *error.args[1:])
     if user is None or causes.cause_of(error) != causes.NO_KEY_PERMISSION:
         return error

@@ -1,6 +1,7 @@
 """Puts or deletes one key, with optional conditions and an optional TTL, through a function that submits commands.
 
 Each put with a TTL gets a new lease (wire/key_leases.py), so a refused write cannot change when the key expires.
+It is one LEASED_TXN. On etcd and on members before 0.7.0, it takes the steps of `_put_in_steps`.
 
 `blocking/key_writes.py` is generated from this file.
 """
@@ -12,14 +13,22 @@ from typing import Any, Awaitable, Callable, Final, NamedTuple, Sequence, TypeAl
 from raftkv.client.results import KeyValue, delete_result, put_result, range_result
 from raftkv.client.sansio import requests
 from raftkv.common.units import Revision
-from raftkv.errors import InvalidRequest, LeaseExists, LeaseNotFound, PermissionDenied, RaftKVError
-from raftkv.wire import builders
-from raftkv.wire.commands import COMPARE_MOD, EQUAL, KEYS_ONLY, PUT, Answer, Command
+from raftkv.errors import (
+    InvalidRequest,
+    LeaseExists,
+    LeaseNotFound,
+    OutcomeUnknown,
+    PermissionDenied,
+    RaftKVError,
+    Unsupported,
+)
+from raftkv.wire import builders, causes
+from raftkv.wire.commands import COMPARE_MOD, EQUAL, IGNORE_VALUE, KEYS_ONLY, NOT_EQUAL, PUT, Answer, Command
 from raftkv.wire.key_leases import RANDOM_BYTES, is_key_lease, key_lease_id
-from raftkv.wire.layouts import TxnAnswer, view
+from raftkv.wire.layouts import PutCommand, TxnAnswer, view
 
 AsyncSubmitCommand: TypeAlias = Callable[[Command], Awaitable[Answer]]
-"""Runs a TXN, LEASE_GRANT, LEASE_REVOKE or KEEP_ALIVE within the caller's deadline. It raises a failure's error."""
+"""Runs a write or a KEEP_ALIVE within the caller's deadline. It raises a failure's error."""
 
 Conditions: TypeAlias = Sequence[list[Any]]
 """Comparisons, as `revision_is` and `builders.compare` make them. All must hold."""
@@ -46,23 +55,37 @@ def revision_is(key: bytes, revision: Revision) -> list[Any]:
 async def put_key(
     submit: AsyncSubmitCommand,
     key: bytes,
-    value: bytes,
+    value: bytes | None,
     conditions: Conditions = (),
     *,
     ttl: float | None = None,
     lease: requests.LeaseId = 0,
     prev_kv: bool = False,
 ) -> KeyWrite:
-    """Put the key if the conditions hold. `ttl` is in seconds. An error's `may_have_happened` is about the put."""
+    """Put the key if the conditions hold. `ttl` is in seconds. An error's `may_have_happened` is about the put.
+
+    A `value` of None keeps the key's value, and adds the condition that the key exists.
+    """
+    put = PutCommand(*requests.put(key, value or b"", lease, prev_kv))
+    if value is None:
+        put = put._replace(flags=put.flags | IGNORE_VALUE)
+        conditions = [*conditions, builders.compare(NOT_EQUAL, COMPARE_MOD, key, 0)]
     if ttl is None:
-        outcome = await _write(submit, key, requests.put(key, value, lease, prev_kv), conditions)
+        outcome = await _write(submit, key, list(put), conditions)
     else:
         requests.check_number(ttl, "ttl")
         if ttl <= 0:
             raise InvalidRequest(f"ttl must be above 0 seconds, not {ttl!r}: leave it out for a key that never expires")
         if lease:
             raise InvalidRequest("ttl and lease exclude each other: a key with a ttl gets a lease of its own")
-        outcome = await _put_expiring(submit, key, value, conditions, ttl, prev_kv)
+        try:
+            return await _put_expiring(submit, put, conditions, ttl)  # The leader expires the former lease.
+        except RaftKVError as error:
+            if not (isinstance(error, Unsupported) or causes.cause_of(error) == causes.UNKNOWN_OPERATION):
+                raise
+            if error.may_have_happened:
+                raise OutcomeUnknown("the put was not answered, and a member before 0.7.0 cannot repeat it") from error
+        outcome = await _put_in_steps(submit, put, conditions, ttl)
     if outcome.found_lease != requests.as_lease_id(lease or 0):
         await _revoke_former_lease(submit, key, outcome)
     return outcome
@@ -75,10 +98,23 @@ async def delete_key(submit: AsyncSubmitCommand, key: bytes, conditions: Conditi
     return outcome
 
 
-async def _put_expiring(
-    submit: AsyncSubmitCommand, key: bytes, value: bytes, conditions: Conditions, ttl: float, prev_kv: bool
-) -> KeyWrite:
-    attempts_left = _LEASE_ATTEMPTS_MAX
+async def _put_expiring(submit: AsyncSubmitCommand, put: PutCommand, conditions: Conditions, ttl: float) -> KeyWrite:
+    def submit_leased(txn: Command) -> Awaitable[Answer]:
+        return submit(requests.leased_txn(ttl, txn))
+
+    write: Command = list(put._replace(lease=key_lease_id(put.key, urandom(RANDOM_BYTES))))
+    try:
+        return await _write(submit_leased, put.key, write, conditions)
+    except LeaseNotFound as error:
+        if error.may_have_happened:
+            raise
+    # The grant was refused, and that answer was lost. The session has kept only the failure of the put.
+    return await _write(submit_leased, put.key, write, conditions)
+
+
+async def _put_in_steps(submit: AsyncSubmitCommand, put: PutCommand, conditions: Conditions, ttl: float) -> KeyWrite:
+    """Grant, write and renew in separate requests, for a cluster without LEASED_TXN."""
+    key, attempts_left = put.key, _LEASE_ATTEMPTS_MAX
     while True:
         attempts_left -= 1
         lease = key_lease_id(key, urandom(RANDOM_BYTES))
@@ -90,7 +126,7 @@ async def _put_expiring(
             error.may_have_happened = False  # At worst an empty lease was granted, which expires.
             raise
         try:
-            outcome = await _write(submit, key, requests.put(key, value, lease, prev_kv), conditions)
+            outcome = await _write(submit, key, list(put._replace(lease=lease)), conditions)
         except RaftKVError as error:
             if error.may_have_happened:
                 raise  # Revoking the lease could delete the key.

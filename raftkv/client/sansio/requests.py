@@ -22,6 +22,7 @@ from raftkv.wire.commands import (
     IGNORE_LEASE,
     IGNORE_VALUE,
     KEYS_ONLY,
+    LEASED_TXN,
     LEASES,
     PREV_KV,
     RANGE,
@@ -40,7 +41,14 @@ from raftkv.wire.commands import (
     Command,
     prefix_range_end,
 )
-from raftkv.wire.layouts import GuardedCommand, KeyValueFields, RangeCommand, WaitCommand
+from raftkv.wire.layouts import (
+    GuardedCommand,
+    KeyValueFields,
+    LeasedTxnCommand,
+    LeaseGrantCommand,
+    RangeCommand,
+    WaitCommand,
+)
 from raftkv.wire.protocol import WAIT_VALUES
 from raftkv.wire.watching import UNTIL_CHANGED, UNTIL_DELETED, UNTIL_DIFFERS, UNTIL_EXISTS
 
@@ -194,6 +202,11 @@ def append(key: Bytes, value: Bytes, lease: LeaseId = 0) -> Command:
     return builders.append(as_bytes(key), as_bytes(value), lease=as_lease_id(lease) if lease else None)
 
 
+def leased_txn(ttl: float, txn: Command) -> Command:
+    """Make a transaction grant the lease of its put. `ttl` and the errors are those of `lease_grant`."""
+    return builders.leased_txn(LeaseGrantCommand(*lease_grant(ttl)).ttl_ms, txn)
+
+
 def lease_grant(ttl: float, lease_id: int = 0) -> Command:
     """The command that grants a lease. `ttl` is in seconds, and is rounded up to milliseconds.
 
@@ -246,6 +259,9 @@ def guarded(guards: Sequence[Guard], command: Command) -> Command:
 
     A write that is guarded already keeps its guards.
     """
+    if command[0] == LEASED_TXN:
+        leased = LeasedTxnCommand(*command)
+        return builders.leased_txn(leased.ttl_ms, guarded(guards, leased.inner))
     if command[0] == GUARDED:
         outer = GuardedCommand(*command)
         guards, command = [*guards, *((key, revision) for key, revision in outer.guards)], outer.inner

@@ -70,7 +70,7 @@ NOT_AUDITED: Final = frozenset(
     {
         # These are the ordinary writes of applications.
         *(commands.PUT, commands.DELETE_RANGE, commands.INCREMENT, commands.APPEND, commands.GUARDED, commands.TAKE),
-        *(commands.LEASE_GRANT, commands.LEASE_REVOKE, commands.RESERVED),
+        *(commands.LEASE_GRANT, commands.LEASE_REVOKE, commands.RESERVED, commands.LEASED_TXN),
         *(pools.POOL_REQUEST, pools.POOL_ASK, pools.POOL_ASK_EXTENDED),
         # No client can send these.
         *commands.SYSTEM_WRITES,

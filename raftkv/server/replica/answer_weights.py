@@ -19,6 +19,7 @@ from raftkv.wire.commands import (
     COUNT_ONLY,
     DELETE_RANGE,
     KEYS_ONLY,
+    LEASE_GRANT,
     PREV_KV,
     PUT,
     RANGE,
@@ -91,20 +92,22 @@ class EntryWeight:
             returned = self._returned_by(command)
             if not returned:
                 continue
+            # A grant stays with the write after it, so that the TTL of a LEASED_TXN counts from its write.
+            count = position - 1 if position and group.commands[position - 1][0] == LEASE_GRANT else position
             if self.is_full:
-                return position
+                return count
             could_measure = self._lookups_left > 0
             if only_small and not self._seems_small(returned):
                 self.has_met_large = could_measure
-                self._growth_bytes -= 0 if position else group.size_bytes
-                return position
+                self._growth_bytes -= 0 if count else group.size_bytes
+                return count
             weight_bytes = min(self._write_bytes_max, sum([self._weight_of(each) for each in returned]))
             if session is not None:  # A retry gets the stored answer, whatever its keys hold now.
                 weight_bytes = max(weight_bytes, session.large.get(command[1], 0))
             total_bytes = self._weight_bytes + weight_bytes
             if self._weight_bytes and total_bytes + self._growth_bytes > self._limits.entry_bytes_max:
                 self.is_full = True
-                return position
+                return count
             self._weight_bytes = total_bytes
             inner = unwrap(command)
             if inner[0] == TAKE and inner[5]:  # TakeCommand. The size of the request says nothing about moved values.

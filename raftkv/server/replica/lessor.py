@@ -127,6 +127,13 @@ class Lessor:
                 self._deadlines[lease_id] = now_ms + lease.ttl_ms
                 self._schedule_check(lease_id)
 
+    def expire_if_unused(self, lease_id: int) -> None:
+        """Expire a key lease if it has no key. Call it once the write for which it was granted is answered."""
+        lease = self._state_machine.store.leases.get(lease_id)
+        if lease is not None and not lease.keys and not lease.has_lost_key:
+            lease.has_lost_key = True
+            self.on_leases_changed([(lease_id, True)], self._now_ms)
+
     def on_pause(self, pause_ms: Milliseconds, now_ms: Milliseconds) -> None:
         """This member did not run for the last `pause_ms`, so it could not renew any lease.
 

@@ -38,6 +38,7 @@ from raftkv.server.replica.answer_weights import AnswerLimits, EntryWeight, are_
 from raftkv.server.replica.forwarding import Forwarder, Forwarding
 from raftkv.server.replica.groups import LEADER_ONLY, Group
 from raftkv.server.replica.leader_wait import LeaderWait
+from raftkv.server.replica.leased_txns import LeasedTxns
 from raftkv.server.replica.lessor import Lessor
 from raftkv.server.replica.no_store import NoStore
 from raftkv.server.replica.ports import StateMachine
@@ -53,6 +54,7 @@ from raftkv.server.replica.writers import Writers
 from raftkv.server.store.auth.access import Access
 from raftkv.wire.commands import (
     FAILED,
+    LEASED_TXN,
     OK,
     READS,
     SERIALIZABLE,
@@ -146,6 +148,7 @@ class Service:
         self._pending_reads = PendingReads(first_read_context)
         self._read_executor = ReadExecutor(state_machine, self._clock_ms)
         self._lessor = Lessor(state_machine, self._submit_first, self._pending_reads, self.run_queue)
+        self._leased_txns = LeasedTxns(state_machine, self._lessor.expire_if_unused)
         self._write_queue = WriteQueue(limits.entry_bytes_max)
         self._answer_limits = answer_limits or AnswerLimits()
         self._has_memory_for_answers: Callable[[], bool] = lambda: True
@@ -229,6 +232,11 @@ class Service:
 
     def submit_writes(self, group: Group) -> None:
         """Queue a group of writes for the next log entry, or refuse it."""
+        operations = set(map(_operation_of, group.commands))
+        keys: dict[int, bytes] = {}
+        if LEASED_TXN in operations:
+            group, keys = self._leased_txns.expand(group)
+            operations = set(map(_operation_of, group.commands))
         admission = self.admission
         refusal = admission.refusal_to_queue(group, self.write_block) or admission.refusal_by_store(group)
         if refusal is not None:
@@ -236,11 +244,10 @@ class Service:
             group.refuse(refusal)
             return
         store = self._state_machine.store
-        operations = set(map(_operation_of, group.commands))
         is_readable = self._state_machine.refusal is None
         refused = refusals_by_cost(store, group.commands, operations) if is_readable else {}
         is_unlimited = group.caller.user is None and not refused and COUNTED.isdisjoint(operations)
-        admitted = group if is_unlimited else self._shares.admit(store, group, refused)
+        admitted = group if is_unlimited else self._shares.admit(store, group, refused, keys if is_readable else {})
         if admitted is not None:
             self._write_queue.add(admitted, self.now_ms)
         self.run_queue.schedule(WRITES)

@@ -15,8 +15,10 @@ from raftkv.errors.base import SESSIONS_ADVICE, how_to_raise
 from raftkv.server.replica.admission import RESERVE_PERCENT
 from raftkv.server.replica.groups import Group
 from raftkv.server.replica.growth import growth_bytes
+from raftkv.server.replica.sink_wrapper import SinkWrapper
 from raftkv.server.store.auth.commands import check_password_is_used
 from raftkv.server.store.auth.tenants import expected_tenant
+from raftkv.server.store.leases.leases import Lease
 from raftkv.server.store.pools.counts import Holder, holders_of
 from raftkv.server.store.store import Store
 from raftkv.server.store.tally import LAST_PERCENT, SHARE_PERCENT, Tally, is_over_last_share, is_over_share, share_text
@@ -73,10 +75,13 @@ class Shares:
         # (kind, "role", role) for a role, or (kind, holder) for a user, tenant or pool. `kind` names the limit.
         self._claimed = Tally()
 
-    def admit(self, store: Store, group: Group, refused: Mapping[int, Answer]) -> Group | None:
+    def admit(
+        self, store: Store, group: Group, refused: Mapping[int, Answer], keys: Mapping[int, bytes]
+    ) -> Group | None:
         """Return the group of writes without the refused ones, or None if all were refused and answered.
 
-        `refused` has the failures of the writes that another check has refused, by position.
+        `refused` has the failures of the writes that another check has refused, by position. `keys` has the key for
+        each grant of a key lease that is part of a LEASED_TXN, also by position.
         """
         user = group.caller.user
         if user == MEMBER_USER:
@@ -89,10 +94,16 @@ class Shares:
                     break
             else:
                 return group
-        return self._admit_each(store, group, refused, roles, is_new_session)
+        return self._admit_each(store, group, refused, keys, roles, is_new_session)
 
     def _admit_each(
-        self, store: Store, group: Group, refused: Mapping[int, Answer], roles: Sequence[str], is_new_session: bool
+        self,
+        store: Store,
+        group: Group,
+        refused: Mapping[int, Answer],
+        keys: Mapping[int, bytes],
+        roles: Sequence[str],
+        is_new_session: bool,
     ) -> Group | None:
         user = group.caller.user
         claims: Claims = []
@@ -116,7 +127,7 @@ class Shares:
                 refusals[position] = refused[position]
                 continue
             try:
-                self._claim(self._wanted_by(store, user, roles, command), claims)
+                self._claim(self._wanted_by(store, user, roles, command, keys.get(position)), claims)
             except RaftKVError as error:
                 refusals[position] = failure(error)
         if not (claims or refusals):
@@ -136,14 +147,34 @@ class Shares:
         own = store.leases.by_user.of(user) + self._claimed.of((QUOTA_LEASES, user)) if user else 0
         return own, store.cluster.settings.leases_max - len(store.leases) - self._claimed.of((QUOTA_LEASES,))
 
-    def _check_key_lease(self, store: Store, user: str | None, roles: Sequence[str]) -> None:
-        """Refuse the lease for a put with a TTL if half of a limit on leases is in use. The rest is left for locks."""
+    def _admit_key_lease(self, store: Store, user: str | None, roles: Sequence[str], key: bytes | None) -> bool:
+        """Check the lease for a put with a TTL. Returns whether it is admitted only because it replaces that of `key`.
+
+        It may then use the reserve, which bounds the leases that are replaced and not expired yet.
+        """
+        try:
+            self._check_key_lease(store, user, roles, None)
+        except TooManyLeases:
+            replaced = store.key_lease_of(key) if key else None
+            if replaced is None:
+                raise
+            self._check_key_lease(store, user, roles, replaced)
+            return True
+        return False
+
+    def _check_key_lease(self, store: Store, user: str | None, roles: Sequence[str], replaced: Lease | None) -> None:
+        """Refuse a key lease if half of a limit on leases is in use. The rest is left for locks.
+
+        A limit does not apply if the `replaced` lease counts for it, because its use does not grow.
+        """
         leases_max, advice = store.cluster.settings.leases_max, how_to_raise("leases_max")
         own, free = self._own_and_free_leases(store, user)
-        limits = [(leases_max - free, leases_max, "leases_max", advice)]
-        if own:
+        limits = [(leases_max - free, leases_max, "leases_max", advice)] if replaced is None else []
+        if own and (replaced is None or replaced.user != user):
             limits.append((own, (own + free) * SHARE_PERCENT // 100, f"the share of user {user!r}", advice))
         for role in roles:
+            if replaced is not None and role in store.quota_use.roles_of(replaced.user):
+                continue
             if (quota := store.auth.quotas[role].get(QUOTA_LEASES)) is not None:
                 used = store.quota_use.used(role, QUOTA_LEASES) + self._claimed.of((QUOTA_LEASES, "role", role))
                 limits.append((used, quota, f"the quota of role {role!r}", "`raftkv role set-quota` raises the quota"))
@@ -156,7 +187,9 @@ class Shares:
 
     # Each of these methods returns the amounts that a command would use of each limit, or raises if one is exceeded.
 
-    def _wanted_by(self, store: Store, user: str | None, roles: Sequence[str], command: Command) -> Claims:
+    def _wanted_by(
+        self, store: Store, user: str | None, roles: Sequence[str], command: Command, key: bytes | None
+    ) -> Claims:
         is_reserved = command[0] == RESERVED
         if is_reserved:
             command = ReservedCommand(*command).inner
@@ -165,7 +198,7 @@ class Shares:
             grant = LeaseGrantCommand(*command)
             if grant.lease not in store.leases:
                 if has_key_lease_tag(grant.lease):
-                    self._check_key_lease(store, user, roles)
+                    is_reserved |= self._admit_key_lease(store, user, roles, key)
                 for role in roles:
                     wanted += self._of_quota(store, role, QUOTA_LEASES, 1, is_reserved)
                 wanted += self._lease(store, user, grant.ttl_ms, is_reserved)
@@ -251,23 +284,19 @@ def _describe(holder: str | Holder) -> str:
     return f"tenant {holder.tenant!r}" + ("" if holder.pool is None else f" in pool {holder.pool!r}")
 
 
-class _Admitted:
+class _Admitted(SinkWrapper):
     """Receives the answers to the admitted writes of a batch, and stops counting these writes against the limits.
 
     It passes the answers on, together with the errors for the refused writes of the batch.
     """
 
     def __init__(self, group: Group, refusals: dict[int, Answer], claims: Claims, claimed: Tally) -> None:
+        super().__init__(group.sink)
         self._group = group
-        self._sink = group.sink
         self._unanswered = len(group.commands) - len(refusals)
         self._refusals = refusals
         self._claims = claims
         self._claimed = claimed
-
-    @property
-    def takes_answers(self) -> bool | None:
-        return self._sink.takes_answers
 
     def part(self) -> Group:
         """The commands that were not refused."""
@@ -302,12 +331,3 @@ class _Admitted:
                 end += 1
             answered = answered.part(start, end)
         self._sink.on_answers(answered, [refusals.get(at) or next(rest) for at in range(start, end)])
-
-    # WriteQueue keeps writes in order per sink (receiver of answers). So this wrapper must equal the sink that it
-    # wraps.
-
-    def __hash__(self) -> int:
-        return hash(self._sink)
-
-    def __eq__(self, other: object) -> bool:
-        return self._sink is (other._sink if isinstance(other, _Admitted) else other)

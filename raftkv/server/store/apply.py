@@ -57,6 +57,7 @@ from raftkv.wire.commands import (
     INCREMENT,
     LEASE_GRANT,
     LEASE_REVOKE,
+    LEASED_TXN,
     LIMITS_SET,
     OK,
     PUBLISH_MEMBER,
@@ -352,6 +353,8 @@ def _unknown_operation(operation: int) -> RaftKVError:
     """
     if operation in READS:
         return InvalidRequest(f"operation {operation} is not a write")
+    if operation == LEASED_TXN:
+        return InvalidRequest("LEASED_TXN is logged as a grant and a transaction")
     return Corruption(
         f"the log holds operation {operation}, which this version of raftkv does not know: upgrade this member; "
         "its data is intact"

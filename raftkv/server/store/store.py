@@ -24,7 +24,7 @@ from raftkv.server.store.auth.commands import read_auth
 from raftkv.server.store.auth.users import load_auth
 from raftkv.server.store.commit import CommitJob
 from raftkv.server.store.keyspace.keyspace import Keyspace
-from raftkv.server.store.leases.leases import load_leases
+from raftkv.server.store.leases.leases import Lease, load_leases
 from raftkv.server.store.members import Cluster
 from raftkv.server.store.meta import StoredState, load_cluster, load_state
 from raftkv.server.store.mvcc.compaction import Compaction
@@ -36,7 +36,7 @@ from raftkv.server.store.mvcc.history_sizes import HistorySizes
 from raftkv.server.store.mvcc.mvcc import Mvcc
 from raftkv.server.store.mvcc.overlay import Overlay
 from raftkv.server.store.mvcc.ranges import RangeCursor
-from raftkv.server.store.mvcc.records import key_value
+from raftkv.server.store.mvcc.records import key_value, lease_of
 from raftkv.server.store.mvcc.txn_cursor import TxnCursor
 from raftkv.server.store.pools.pools import load_pools
 from raftkv.server.store.pools.reads import QueueCursor, read_pools
@@ -47,6 +47,7 @@ from raftkv.server.store.watch.delivery import WatchHub
 from raftkv.server.support.checksums import crc32
 from raftkv.wire.admin_layouts import PoolQueueCommand
 from raftkv.wire.commands import GET, KEY_FIELD, LEASES, LIMITS, OK, RANGE, READ_TXN, Answer, Command, decode_batch
+from raftkv.wire.key_leases import is_key_lease
 from raftkv.wire.pools import POOL_QUEUE, POOL_QUEUE_HEAD, POOL_READS
 from raftkv.wire.rows import MemberRecord
 from raftkv.wire.settings import LimitsInForce, settings_of
@@ -457,7 +458,7 @@ class Store:
             return cursor.answer()
         validate(command, self._state.cluster.settings)
         if kind == LEASES:
-            return [OK, self._mvcc.revision, list(self.leases)]
+            return [OK, self._mvcc.revision, self.leases.listed()]
         if kind == LIMITS:
             return [OK, self._mvcc.revision, self.limits_in_force.to_items()]
         if kind in AUTH_READS:
@@ -532,6 +533,14 @@ class Store:
     def value_bytes(self, key: bytes) -> int:
         """The size of a key's current value, or 0, without reading the value."""
         return self._mvcc.value_bytes(key)
+
+    def key_lease_of(self, key: bytes) -> Lease | None:
+        """The key lease (wire/key_leases.py) that the leader would expire if this key were overwritten."""
+        record = self._mvcc.get(key)
+        if record is None or not is_key_lease(lease_of(record), key):
+            return None
+        lease = self.leases.get(lease_of(record))
+        return lease if lease is not None and len(lease.keys) == 1 else None
 
     def list_records(self, start: bytes, items_max: int) -> tuple[list[bytes], bytes | None]:
         """The records of the next keys from `start` on, and the key to continue at (None at the end)."""

@@ -42,6 +42,12 @@ REQUESTS: dict[int, list[Any]] = {
     commands.LEASE_REVOKE: [commands.LEASE_REVOKE, 0, 7],
     commands.GUARDED: [commands.GUARDED, 0, [[b"a/1", 2]], [commands.PUT, 0, b"a/1", b"", 0, 0]],
     commands.TAKE: [commands.TAKE, 0, [], b"a/", 1, b""],
+    commands.LEASED_TXN: [
+        commands.LEASED_TXN,
+        0,
+        60_000,
+        [commands.TXN, 0, [], [[commands.PUT, 0, b"a/1", b"", 42, 0]], []],
+    ],
     commands.RESERVED: [commands.RESERVED, 0, [commands.TXN, 0, [], [[commands.PUT, 0, b"a/1", b"", 0, 0]], []]],
     commands.COMPACT: [commands.COMPACT, 0, 2],
     commands.GET: [commands.GET, 0, b"a/1"],

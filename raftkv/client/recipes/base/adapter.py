@@ -131,6 +131,11 @@ def entered(block: Any, kv: ClientOperations) -> Iterator[None]:
         run_or_abandon(kv, block.__aexit__(None, None, None))
 
 
+def new_name_on(lease_id: int) -> str:
+    """A unique name for a key on a lease: the lease id in hex, and a random part."""
+    return f"{lease_id:x}-{os.urandom(4).hex()}"
+
+
 class LeaseHandle:
     """A kept lease of either client, as recipes use it.
 
@@ -167,8 +172,15 @@ class LeaseHandle:
         return getattr(self.lost, "is_inherited", False)
 
     def new_name(self) -> str:
-        """A unique name for a key on this lease: the lease id in hex, and a random part."""
-        return f"{self.id:x}-{os.urandom(4).hex()}"
+        """A unique name for a key on this lease."""
+        return new_name_on(self.id)
+
+    def take_first_written(self) -> "tuple[bytes, TxnResult] | None":
+        """The key that was put together with the grant, if any, and the result. Only the first call returns them."""
+        if not self.is_own:
+            return None
+        written, self.kept._first_written = self.kept._first_written, None
+        return written
 
     def check(self) -> None:
         """Raise LockLost if the lease is lost, or may have expired."""

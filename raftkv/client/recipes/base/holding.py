@@ -58,6 +58,7 @@ from raftkv.errors import (
     RaftKVError,
     Unreachable,
 )
+from raftkv.wire.commands import Command
 
 if TYPE_CHECKING:
     import asyncio
@@ -70,13 +71,23 @@ T = TypeVar("T")
 
 
 async def enter_lease(
-    kv: ClientOperations, ttl: float, given: Any, what: str, timeout: float | None = None, *, reuses: bool = False
+    kv: ClientOperations,
+    ttl: float,
+    given: Any,
+    what: str,
+    timeout: float | None = None,
+    *,
+    reuses: bool = False,
+    first_txn: Callable[[int], Command] | None = None,
 ) -> LeaseHandle:
     """Return a handle for the caller's lease `given`, or for a new lease of the recipe's own if that is None.
 
     With `reuses`, the lease may come from an earlier holder and serve a later one (kept_lease.py). Its only key then
     needs a name that was never used, so that nobody still waits for it. And no write with the lease may be in flight
     when the holder releases it.
+
+    `first_txn` makes the transaction that puts the first key on a lease id. The grant of a new lease may include it,
+    which `LeaseHandle.take_first_written` then reports.
 
     `timeout` is the caller's limit for waiting on other owners. The grant gets at least the client's default timeout,
     so that a slow connection or disk does not fail an `acquire` with a short `timeout`. Raises NotHeld in a forked
@@ -91,6 +102,7 @@ async def enter_lease(
         return handle
     lease = kv.lease(ttl, timeout=max(timeout, kv._timeout_s) if timeout else None)
     lease._uses_reserve = True
+    lease._first_txn = first_txn
     try:
         if reuses:
             lease._reuse(what)
@@ -109,6 +121,7 @@ async def acquire_on_lease(
     *,
     reuses: bool = False,
     revokes_lost: bool = True,
+    first_txn: Callable[[int], Command] | None = None,
 ) -> T:
     """Call `acquire` with a lease from `enter_lease`, and return its result. Replace an own lease if it is lost.
 
@@ -120,7 +133,7 @@ async def acquire_on_lease(
         # A failed grant is not repeated if the cluster has never answered, so that grant gets all the remaining time.
         timeout = None if deadline.timeout_s is None or kv._was_reached else deadline.remaining_s
         try:
-            lease = await enter_lease(kv, ttl, given, what, timeout, reuses=reuses)
+            lease = await enter_lease(kv, ttl, given, what, timeout, reuses=reuses, first_txn=first_txn)
         except RaftKVError as error:
             await pause_or_raise(kv, deadline, what, error)
             continue
@@ -342,13 +355,17 @@ class AsyncParticipant(PickledByArguments):
         return place
 
     async def _take(
-        self, owner: object, deadline: Deadline, join: Callable[[OwnerPlace, Deadline], Awaitable[None]]
+        self,
+        owner: object,
+        deadline: Deadline,
+        join: Callable[[OwnerPlace, Deadline], Awaitable[None]],
+        first_txn: Callable[[int], Command] | None = None,
     ) -> Revision:
         """Acquire a place, and return its token. Whenever this raises, it has left the place.
 
         `join` writes the key of a new place, and waits until the owner holds it. After an outage, `join` is called
         again with the same place, whose key may have been written. So an owner keeps its position while its lease
-        lasts.
+        lasts. For `first_txn`, see `enter_lease`.
         """
         kv, what = self._kv, self._what
         deadline.log = deadline.log or OutageLog(f"still waiting for {what}")
@@ -388,6 +405,7 @@ class AsyncParticipant(PickledByArguments):
                 acquire,
                 reuses=self._reuses_lease,
                 revokes_lost=self._revokes_lost_lease,
+                first_txn=None if deadline.timeout_s == 0 else first_txn,  # a try looks before it writes
             )
         except RaftKVError as error:
             fail_acquisition(error, what)

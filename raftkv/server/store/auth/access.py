@@ -32,6 +32,7 @@ from raftkv.wire.commands import (
     LEASE_GRANT,
     LEASE_REVOKE,
     LEASE_TTL,
+    LEASED_TXN,
     LEASES,
     LIMITS,
     LIMITS_SET,
@@ -54,6 +55,7 @@ from raftkv.wire.layouts import (
     GuardedCommand,
     IncrementCommand,
     KeepAliveCommand,
+    LeasedTxnCommand,
     LeaseRevokeCommand,
     LeaseTtlCommand,
     RangeCommand,
@@ -269,6 +271,11 @@ def _reserved(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
     _RULES[reserved.inner[0]](leases, grants, reserved.inner)
 
 
+def _leased_txn(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
+    leased = LeasedTxnCommand(*command)
+    _RULES[leased.inner[0]](leases, grants, leased.inner)
+
+
 def _take(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
     """TAKE needs read and write permission on its source prefix and its target prefix.
 
@@ -407,6 +414,7 @@ _RULES: Final[dict[int, Callable[[Leases, Grants, Sequence[Any]], None]]] = {
     GUARDED: _guarded,
     TAKE: _take,
     RESERVED: _reserved,
+    LEASED_TXN: _leased_txn,
     LEASE_GRANT: _any_user,
     LEASE_REVOKE: _lease_revoke,
     COMPACT: _root_only,

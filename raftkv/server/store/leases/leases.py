@@ -39,8 +39,8 @@ class Lease:
     `keys`: the attached keys. `remaining_ms`: how long the lease lives after a new leader takes over, unless renewed.
     `user`: the user it was granted to, or "". This field survives a restart only if `stores_user` is set.
     `is_restored`: the lease is older than a restore or recovery of the cluster, which may have lost some of its keys.
-    `has_lost_key`: it is a key lease (wire/key_leases.py) whose key was deleted or overwritten, so the leader expires
-    it. This field is not stored, and apply must not depend on it.
+    `has_lost_key`: it is a key lease (wire/key_leases.py) whose key was deleted, overwritten or refused, so the
+    leader expires it. This field is not stored, and apply must not depend on it.
     """
 
     __slots__ = ("has_lost_key", "is_restored", "keys", "remaining_ms", "stores_user", "ttl_ms", "user")
@@ -135,6 +135,10 @@ class Leases:
     def ids(self) -> list[int]:
         """All ids, ascending."""
         return sorted(self._leases)
+
+    def listed(self) -> list[int]:
+        """The ids that clients see. A key lease without its key cannot be renewed and is about to be expired."""
+        return [lease_id for lease_id, lease in self._leases.items() if not lease.has_lost_key]
 
     def check(self, lease_id: int, key: bytes) -> None:
         """Check that a key can be attached to a lease. An id of 0 means no lease. Raises LeaseNotFound or TooManyKeys.

@@ -60,6 +60,7 @@ WITHOUT_KEYS = {
     *(wire.LEASE_GRANT, wire.CHECKPOINT_LEASES, wire.EXPIRE_SESSIONS, wire.COMPACT, wire.LIMITS_SET, wire.DOWNGRADE),
     *(wire.CREATE_CLUSTER, wire.PUBLISH_MEMBER, wire.RECORD_MEMBER, wire.FORGET_MEMBER, wire.ALARM, wire.SET_ALARM),
     *AUTH_HANDLERS,
+    wire.LEASED_TXN,  # The log has a grant and a transaction in its place.
 }
 
 
