@@ -46,6 +46,7 @@ ROW_BYTES: Final = 24
 # A pause of this member is short for a lease if this many fit into its TTL, and it is below the next limit.
 SHORT_PAUSES_PER_TTL: Final = 8
 LONG_PAUSE_MS: Final = 2_000
+PAUSES_MAX: Final = 10_000  # This many recorded pauses are applied to all leases at once, and then forgotten.
 
 EXPIRE, CHECKPOINT, RESET = "expire", "checkpoint", "reset"
 
@@ -79,6 +80,8 @@ class Lessor:
         # The deadlines of the leases that were granted, renewed or checkpointed in this term.
         self._deadlines: dict[int, Milliseconds] = {}
         self._prolonged: set[int] = set()  # Leases extended after this process stalled, and not renewed since.
+        self._pauses: list[tuple[Milliseconds, Milliseconds]] = []  # The length and the end of each pause.
+        self._pauses_applied: dict[int, int] = {}  # How many of them a lease's deadline accounts for; by default none.
         self._slots: dict[int, dict[int, None]] = {}
         self._slot_of: dict[int, int] = {}
         self._last_slot_done = now_ms // SLOT_MS
@@ -124,7 +127,7 @@ class Lessor:
                 self._expired[lease_id] = None
                 self._run_queue.schedule(LEASES)
             elif lease is not None:
-                self._deadlines[lease_id] = now_ms + lease.ttl_ms
+                self._set_deadline(lease_id, now_ms + lease.ttl_ms)
                 self._schedule_check(lease_id)
 
     def expire_if_unused(self, lease_id: int) -> None:
@@ -145,17 +148,13 @@ class Lessor:
         self._now_ms = now_ms
         if not self.is_leading:
             return
-        leases = self._state_machine.store.leases
-        for lease_id in leases:
-            if lease_id in self._expired:
-                continue  # The lease had expired before the pause.
-            lease = leases.get(lease_id)
-            assert lease is not None, "the lease exists"
-            if lease_id not in self._prolonged:
-                self._deadlines[lease_id] = now_ms + lease.remaining_ms
-                self._prolonged.add(lease_id)
-            elif pause_ms >= min(lease.ttl_ms // SHORT_PAUSES_PER_TTL, LONG_PAUSE_MS):
-                self._deadlines[lease_id] = self._deadline_ms(lease_id) + pause_ms
+        # `_deadline_ms` applies the pause to each lease later. With a million leases, a loop over all would take long
+        # enough to count as the next pause.
+        self._pauses.append((pause_ms, now_ms))
+        if len(self._pauses) >= PAUSES_MAX:
+            for lease_id in self._state_machine.store.leases:
+                self._deadline_ms(lease_id)
+            self._pauses, self._pauses_applied = [], {}
 
     # Answering KEEP_ALIVE and LEASE_TTL requests.
 
@@ -247,7 +246,7 @@ class Lessor:
             return 0
         if lease_id in self._proposed_ids and self._proposal_kind != RESET:
             return None
-        self._deadlines[lease_id] = now_ms + lease.ttl_ms
+        self._set_deadline(lease_id, now_ms + lease.ttl_ms)
         self._prolonged.discard(lease_id)
         if lease_id in self._expired or lease_id in self._to_checkpoint:
             self._expired.pop(lease_id, None)
@@ -331,7 +330,7 @@ class Lessor:
         elif due == CHECKPOINT:
             rows = [[lease_id, self.remaining_ms(lease_id, now_ms)] for lease_id in _pop_first(self._to_checkpoint)]
             for lease_id, remaining_ms in rows:
-                self._deadlines[lease_id] = now_ms + remaining_ms
+                self._set_deadline(lease_id, now_ms + remaining_ms)
             self._propose_command(CHECKPOINT, builders.checkpoint_leases(self._term, rows), [row[0] for row in rows])
         elif due == EXPIRE and not self._awaits_round:
             # Only a confirmed leader may expire leases, so `serve` proposes the expiry after a ReadIndex round. This
@@ -391,13 +390,30 @@ class Lessor:
 
     # Lease deadlines, and the timing wheel that schedules the next check of each lease.
 
+    def _set_deadline(self, lease_id: int, deadline_ms: Milliseconds) -> None:
+        self._deadlines[lease_id] = deadline_ms
+        if self._pauses:
+            self._pauses_applied[lease_id] = len(self._pauses)
+
     def _deadline_ms(self, lease_id: int) -> Milliseconds:
-        deadline_ms = self._deadlines.get(lease_id)
-        if deadline_ms is not None:
+        """The lease's deadline, extended for the pauses since it was set, as `on_pause` describes."""
+        deadline_ms, applied = self._deadlines.get(lease_id), self._pauses_applied.get(lease_id, 0)
+        is_current = applied == len(self._pauses) or lease_id in self._expired  # No pause revives an expired lease.
+        if deadline_ms is not None and is_current:
             return deadline_ms
         lease = self._state_machine.store.leases.get(lease_id)
         assert lease is not None, "the lease exists"
-        return self._leader_since_ms + (0 if lease.has_lost_key else lease.remaining_ms)
+        if deadline_ms is None:
+            deadline_ms = self._leader_since_ms + (0 if lease.has_lost_key else lease.remaining_ms)
+        if not is_current:
+            for pause_ms, end_ms in self._pauses[applied:]:
+                if lease_id not in self._prolonged:
+                    deadline_ms = end_ms + lease.remaining_ms
+                    self._prolonged.add(lease_id)
+                elif pause_ms >= min(lease.ttl_ms // SHORT_PAUSES_PER_TTL, LONG_PAUSE_MS):
+                    deadline_ms += pause_ms
+            self._set_deadline(lease_id, deadline_ms)
+        return deadline_ms
 
     def _checkpoint_at_ms(self, lease_id: int, deadline_ms: Milliseconds) -> Milliseconds:
         """The time of the lease's next checkpoint, which writes its remaining time to the log.
@@ -434,6 +450,7 @@ class Lessor:
 
     def _forget(self, lease_id: int) -> None:
         self._deadlines.pop(lease_id, None)
+        self._pauses_applied.pop(lease_id, None)
         self._prolonged.discard(lease_id)
         for table in (self._expired, self._to_checkpoint, self._to_reset):
             table.pop(lease_id, None)
