@@ -97,6 +97,15 @@ groups:
           summary: "The store of {{ $labels.instance }} has used {{ $value | humanizePercentage }} of its quota"
           description: "`raftkv doctor --usage` shows what uses the space. Delete keys, or raise `quota_bytes` on all members."
 
+      - alert: RaftkvLimitNearlyReached
+        # All members count the same, so there is one alert for each limit.
+        expr: max without (instance, pod) (raftkv_limit_used / raftkv_limit) >= 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster uses {{ $value | humanizePercentage }} of its limit {{ $labels.name }}"
+          description: "`raftkv doctor` names the limit and who uses it. Free what is not needed, or raise it with `raftkv limits set` or `raftkv role set-quota`."
+
       - alert: RaftkvWritesRefused
         # A leader with space commits nothing without a majority that has space, too.
         expr: |

@@ -54,7 +54,20 @@ def test_alerts_fire_in_their_trouble_and_at_no_other_time(project: Path, tmp_pa
 
 def test_every_alert_has_its_trouble(project: Path) -> None:
     rules = (project / "deploy" / "prometheus" / "alerts.yaml").read_text()
-    assert set(re.findall(r"- alert: Raftkv(\w+)", rules)) == set().union(*FIRING.values())
+    assert set(re.findall(r"- alert: Raftkv(\w+)", rules)) == {"LimitNearlyReached"}.union(*FIRING.values())
+
+
+def test_one_alert_names_a_nearly_reached_limit(project, tmp_path):
+    series = {}
+    for member in ("n1", "n2"):
+        for name, limit in (("leases_max", 100), ("expiring_keys", 50)):
+            labels = f'{{job="etcd",instance="{member}",name="{name}"}}'
+            series |= {f"raftkv_limit{labels}": f"{limit}+0x80", f"raftkv_limit_used{labels}": "39+0x40 40+0x39"}
+    firing, named = (
+        f"count by (alertname, name) ({FIRING_NOW})",
+        '{alertname="RaftkvLimitNearlyReached",name="expiring_keys"}',
+    )
+    run_rules_on(project, tmp_path, series, [expect(firing, 40, {}), expect(firing, 80, {named: 1})])
 
 
 @pytest.mark.parametrize("last_of_n2", [0, 60])

@@ -8,6 +8,7 @@ import logging
 from typing import Any, Awaitable, Callable, Final, cast
 
 from raftkv.errors import RaftKVError
+from raftkv.server.api.limit_use import near_limits
 from raftkv.server.member.member import Member
 from raftkv.server.replica.writers import WriteRate, add_rates
 from raftkv.server.store.census import Census, PrefixUsage
@@ -27,6 +28,8 @@ STEP_PAUSE_S: Final = 0.002
 # this is the first scan.
 PATIENCE_S: Final = 1.5
 LOG_INTERVAL_S: Final = 60
+LIMITS_CHECK_INTERVAL_S: Final = 5
+LIMITS_LOG_INTERVAL_S: Final = 600
 # Each pair is (seconds, factor). The result of a scan is reused for that many seconds, or for the factor times the
 # scan's duration if that is longer.
 REUSE_FOR_PEOPLE: Final = 2, 10
@@ -50,9 +53,14 @@ class Usage:
         self._compactions_logged = 0
 
     def tick(self) -> None:
-        """Update the write rates, and warn if the storage quota forced a compaction. Call it several times a second."""
+        """Update the write rates, and warn of limits and of forced compactions. Call it several times a second."""
         service, store = self._member.service, self._member.storage.store
         service.writers.tick(self._loop.time())
+        if service.no_store is None and self._limiter.log_once_per(LIMITS_CHECK_INTERVAL_S, "check of limits"):
+            near = near_limits(store, shows_names=True)
+            if near and self._limiter.log_once_per(LIMITS_LOG_INTERVAL_S, "limits"):
+                for text, remedy in near:
+                    log.warning("the cluster is near a limit: %s; %s", text, remedy)
         compactions = service.space.compactions - self._compactions_logged
         if compactions and self._limiter.log_once_per(LOG_INTERVAL_S, "shortened"):
             self._compactions_logged += compactions

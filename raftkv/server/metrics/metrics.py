@@ -14,7 +14,14 @@ import raftkv
 from raftkv.common.printable import printable
 from raftkv.common.queued_output import dropped_lines
 from raftkv.common.units import NodeId
-from raftkv.server.api.limit_use import ROLES_SHOWN_MAX, use_of_limits, use_of_roles
+from raftkv.server.api.limit_use import (
+    ROLES_SHOWN_MAX,
+    ExpiringUse,
+    LimitUse,
+    use_of_expiring_keys,
+    use_of_limits,
+    use_of_roles,
+)
 from raftkv.server.api.status import MemberStatusView
 from raftkv.server.api.usage import ROWS_MAX, Usage
 from raftkv.server.member.member import Member
@@ -231,7 +238,9 @@ def _add_work(scrape: Scrape, member: Member, queues: QueueGauges) -> None:
 
 def _add_limits(scrape: Scrape, member: Member, shows_names: bool) -> None:
     gauge, store = scrape.gauge, member.storage.store
-    limits = {(use.name,): use for use in use_of_limits(store)}
+    limits: dict[tuple[str], LimitUse | ExpiringUse] = {(use.name,): use for use in use_of_limits(store)}
+    if expiring := use_of_expiring_keys(store):
+        limits[("expiring_keys",)] = expiring[0]
     gauge("raftkv_limit", "A limit of the cluster", {key: use.limit for key, use in limits.items()}, "name")
     gauge("raftkv_limit_used", "What is used of raftkv_limit", {key: use.used for key, use in limits.items()}, "name")
     quotas = use_of_roles(store)

@@ -21,7 +21,7 @@ from raftkv.errors.base import how_to_raise
 from raftkv.server.store.keyspace.keyspace import LEASES, Item, Keyspace
 from raftkv.server.store.sorted_keys import SortedKeys
 from raftkv.server.store.tally import Tally
-from raftkv.wire.key_leases import is_key_lease
+from raftkv.wire.key_leases import has_key_lease_tag, is_key_lease
 
 _ID: Final = struct.Struct(">q")
 _SCAN_ITEMS: Final = 4096
@@ -107,6 +107,7 @@ class Leases:
         "_leases_changed",
         "by_user",
         "granted_or_ended",
+        "key_lease_count",
         "keys_max",
         "lost_keys",
     )
@@ -118,6 +119,7 @@ class Leases:
         self.granted_or_ended: list[tuple[int, bool]] = []
         self.lost_keys: deque[tuple[bytes, str]] = deque(maxlen=LOST_KEYS_MAX)
         self.by_user = Tally()
+        self.key_lease_count = 0
         self.keys_max = 1 << 62  # The most keys per lease. It is overwritten from the replicated settings.
 
     def __len__(self) -> int:
@@ -192,6 +194,7 @@ class Leases:
         lease = self._leases[lease_id] = Lease(ttl_ms, ttl_ms, user, stores_user)
         self._leases_changed[lease_id] = lease.record()
         self.by_user.add(user, 1)
+        self.key_lease_count += has_key_lease_tag(lease_id)
         self._note_granted_or_ended(lease_id, True)
 
     def end(self, lease_id: int) -> None:
@@ -200,6 +203,7 @@ class Leases:
         assert not lease.keys, "the keys of a lease are deleted before it"
         self._leases_changed[lease_id] = None
         self.by_user.add(lease.user, -1)
+        self.key_lease_count -= has_key_lease_tag(lease_id)
         self._note_granted_or_ended(lease_id, False)
 
     def set_remaining(self, lease_id: int, remaining_ms: Milliseconds) -> None:
@@ -260,6 +264,7 @@ def load_leases(keyspace: Keyspace) -> Leases:
                 lease = held[lease_id] = Lease(*items[:3])
                 lease.is_restored = len(items) > 3
                 leases.by_user.add(lease.user, 1)
+                leases.key_lease_count += has_key_lease_tag(lease_id)
             else:
                 held[lease_id].keys.add(name[_ID.size :])
         start = window.resume

@@ -14,8 +14,10 @@ from raftkv.server.store import census
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.mvcc.records import HEADER_BYTES
 from raftkv.server.store.store import Store
+from raftkv.server.support.logs import LogLimiter
 from raftkv.wire import builders, users
 from raftkv.wire.commands import LEASE_GRANT, LIMITS_SET, PUT, encode_batch
+from raftkv.wire.key_leases import key_lease_id
 from tests.unit.server.metrics.scraping import scrape, server  # noqa: F401
 
 
@@ -134,3 +136,17 @@ async def test_a_report_of_another_member_starts_the_count_for_the_first_scrape(
     server.member.service.answer_report(builders.report(WRITERS))
     await server.api.usage._counting
     assert b'raftkv_prefix_bytes{kind="live",prefix="a/"}' in server.metrics_text()
+
+
+@pytest.mark.asyncio
+async def test_the_limit_of_expiring_keys_is_logged_and_has_a_metric(server, caplog):  # noqa: F811
+    await server.api.execute([LIMITS_SET, 0, {"leases_max": 10}])
+    for lease in (1, 2, 3, key_lease_id(b"k", bytes(3))):
+        assert b"expiring_keys" not in server.metrics_text()
+        await server.api.execute([LEASE_GRANT, 0, lease, 600_000])
+    assert b'raftkv_limit{name="expiring_keys"} 5' in server.metrics_text()
+    server.api.usage._limiter = LogLimiter()
+    caplog.clear()
+    for _ in range(2):
+        server.api.usage.tick()
+    assert caplog.text.count("4 of the 5 leases") == 1
