@@ -215,6 +215,7 @@ if TYPE_CHECKING:
         "LearnerNotReady", "LeaseExists", "LeaseNotFound", "LeaseProvided", "LeaseTtlTooLarge", "MemberNotFound",
         "MembershipBusy", "MembershipRefused", "MissingExtra", "NoPasswordUser", "NoQuorum", "NoSpace", "NotALearner",
         "NotANumber", "NotLeader", "OutcomeUnknown", "Overloaded", "PeerAddressTaken", "PermissionDenied",
+        "PreconditionFailed",
         "PermissionNotGiven", "PermissionNotGranted", "PoolBusy", "PoolExists", "PoolNotFound", "PoolRequestExists",
         "PoolRequestNotFound", "ProtocolError", "QueueEmpty", "QuorumWouldBeLost", "RequestTooLarge", "RoleEmpty",
         "RoleExists", "RoleNotFound", "RoleNotGranted", "RootRoleMissing", "RootUserMissing", "SessionExpired",

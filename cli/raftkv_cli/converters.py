@@ -7,6 +7,7 @@ from spec.py, together with the classes that describe their options.
 import re
 from typing import Callable, Mapping, TypeVar
 
+from raftkv.common.durations import UNIT_SECONDS, parse_duration
 from raftkv_cli.exit_codes import UsageError
 
 T = TypeVar("T")
@@ -68,16 +69,15 @@ def parse_lease(text: str) -> int:
     return lease_id
 
 
-UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
-
-
 def in_seconds(text: str) -> float:
-    """Converts seconds, or a number with one of UNITS, as `sleep` and `timeout` take them."""
-    number, unit = (text[:-1], UNITS[text[-1]]) if text[-1:] in UNITS else (text, 1)
+    """Converts seconds, a number with a unit as `sleep` and `timeout` take it, or a sum such as 1h30m."""
+    number, unit = (text[:-1], UNIT_SECONDS[text[-1]]) if text[-1:] in UNIT_SECONDS else (text, 1)
     try:
         return float(number) * unit
     except ValueError:
-        raise ValueError("is not a number of seconds, or a duration such as 90s, 10m or 2h") from None
+        if (seconds := parse_duration(text)) is None:
+            raise ValueError("is not a number of seconds, or a duration such as 90s, 10m or 2h") from None
+        return seconds
 
 
 def positive_seconds(text: str) -> float:

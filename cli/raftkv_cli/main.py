@@ -94,7 +94,7 @@ def main(argv: Sequence[str]) -> int:
             code = plan.code
         else:
             writes, call = plan.verb.writes, plan.call
-            if name == "put" and call.arguments["VALUE"].startswith("@"):
+            if name == "put" and call.arguments.get("VALUE", "").startswith("@"):
                 check_file_reference(typed.arguments[0], call.arguments["VALUE"])
             assert plan.verb.run is not None, "the function of the verb, or of its action"
             with nullcontext() if plan.verb.parses_itself else signals_as_exceptions(), call.opened:
@@ -217,7 +217,10 @@ def make_plan(before: ParsedArgs) -> Plan:
         )
         raise UsageError(f"{problem}: {', '.join(verb.actions)}")
     else:
-        arguments = bind_arguments(after.arguments, verb.arguments, takes_command=verb.takes_command, name=name)
+        wanted = [
+            each._replace(required=False) if each.replaced_by in after.options else each for each in verb.arguments
+        ]
+        arguments = bind_arguments(after.arguments, wanted, takes_command=verb.takes_command, name=name)
         rest = after.rest
     options = {**before.options, **after.options}
     settings = cluster_settings(options) if verb.uses_cluster else Settings()

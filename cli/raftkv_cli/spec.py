@@ -62,6 +62,8 @@ class Argument(NamedTuple):
     required: bool = True
     repeats: bool = False
     """Only for the last argument: it takes all remaining words, which become `Call.rest`."""
+    replaced_by: str = ""
+    """Only for the last argument of a verb: the option that can be given in its place."""
 
 
 Run = Callable[["Call"], int | None]

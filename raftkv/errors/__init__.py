@@ -252,6 +252,16 @@ class KeyNotFound(RaftKVError):
     default_message = "The request needs an existing key, but the key does not exist."
 
 
+class PreconditionFailed(RaftKVError):
+    """The key does not have the revision that `if_revision` names, so nothing was changed.
+
+    Read the key again before you retry. `details` has the `key` and its `mod_revision`, which is 0 for a missing key.
+    """
+
+    code = "precondition_failed"
+    default_message = "The key does not have the expected revision."
+
+
 class NotANumber(RaftKVError):
     """The value is not a 64-bit decimal integer, so it cannot be incremented.
 

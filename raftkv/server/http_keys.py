@@ -12,7 +12,9 @@ from aiohttp import web
 from raftkv import errors
 from raftkv.client.results import key_value_or_none
 from raftkv.client.sansio import requests
+from raftkv.client.sansio.key_ttl import remaining_seconds
 from raftkv.client.sansio.key_writes import delete_key, put_key, revision_is
+from raftkv.common.durations import plain_number
 from raftkv.common.units import Revision
 from raftkv.server.api.local import LocalApi
 from raftkv.server.protocols.budgets.answers import AnswerBudget
@@ -85,6 +87,8 @@ class HttpKeys:
         caller = at_address(await self._caller(request, address), address)
         value = await read_value(request, self._api.limits.value_bytes_max)
         try:
+            if asked.reads_ttl:
+                return await self._read_ttl(asked.key, caller)
             if request.method in ("GET", "HEAD"):
                 return await self._read(request, asked, caller)
             host = split_address(address)[0] if address else ""
@@ -122,6 +126,12 @@ class HttpKeys:
         body = LargeBody([found.value], request, self._answer_budget) if is_large else found.value
         length = {"Content-Length": str(len(found.value))}  # For HEAD, aiohttp would leave out a length of 0.
         return web.Response(body=body, headers=_value_headers(found.value) | _etag(found.mod_revision) | length)
+
+    async def _read_ttl(self, key: bytes, caller: Caller) -> web.Response:
+        remaining_s = await remaining_seconds(partial(self._api.execute, caller=caller), key)
+        if remaining_s is None:
+            raise errors.KeyNotFound("the key does not exist")
+        return web.Response(text=f"{plain_number(remaining_s)}\n")
 
     async def _write(self, asked: KeyRequest, value: bytes | None, caller: Caller) -> web.Response:
         """Put the value, or delete the key if it is None."""

@@ -133,6 +133,16 @@ def test_keys(kv: raftkv.Client) -> None:
     assert (kv.delete("keys/c"), kv.delete("keys/c"), kv.delete_prefix("keys/")) == (1, 0, 3)
 
 
+def test_the_expiry_and_the_revision_of_a_key(kv: raftkv.Client) -> None:
+    assert (kv.set_ttl("expiry", 600), kv.get_ttl("expiry")) == (False, None)
+    revision = kv.put("expiry", "v", if_revision=0).revision
+    assert kv.set_ttl("expiry", 600) and 500 < (kv.get_ttl("expiry") or 0) <= 600
+    assert (kv.set_ttl("expiry", None), kv.get_ttl("expiry"), kv.get("expiry")) == (True, float("inf"), b"v")
+    with pytest.raises(raftkv.PreconditionFailed) as raised:
+        kv.delete("expiry", if_revision=revision)
+    assert (kv.delete("expiry", if_revision=raised.value.details["mod_revision"]), kv.leases()) == (1, [])
+
+
 def test_guards_and_leases(kv: raftkv.Client) -> None:
     with kv.lease(5) as lease:
         token = kv.put("guards/lock", "", lease=lease.id).revision

@@ -70,6 +70,16 @@ def ask(healthy):
     return client_of(healthy.followers()[0])
 
 
+def test_the_remaining_time(ask):
+    ask("GET", "/kv/left?ttl").refusal(404)
+    assert ask("PUT", "/kv/left?ttl=1h30m", "v").status == 204
+    assert 5000 < float(ask("GET", "/kv/left?ttl").body) <= 5400
+    ask("GET", "/kv/left?ttl=5").refusal(400)
+    ask("GET", "/kv/left?ttl", If_None_Match="*").refusal(400)
+    assert ask("PUT", "/kv/left", "v").status == 204
+    assert ask("GET", "/kv/left?ttl").body == b"inf\n"
+
+
 def test_the_key_is_the_rest_of_the_path(ask, kv):
     keys = {text: text.encode() for text in ("a/b", "/a", "a//b/", "..", "a/../b", "./a", "a+b;c=d", "../status")}
     keys |= {"a%2Fc": b"a/c", "%ff": b"\xff", "%25ff": b"%ff", "%00": b"\0"}

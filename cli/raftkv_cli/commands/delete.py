@@ -8,7 +8,7 @@ from raftkv.wire.commands import prefix_range_end
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call, one_row
 from raftkv_cli.connection.connect import OPEN_END
-from raftkv_cli.holds.guards import GUARD, IF_REVISION, condition_failed, writer
+from raftkv_cli.holds.guards import CONFLICT_EXIT_CODE, GUARD, IF_REVISION, report_conflict, wanted_revision_of, writer
 from raftkv_cli.spec import Argument, Option, UsageError, Verb
 
 BATCH_KEYS = 1_000
@@ -28,18 +28,20 @@ def run(call: Call) -> int:
         key, range_end = key or OPEN_END, prefix_range_end(key) if prefix else OPEN_END
     elif "--range-end" in call.options:
         range_end = call.key("--range-end")
-    if IF_REVISION.name in call.options:
-        wanted = call.number(IF_REVISION.name)
+    wanted = wanted_revision_of(call)
+    if wanted is not None:
         outcome = delete_key(writer(call)._submit_within(None), key, [revision_is(key, wanted)])
         if not outcome.succeeded:
-            raise condition_failed(key, wanted, outcome.found_revision)
+            return report_conflict(call, key, wanted, outcome.found_revision)
         result = DeleteResult(outcome.revision, outcome.deleted, [])
     elif call.flag("--atomic") or GUARD.name in call.options:
         result = writer(call).delete_range(key, range_end)
     else:
         result = call.client.delete_range(key, range_end, batch_keys=BATCH_KEYS)
     document = {"deleted": result.deleted, "revision": result.revision}
-    call.show(document, str(result.deleted), table=one_row(document))
+    call.show(
+        document if wanted is None else {**document, "succeeded": True}, str(result.deleted), table=one_row(document)
+    )
     return exit_codes.OK if result.deleted else exit_codes.NOT_FOUND
 
 
@@ -55,6 +57,7 @@ VERB = Verb(
         Option("--all", "required with an empty KEY and --prefix or --from-key, which deletes every key"),
         Option("--atomic", f"delete more than {BATCH_KEYS} keys at one revision, too; all other writes wait meanwhile"),
         IF_REVISION,
+        CONFLICT_EXIT_CODE,
         GUARD,
     ),
     examples=(

@@ -4,10 +4,11 @@ import os
 from typing import Sequence
 
 from raftkv.client.results import KeyValue, RangeResult
+from raftkv.common.durations import plain_number
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call, one_row
 from raftkv_cli.connection.connect import OPEN_END
-from raftkv_cli.output import is_interactive, kv_document, lease_name, readable, write_message
+from raftkv_cli.output import is_interactive, kv_document, lease_name, named_bytes, readable, write_message
 from raftkv_cli.spec import Argument, OneOf, Option, UsageError, Verb, integer_at_least
 
 HEADINGS = ("key", "value", "create", "mod", "version", "lease")
@@ -17,6 +18,8 @@ NEEDS_RANGE = ("--rev", "--keys-only", "--count-only")
 
 
 def run(call: Call) -> int:
+    if call.flag("--ttl"):
+        return show_ttl(call)
     is_range = bool(call.at_most_one("--prefix", "--range-end", "--from-key"))
     check_options(call, is_range)
     if is_range or any(name in call.options for name in NEEDS_RANGE):
@@ -37,6 +40,20 @@ def run(call: Call) -> int:
         advice = "; `*` is no wildcard: leave it out, and use --prefix" if text.endswith("*") else ""
         write_message("get", problem + advice)
     return exit_codes.OK if kvs else exit_codes.NOT_FOUND
+
+
+def show_ttl(call: Call) -> int:
+    call.at_most_one("--ttl", *(option.name for option in VERB.options if option.name != "--ttl"))
+    key = call.key()
+    remaining = call.client.get_ttl(key)
+    if remaining is None:
+        if is_interactive():
+            write_message("get", "no such key")
+        return exit_codes.NOT_FOUND
+    document = {**named_bytes("key", key), "remaining": None if remaining == float("inf") else remaining}
+    text = plain_number(remaining)
+    call.show(document, text, table=one_row({"key": readable(key), "remaining": text}))
+    return exit_codes.OK
 
 
 def check_options(call: Call, is_range: bool) -> None:
@@ -117,10 +134,12 @@ VERB = Verb(
         Option("--print-value-only", "print only the values; one key always prints only its value"),
         Option("--raw", "print exactly the value, without a newline after it"),
         Option("--null", "end each key and value with a zero byte instead of a newline, for xargs -0"),
+        Option("--ttl", "print the seconds until the key expires instead of its value, or inf if it does not expire"),
         Option("--stale", "read from any member without confirming with a quorum; the result can be outdated"),
     ),
     examples=(
         ("raftkv get job/7/state", "one value"),
+        ("raftkv get session/7 --ttl", "the remaining seconds, such as 28.5"),
         ("raftkv get model --raw > model.bin", "the exact bytes of a value"),
         ("raftkv get job/ --prefix --keys-only", "the keys that start with job/"),
         ("raftkv get job/ --prefix --keys-only --null | xargs -0 -n1 raftkv get", "any keys, also with newlines"),

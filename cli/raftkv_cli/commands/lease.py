@@ -5,6 +5,7 @@ Ids are hexadecimal, as in etcdctl.
 
 from time import monotonic, sleep
 
+from raftkv.common.durations import plain_number
 from raftkv.errors import LeaseNotFound, RaftKVError
 from raftkv_cli.call import Call, one_column, one_row
 from raftkv_cli.output import lease_name, named_bytes, readable
@@ -17,7 +18,9 @@ def grant(call: Call) -> None:
     ttl = seconds(call)
     granted = call.client.lease_grant(ttl)
     name = lease_name(granted.id)
-    call.show(document(granted.id, ttl=granted.ttl), name, table=one_row({"id": name, "ttl": f"{granted.ttl:g}"}))
+    call.show(
+        document(granted.id, ttl=granted.ttl), name, table=one_row({"id": name, "ttl": plain_number(granted.ttl)})
+    )
 
 
 def revoke(call: Call) -> None:
@@ -32,10 +35,15 @@ def time_to_live(call: Call) -> None:
     lease_id = wanted_lease(call)
     info = call.client.lease_ttl(lease_id, keys=call.flag("--keys"))
     keys = {"keys": [named_bytes("key", key) for key in info.keys]} if call.flag("--keys") else {}
-    row = (lease_name(info.id), f"{info.remaining:g}", f"{info.ttl:g}", ", ".join(map(readable, info.keys)))
+    row = (
+        lease_name(info.id),
+        plain_number(info.remaining),
+        plain_number(info.ttl),
+        ", ".join(map(readable, info.keys)),
+    )
     call.show(
         document(info.id, remaining=info.remaining, ttl=info.ttl, **keys),
-        [f"{info.remaining:g}", *(key + b"\n" for key in info.keys)],
+        [plain_number(info.remaining), *(key + b"\n" for key in info.keys)],
         table=(("id", "remaining", "ttl", "keys"), [row]),
     )
 
@@ -65,7 +73,7 @@ def keep_alive(call: Call) -> None:
             sleep(RETRY_SECONDS)
             continue
         valid_until = sent_at + ttl
-        call.show(document(lease_id, ttl=ttl), f"{lease_name(lease_id)} {ttl:g}")
+        call.show(document(lease_id, ttl=ttl), f"{lease_name(lease_id)} {plain_number(ttl)}")
         if call.flag("--once"):
             return
         sleep(ttl / 3)

@@ -18,6 +18,7 @@ from raftkv.client.recipes.pool import (
     list_requests,
     reason_figures,
 )
+from raftkv.common.durations import plain_number
 from raftkv.errors import LockLost, RaftKVError
 from raftkv.wire.pools import MACHINES_MAX
 from raftkv_cli.call import Call
@@ -323,7 +324,7 @@ def queue(call: Call) -> None:
             row.id,
             row.state,
             row.token or "",
-            "" if row.weight is None else f"{row.weight:g}",
+            "" if row.weight is None else plain_number(row.weight),
             f"{row.waited:.1f}",
             row.tenant,
             wants(row),
@@ -371,7 +372,7 @@ def explanation(row: PoolRequest) -> Iterator[str]:
     else:
         details = ", ".join(f"{name} {value}" for name, value in reason_figures(row).items())
         yield f"waiting for {row.waited:.1f} s: {row.reason}" + (f" ({details})" if details else "")
-        yield f"weight {row.weight:g}, {row.ahead} ahead"
+        yield f"weight {plain_number(row.weight)}, {row.ahead} ahead"
         yield from describe_shares(row)
         if latest := describe_latest_start(row):
             yield latest

@@ -8,6 +8,7 @@ from raftkv.client.recipes.base.adapter import blocking, run
 from raftkv.client.recipes.base.names import prefix_of
 from raftkv.client.recipes.jobs.queries.usage_report import is_known_queue, queues_with_usage, report
 from raftkv.client.recipes.jobs.storage.usage import Grouping, day_of
+from raftkv.common.durations import plain_number
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.output import readable, write_message
@@ -82,7 +83,7 @@ def headings(resources: Sequence[str]) -> list[str]:
 def hours(row: Mapping[str, Any], resources: Sequence[str]) -> list[str]:
     """Formats the row's hours of each resource. Values below 1 keep two significant digits, so that none shows as 0."""
     values = (row["seconds"].get(resource, 0) / HOUR_S for resource in resources)
-    return [f"{value:.1f}" if value >= 1 else f"{value:.2g}" for value in values]
+    return [f"{value:.1f}" if value >= 1 else plain_number(float(f"{value:.2g}")) for value in values]
 
 
 VERB = Verb(

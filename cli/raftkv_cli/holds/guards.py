@@ -3,9 +3,11 @@
 import os
 from typing import TYPE_CHECKING, Union
 
+from raftkv.errors import PreconditionFailed
+from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
-from raftkv_cli.output import readable
-from raftkv_cli.spec import Failed, Option, integer_at_least
+from raftkv_cli.output import readable, write_message
+from raftkv_cli.spec import Option, UsageError, integer_at_least
 
 if TYPE_CHECKING:
     from raftkv import Client
@@ -33,13 +35,31 @@ IF_REVISION = Option(
     "N",
     convert=integer_at_least(0),
 )
+CONFLICT_EXIT_CODE = Option(
+    "--conflict-exit-code",
+    "exit code if the condition on the key fails (default 1, the same as for a refused write or a stale --guard)",
+    "CODE",
+    short="-E",
+    convert=integer_at_least(0, 255),
+)
 
 
-def condition_failed(key: bytes, wanted_revision: int, found_revision: int) -> Failed:
-    """Returns the error for a key that has another mod revision than the wanted one. 0 means that it is absent."""
+def wanted_revision_of(call: Call) -> int | None:
+    """Returns the mod revision that the key must have, 0 if it must be absent, or None. Raises UsageError."""
+    if call.at_most_one("--if-absent", IF_REVISION.name):
+        return call.number(IF_REVISION.name, 0)
+    if CONFLICT_EXIT_CODE.name in call.options:
+        raise UsageError(f"{CONFLICT_EXIT_CODE.name} needs a condition, such as {IF_REVISION.name}")
+    return None
+
+
+def report_conflict(call: Call, key: bytes, wanted_revision: int, found_revision: int) -> int:
+    """Reports that a key has another mod revision than the wanted one, where 0 is absent. Returns the exit code."""
     found = f"has revision {found_revision}" if found_revision else "does not exist (revision 0)"
     wanted = f"have revision {wanted_revision}" if wanted_revision else "be absent"
-    return Failed(f"key {readable(key)} {found}, but must {wanted}: nothing was changed")
+    call.show({"succeeded": False, "code": PreconditionFailed.code, "mod_revision": found_revision})
+    write_message(call.verb, f"key {readable(key)} {found}, but must {wanted}: nothing was changed")
+    return call.number(CONFLICT_EXIT_CODE.name, exit_codes.FAILED)
 
 
 def writer(call: Call) -> Union["Client", "Guarded"]:

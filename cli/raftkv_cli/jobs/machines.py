@@ -19,6 +19,7 @@ from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.recipes.jobs.worker import gone
 from raftkv.client.recipes.jobs.worker.drain import DrainedMachine, machine_named, suggestion, undrained_among
 from raftkv.client.recipes.jobs.worker.registry import Worker
+from raftkv.common.durations import plain_number
 from raftkv.errors import PermissionDenied
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
@@ -186,7 +187,9 @@ class WorkerStatus(NamedTuple):
             "failures": worker.failures,
             "jobs": ",".join(worker.jobs),
             "resources": ",".join(f"{name}={value}" for name, value in user_resources(worker.resources).items()),
-            "used": ",".join(f"{name}={amount:g}/{worker.resources.get(name)}" for name, amount in used.items()),
+            "used": ",".join(
+                f"{name}={plain_number(amount)}/{worker.resources.get(name)}" for name, amount in used.items()
+            ),
             "note": ", ".join(filter(None, [*notes, self.problem])),
         }
         return [cells[heading] for heading in headings]

@@ -9,6 +9,7 @@ from typing import Any, Mapping
 from raftkv.client.blocking.jobs import Jobs
 from raftkv.client.options import variable
 from raftkv.client.recipes.jobs.model.job import NAME_BYTES_MAX, Job
+from raftkv.common.durations import plain_number
 from raftkv.errors import PermissionDenied
 from raftkv_cli.call import Call
 from raftkv_cli.holds.holding import TTL_SECONDS
@@ -155,7 +156,9 @@ def check_succeeded(job: Job) -> None:
 
 def pairs(values: Mapping[str, Any]) -> str:
     """Formats resources or labels as the options take them."""
-    return ",".join(f"{name}={f'{value:g}' if isinstance(value, float) else value}" for name, value in values.items())
+    return ",".join(
+        f"{name}={plain_number(value) if isinstance(value, float) else value}" for name, value in values.items()
+    )
 
 
 def own_name(call: Call) -> str:

@@ -12,7 +12,8 @@ EXPIRING_PUT = "raftkv put KEY VALUE --ttl SECONDS"
 PUT_IF_ABSENT = "raftkv put KEY VALUE --if-absent"
 IF_REVISION = f"--if-revision N, with the mod_revision from {DETAILS}"
 COMPARE_AND_SET = f"raftkv put KEY VALUE {IF_REVISION}"
-TIME_LEFT = f"raftkv lease ttl ID, with the lease_id from {DETAILS}; a key without one does not expire"
+TIME_LEFT = f"raftkv get KEY --ttl; for its lease, raftkv lease ttl ID, with the lease_id from {DETAILS}"
+SET_TTL = "raftkv put KEY --keep-value --ttl SECONDS"
 PUT_FILE = "raftkv put KEY - < FILE"
 FILE_SUFFIXES = (".json", ".yaml", ".yml", ".toml", ".hcl", ".ini", ".conf", ".cfg", ".xml", ".txt", ".pem", ".crt")
 
@@ -70,8 +71,8 @@ UNKNOWN_VERB_ADVICE: dict[str, str] = {
     "make-mirror": "raftkv export | raftkv import --endpoints TARGET, which copies the keys once",
     "restore": "raftkv snapshot restore FILE",
     **dict.fromkeys(("setex", "psetex"), EXPIRING_PUT),
-    **dict.fromkeys(("expire", "pexpire", "expireat", "getex"), f"{EXPIRING_PUT}, which writes the key again"),
-    "persist": "raftkv put KEY VALUE, which writes the key again without an expiry",
+    **dict.fromkeys(("expire", "pexpire", "expireat", "getex"), SET_TTL),
+    "persist": "raftkv put KEY --keep-value, which removes the expiry",
     **dict.fromkeys(("ttl", "pttl"), TIME_LEFT),
     "alarm": "raftkv status, which lists the alarms as errors",
     "endpoint": "raftkv status or raftkv health",
@@ -95,10 +96,10 @@ OPTION_ADVICE: dict[str, dict[str, str]] = {
         **dict.fromkeys(("get", "prev-kv"), "raftkv txn, with a get before the put"),
         "base64": "base64 -d | raftkv put KEY -",
         "file": PUT_FILE,
+        **dict.fromkeys(("ignore-value", "refresh"), SET_TTL),
     },
     "get": {
         "detailed": DETAILS,
-        "ttl": TIME_LEFT,
         "base64": "raftkv get KEY --raw | base64",
         **dict.fromkeys(("keys", "separator", "list", "all"), LIST),
         **dict.fromkeys(("r", "recurse", "recursive"), "raftkv get PREFIX --prefix"),

@@ -11,13 +11,15 @@ from raftkv.wire.commands import Answer, Command
 from raftkv.wire.layouts import LeasesAnswer, NumberAnswer, view
 
 if TYPE_CHECKING:
+    from datetime import timedelta
+
     from raftkv.client.blocking.kept_lease import KeptLease
 
 
 class LeaseVerbs(VerbsBase):
     """Leases."""
 
-    def lease(self, ttl: float, *, timeout: float | None = None, shared_id: int = 0) -> "KeptLease":
+    def lease(self, ttl: "float | timedelta", *, timeout: float | None = None, shared_id: int = 0) -> "KeptLease":
         """Make a lease that is kept alive for as long as its `with` block runs.
 
         The lease is granted on entry, renewed in the background, and revoked on exit, which deletes its keys. Entering
@@ -44,11 +46,12 @@ class LeaseVerbs(VerbsBase):
         """
         from raftkv.client.blocking.kept_lease import KeptLease
 
+        ttl = requests.as_seconds(ttl)
         requests.check_number(ttl, "ttl")
         requests.check_number(timeout)
         return KeptLease(self, self._kv_engine.lease_renewer, ttl, timeout, shared_id)
 
-    def lease_grant(self, ttl: float, *, lease_id: int = 0, timeout: float | None = None) -> GrantedLease:
+    def lease_grant(self, ttl: "float | timedelta", *, lease_id: int = 0, timeout: float | None = None) -> GrantedLease:
         """Grant a lease that you renew yourself. When it expires, its keys are deleted.
 
         Renew it with `lease_keep_alive_once`, or use `lease` instead, which renews in the background.
@@ -69,7 +72,7 @@ class LeaseVerbs(VerbsBase):
             InvalidRequest: `ttl` is 0 or less.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        return granted_lease(self._write(requests.lease_grant(ttl, lease_id), timeout))
+        return granted_lease(self._write(requests.lease_grant(requests.as_seconds(ttl), lease_id), timeout))
 
     def lease_revoke(self, lease_id: LeaseId, *, timeout: float | None = None) -> int:
         """Revoke a lease and delete all of its keys, at one revision.

@@ -106,6 +106,32 @@ class ReadVerbs(VerbsBase):
         answer = self._read(requests.get(key, stale), stale, timeout)
         return key_value_or_none(view(GetAnswer, answer).kv)
 
+    def get_ttl(self, key: Bytes, *, timeout: float | None = None) -> float | None:
+        """Read the time until a key expires, without reading its value.
+
+        For a key that was put with `lease`, this is the time that the lease has left unless it is renewed. A change of
+        leader can add to the time. etcd rounds it down to whole seconds.
+
+        Args:
+            key: The key.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            The remaining seconds, `math.inf` if the key does not expire, or None if it does not exist. The time can be
+            0 just before the key is deleted.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+
+        Examples:
+            >>> result = kv.put("session/7", "alive", ttl=600)
+            >>> 0 < kv.get_ttl("session/7") <= 600
+            True
+        """
+        from raftkv.client.blocking.key_ttl import remaining_seconds
+
+        return remaining_seconds(self._submit_within(timeout), as_bytes(key))
+
     def range(
         self,
         key: Bytes | None = None,

@@ -6,7 +6,7 @@ one page of a range into the request for the next page.
 
 from operator import index
 from os import urandom
-from typing import Any, Final, Literal, Protocol, Sequence, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, Sequence, TypeAlias, TypeVar
 
 from raftkv.client.results import KeyValue, RangeResult, range_result
 from raftkv.common.units import Revision
@@ -51,6 +51,10 @@ from raftkv.wire.layouts import (
 )
 from raftkv.wire.protocol import WAIT_VALUES
 from raftkv.wire.watching import UNTIL_CHANGED, UNTIL_DELETED, UNTIL_DIFFERS, UNTIL_EXISTS
+
+if TYPE_CHECKING:
+    from datetime import timedelta
+
 
 T = TypeVar("T")
 
@@ -129,6 +133,21 @@ def check_number(seconds: float | None, name: str = "timeout") -> None:
         raise TypeError(f"{name} must be a number of seconds, not {seconds!r}") from None
     if seconds != seconds:
         raise InvalidRequest(f"{name} must be a number of seconds, not {seconds!r}")
+
+
+def as_seconds(duration: "float | timedelta") -> float:
+    """Convert a timedelta, and leave anything else to `check_number`. Importing `datetime` would delay each start."""
+    given: Any = duration
+    seconds: float = given.total_seconds() if hasattr(given, "total_seconds") else given
+    return seconds
+
+
+def as_revision(if_revision: int) -> int:
+    """Check the argument `if_revision`. Raises TypeError or InvalidRequest."""
+    revision = as_integer(if_revision, "if_revision")
+    if isinstance(if_revision, bool) or not 0 <= revision < 2**63:
+        raise InvalidRequest(f"if_revision must be a key's mod_revision, or 0 for a missing key, not {if_revision!r}")
+    return revision
 
 
 def check_list(items: object, name: str) -> None:

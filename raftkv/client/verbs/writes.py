@@ -21,10 +21,11 @@ from raftkv.client.sansio import own_entries, requests, tracing
 from raftkv.client.sansio.requests import PAGE_KEYS, Bytes, LeaseId, Pager, as_bytes, as_lease_id
 from raftkv.client.sansio.retry import LEADER_READ, READ, STALE_READ
 from raftkv.common.units import Revision
-from raftkv.errors import DeadlineExceeded, FencingTokenStale, InvalidRequest
+from raftkv.errors import DeadlineExceeded, FencingTokenStale, InvalidRequest, PreconditionFailed
 from raftkv.wire.commands import (
     DELETE_RANGE,
     GUARDED,
+    LEASE_TTL,
     LEASED_TXN,
     PREV_KV,
     PUT,
@@ -39,10 +40,31 @@ from raftkv.wire.layouts import Header, NumberAnswer, TakeCommand, TxnAnswer, Tx
 from raftkv.wire.protocol import KEEP_ALIVE
 
 if TYPE_CHECKING:
+    from datetime import timedelta
+
     from raftkv.client.engine import AsyncSubmit
     from raftkv.client.lanes import AsyncLane
     from raftkv.client.sansio.key_writes import AsyncSubmitCommand, Conditions, KeyWrite
     from raftkv.client.sansio.txn import Txn
+
+_READ_KINDS = {RANGE: READ, KEEP_ALIVE: LEADER_READ, LEASE_TTL: LEADER_READ}
+
+
+def _revision_conditions(key: Bytes, if_revision: Revision | None) -> "Conditions":
+    if if_revision is None:
+        return ()
+    from raftkv.client.sansio.key_writes import revision_is
+
+    return [revision_is(as_bytes(key), requests.as_revision(if_revision))]
+
+
+def _check_written(outcome: "KeyWrite", key: Bytes, if_revision: Revision | None) -> None:
+    if not outcome.succeeded:
+        found = f"has revision {outcome.found_revision}" if outcome.found_revision else "does not exist"
+        raise PreconditionFailed(
+            f"key {as_bytes(key).decode(errors='replace')!r} {found}, but if_revision is {if_revision}",
+            details={"key": as_bytes(key), "mod_revision": outcome.found_revision},
+        )
 
 
 class AsyncWrites:
@@ -62,7 +84,8 @@ class AsyncWrites:
         value: Bytes,
         *,
         lease: LeaseId = 0,
-        ttl: float | None = None,
+        ttl: "float | timedelta | None" = None,
+        if_revision: Revision | None = None,
         prev_kv: bool = False,
         timeout: float | None = None,
     ) -> PutResult:
@@ -79,6 +102,8 @@ class AsyncWrites:
                 any lease that it had.
             ttl: Seconds after which the key is deleted, also if this program has exited. It excludes `lease`. Each put
                 replaces the key's expiry, and None removes it. The key uses one of the cluster's leases.
+            if_revision: Write only if this is the key's `mod_revision`, or with 0, only if the key does not exist. It
+                needs the right to read the key. None sets no condition.
             prev_kv: Also return the key as it was before the write.
             timeout: The deadline of the call in seconds. None uses the client's timeout.
 
@@ -88,6 +113,7 @@ class AsyncWrites:
         Raises:
             InvalidRequest: The key is empty, or the key or the value is too large. Or `ttl` is not above 0, or is
                 given with `lease`.
+            PreconditionFailed: The key does not have the revision `if_revision`.
             TooManyLeases: `ttl` is given for a key that has none yet, and half of `leases_max`, or of the user's share
                 or quota, is in use.
             LeaseNotFound: The lease does not exist, or has expired.
@@ -101,8 +127,12 @@ class AsyncWrites:
             >>> result.prev_kv.value
             b'queued'
         """
-        if ttl is not None:
-            written = await self._put_key(key, value, ttl=ttl, lease=lease, prev_kv=prev_kv, timeout=timeout)
+        if ttl is not None or if_revision is not None:
+            conditions = _revision_conditions(key, if_revision)
+            written = await self._put_key(
+                key, value, conditions, ttl=ttl, lease=lease, prev_kv=prev_kv, timeout=timeout
+            )
+            _check_written(written, key, if_revision)
             return PutResult(written.revision, written.prev_kv)
         command = [
             PUT,
@@ -115,17 +145,51 @@ class AsyncWrites:
         answer = await self._submit(command, self._write_kind, timeout)
         return put_result(answer)
 
-    async def delete(self, key: Bytes, *, timeout: float | None = None) -> int:
+    async def set_ttl(self, key: Bytes, ttl: "float | timedelta | None", *, timeout: float | None = None) -> bool:
+        """Set the time until a key expires, without sending its value.
+
+        This is a write: the key gets a new `mod_revision`, and watches report a put. A key that was put with `lease`
+        is detached from it, and that lease and its other keys do not change. The call needs the rights to read and to
+        write the key.
+
+        Args:
+            key: The key.
+            ttl: Seconds from now after which the key is deleted, as for `put`. None removes the expiry.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            Whether the key exists. A missing key is not created.
+
+        Raises:
+            InvalidRequest: `ttl` is not above 0.
+            TooManyLeases: The limit of expiring keys is reached, as for `put`.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+
+        Examples:
+            >>> result = await kv.put("session/7", "alive", ttl=600)
+            >>> await kv.set_ttl("session/7", 3600)
+            True
+            >>> await kv.set_ttl("session/8", 3600)
+            False
+        """
+        from raftkv.client.sansio.key_writes import put_key
+
+        ttl_s = None if ttl is None else requests.as_seconds(ttl)
+        return (await put_key(self._submit_within(timeout), as_bytes(key), None, ttl=ttl_s)).succeeded
+
+    async def delete(self, key: Bytes, *, if_revision: Revision | None = None, timeout: float | None = None) -> int:
         """Delete a key.
 
         Args:
             key: The key.
+            if_revision: Delete only if this is the key's `mod_revision`, as for `put`. None sets no condition.
             timeout: The deadline of the call in seconds. None uses the client's timeout.
 
         Returns:
             The number of deleted keys, which is 1, or 0 if the key did not exist.
 
         Raises:
+            PreconditionFailed: The key does not have the revision `if_revision`. A missing key has revision 0.
             RaftKVError: The cluster is unavailable, or has refused the call.
 
         Examples:
@@ -135,6 +199,14 @@ class AsyncWrites:
             >>> await kv.delete("job/1")
             0
         """
+        if if_revision is not None:
+            from raftkv.client.sansio.key_writes import delete_key
+
+            outcome = await delete_key(
+                self._submit_within(timeout), as_bytes(key), _revision_conditions(key, if_revision)
+            )
+            _check_written(outcome, key, if_revision)
+            return outcome.deleted
         return delete_result(await self._write(requests.delete(key), timeout)).deleted
 
     async def delete_prefix(self, prefix: Bytes, *, batch_keys: int = 0, timeout: float | None = None) -> int:
@@ -314,7 +386,7 @@ class AsyncWrites:
         expected: Bytes | None,
         value: Bytes,
         *,
-        ttl: float | None = None,
+        ttl: "float | timedelta | None" = None,
         timeout: float | None = None,
     ) -> bool:
         """Write a key only if it has the expected value, in one atomic step.
@@ -348,7 +420,7 @@ class AsyncWrites:
         return view(TxnAnswer, await self._write(requests.compare_and_set(key, expected, value), timeout)).succeeded
 
     async def put_if_absent(
-        self, key: Bytes, value: Bytes, *, ttl: float | None = None, timeout: float | None = None
+        self, key: Bytes, value: Bytes, *, ttl: "float | timedelta | None" = None, timeout: float | None = None
     ) -> bool:
         """Create a key only if it does not exist, in one atomic step.
 
@@ -375,18 +447,19 @@ class AsyncWrites:
         value: Bytes,
         conditions: "Conditions" = (),
         *,
-        ttl: float | None,
+        ttl: "float | timedelta | None",
         lease: LeaseId = 0,
         prev_kv: bool = False,
         timeout: float | None = None,
     ) -> "KeyWrite":
         from raftkv.client.sansio.key_writes import put_key
 
+        ttl = None if ttl is None else requests.as_seconds(ttl)
         submit = self._submit_within(timeout)
         return await put_key(submit, as_bytes(key), as_bytes(value), conditions, ttl=ttl, lease=lease, prev_kv=prev_kv)
 
     def _submit_within(self, timeout: float | None) -> "AsyncSubmitCommand":
-        """A function that submits the commands of key_writes.py, which all share this timeout."""
+        """A function that submits the commands of key_writes.py or key_ttl.py, which all share this timeout."""
         requests.check_number(timeout)
         timeout_s = self._timeout_s if timeout is None else timeout
         ends_at = monotonic() + timeout_s
@@ -397,7 +470,7 @@ class AsyncWrites:
             left_s = ends_at - monotonic()
             if left_s <= 0:
                 raise DeadlineExceeded(f"not sent within {timeout_s:.3g} s, nothing was changed: give a longer timeout")
-            kind = LEADER_READ if command[0] == KEEP_ALIVE else self._write_kind
+            kind = _READ_KINDS.get(command[0], self._write_kind)
             return (self if command[0] in (TXN, LEASED_TXN) else client)._submit(command, kind, left_s)
 
         return submit

@@ -118,6 +118,7 @@ _NUMBERS: Final[dict[str, int]] = {
     "not_a_number": INVALID_ARGUMENT,
     "protocol_error": INVALID_ARGUMENT,
     "fencing_token_stale": FAILED_PRECONDITION,
+    "precondition_failed": FAILED_PRECONDITION,
     "not_acquired": FAILED_PRECONDITION,
     "lock_lost": FAILED_PRECONDITION,
     "not_held": FAILED_PRECONDITION,

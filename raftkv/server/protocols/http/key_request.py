@@ -13,6 +13,7 @@ from urllib.parse import unquote_to_bytes
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
+from raftkv.common.durations import parse_duration
 from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, KeyEmpty, ValueTooLarge
 from raftkv.errors.base import how_to_raise
@@ -25,8 +26,6 @@ TAGS_MAX: Final = 32
 _TAG: Final = re.compile(r'(?P<weak>W/)?(?P<quote>"?)(?P<revision>[1-9][0-9]{0,17})(?P=quote)')
 _ANY_TAG: Final = re.compile(r'(W/)?"[^"]*"')
 _LIST_ITEM: Final = re.compile(r'(?:"[^"]*"|[^,])+')
-_TTL: Final = re.compile(r"([0-9]{1,15}(?:\.[0-9]+)?)([smhd]?)")
-_UNIT_SECONDS: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86_400}
 
 # What to write instead of the parameters of Consul and of etcd's API v2, and of the options of the command line.
 _INSTEAD_OF_PARAMETER: Final = {
@@ -68,6 +67,7 @@ class KeyRequest:
 
     key: bytes
     ttl_s: float | None
+    reads_ttl: bool
     if_match: Tags | None
     if_none_match: Tags | None
 
@@ -79,7 +79,15 @@ def read_head(request: web.BaseRequest) -> KeyRequest:
         for name, advice in _INSTEAD_OF_HEADER.items():
             if name in request.headers:
                 raise InvalidRequest(f"a write does not take the header {name}: {advice}")
-    return KeyRequest(_read_key(request), ttl_s, _read_tags(request, "If-Match"), _read_tags(request, "If-None-Match"))
+    key, if_match, if_none_match = (
+        _read_key(request),
+        _read_tags(request, "If-Match"),
+        _read_tags(request, "If-None-Match"),
+    )
+    reads_ttl = ttl_s is None and "ttl" in request.query
+    if reads_ttl and (if_match or if_none_match):
+        raise InvalidRequest("the remaining time has no ETag: leave out If-Match and If-None-Match")
+    return KeyRequest(key, ttl_s, reads_ttl, if_match, if_none_match)
 
 
 def _read_key(request: web.BaseRequest) -> bytes:
@@ -93,7 +101,7 @@ def _read_key(request: web.BaseRequest) -> bytes:
 
 
 def _read_query(request: web.BaseRequest) -> float | None:
-    """The TTL in seconds, which is the only parameter."""
+    """The TTL of a PUT in seconds. `ttl` is the only parameter, and a read has it without a value."""
     query = request.query
     for name in query:
         if name in _INSTEAD_OF_PARAMETER:
@@ -102,12 +110,14 @@ def _read_query(request: web.BaseRequest) -> float | None:
         return None
     if set(query) != {"ttl"}:
         raise InvalidRequest("the only parameter is ttl, as in ?ttl=30s; write a ? in a key as %3F")
+    if request.method in ("GET", "HEAD") and query.getall("ttl") == [""]:
+        return None
     if request.method != "PUT" or len(query) > 1:
-        raise InvalidRequest("only PUT takes the parameter ttl, and only once")
-    found = _TTL.fullmatch(query["ttl"])
-    if found is None or not float(found[1]):
-        raise InvalidRequest("ttl is not a duration above 0, such as 30, 30s, 10m, 2h or 7d")
-    return float(found[1]) * _UNIT_SECONDS[found[2]]
+        raise InvalidRequest("only PUT takes ?ttl=DURATION, and only once; GET with ?ttl reads the remaining time")
+    ttl_s = parse_duration(query["ttl"])
+    if not ttl_s:
+        raise InvalidRequest("ttl is not a duration above 0, such as 30, 30s, 10m, 1h30m or 7d")
+    return ttl_s
 
 
 def _read_tags(request: web.BaseRequest, name: str) -> Tags | None:

@@ -20,6 +20,7 @@ from raftkv.client.recipes.jobs.storage.keys import QUEUED_TABLE, FleetKeys
 from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.recipes.pool import AsyncPool, describe_latest_start, describe_shares
 from raftkv.client.sansio.txn import Range
+from raftkv.common.durations import plain_number
 from raftkv.errors import PermissionDenied, PoolRequestNotFound
 
 COMPARED_MAX: Final = 64
@@ -47,7 +48,7 @@ async def why_not_placed(
     # The job waits for room: on the machines that it is offered to, or else on all that can run it.
     offers = await read_offers(table.kv, table.prefix, able)
     own = {lease: one for lease, each in offers.items() for one in each if one.job_id == job.id and not one.has_left}
-    amounts = ", ".join(f"{name}={amount:g}" for name, amount in sorted(used_by(job.resources).items()))
+    amounts = ", ".join(f"{name}={plain_number(amount)}" for name, amount in sorted(used_by(job.resources).items()))
     avoided = set(Fleet(usable).able(kind._replace(failed_on=()))).difference(able)
     failed = failures.explain(job, {machines[lease].machine for lease in avoided})
     if own:
