@@ -28,13 +28,17 @@ def note(text: str) -> None:
     print(f"[{time.strftime('%H:%M:%S')}] {text}", file=sys.stderr, flush=True)
 
 
-def in_turn(what: str, rounds: int, measurements: Mapping[str, Callable[[], Result]]) -> dict[str, list[Result]]:
+def in_turn(
+    what: str, rounds: int, measurements: Mapping[str, Callable[[], Result]], unit: str = "/s"
+) -> dict[str, list[Result]]:
     """Run each measurement once per round. Every other round reverses the order, so that a drift favors none."""
     results: dict[str, list[Result]] = {name: [] for name in measurements}
     for number in range(rounds):
         for name in reversed(results) if number % 2 else results:
             results[name].append(result := measurements[name]())
-            note(f"{what}, round {number + 1}, {name}" + (f": {result:,.0f}/s" if isinstance(result, float) else ""))
+            note(
+                f"{what}, round {number + 1}, {name}" + (f": {result:,.0f}{unit}" if isinstance(result, float) else "")
+            )
     return results
 
 

@@ -122,10 +122,10 @@ def run_single_requests(rounds: int, seconds: float, names: Sequence[str], trees
             yield from (Ratio(f"{what}, to {product}", "/s", ours, theirs) for product, theirs in rates.items())
 
 
-def parse_arguments(parser: argparse.ArgumentParser) -> argparse.Namespace:
+def parse_arguments(parser: argparse.ArgumentParser, loads: Sequence[str] = tuple(LOADS)) -> argparse.Namespace:
     """Parse the arguments, with those that choose the loads and the versions."""
     parser.add_argument("trees", nargs="*", type=Path, metavar="TREE", help="another version, built as this one")
-    parser.add_argument("--only", nargs="+", choices=LOADS, default=list(LOADS), help="these loads (default all)")
+    parser.add_argument("--only", nargs="+", choices=loads, default=loads, help="these loads (default all)")
     given = parser.parse_args()
     for tree in given.trees:
         if not (tree / "raftkv").is_dir():
