@@ -41,6 +41,7 @@ HOOKS: list[Callable[[Raft, int, random.Random], object]] = [
     lambda raft, peer, draw: raft.on_peer_sending(peer),
     lambda raft, peer, draw: raft.on_ticks_missed(draw.randint(1, 3 * TIMEOUT)),
     lambda raft, peer, draw: raft.on_peer_connected(),
+    lambda raft, peer, draw: raft.announce_commit(),
     lambda raft, peer, draw: raft.on_peer_stopping(peer) if draw.random() < 0.2 else raft.on_peer_started(peer),
     lambda raft, peer, draw: raft.report_unhealthy((chance := draw.random()) < 0.2, is_slow=chance < 0.1),
     lambda raft, peer, draw: raft.report_digest(raft.delivered_index, 1),

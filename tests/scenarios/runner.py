@@ -151,6 +151,10 @@ class Scenario:
         for item in data:
             self.members(who)[0].raft.propose(1, item.encode())
 
+    def do_announce(self, who: str) -> None:
+        for node in self.members(who):
+            node.raft.announce_commit()
+
     def do_configure(self, who: str, *parts: str) -> None:
         given = dict(part.split("=") for part in parts if "=" in part)
         sets = {name: members_of(value) for name, value in given.items()}

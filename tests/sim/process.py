@@ -5,6 +5,7 @@ As there, inputs only record what happened, and one pump per turn acts on all of
 broken invariant ends the seed instead, because that is what the simulator looks for.
 """
 
+from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +17,7 @@ from raftkv.server.raft.config import RaftConfig
 from raftkv.server.raft.effects import RoleChange
 from raftkv.server.raft.messages import AppendEntries, Message, SnapshotMeta
 from raftkv.server.raft.node import Raft
+from raftkv.server.replica.announcer import CommitAnnouncer
 from raftkv.server.replica.leader_transfer import LeaderPriorityPolicy, UnhealthyLeaderPolicy
 from raftkv.server.replica.ports import SnapshotReader
 from raftkv.server.replica.replica import Replica
@@ -60,6 +62,7 @@ class Process:
         self.state = self.raft  # read by the checks after every event
         self.journal = SimJournal(self, wal, self.raft.log.last_index)
         self.service = self._new_service()
+        self._announcer = CommitAnnouncer(self.raft, self._announce_after)
         self.replica = Replica(
             raft=self.raft,
             journal=self.journal,
@@ -250,6 +253,7 @@ class Process:
 
     def _pump(self) -> None:
         self.replica.turn(self.now_ms())
+        self._announcer.after_turn(self.now_ms())
         if self.storage.wants_commit:
             self.storage.commit_if_due(self.journal.durable_index)
         self._busy_until_us = self.world.now_us + self.knobs.turn_us
@@ -258,6 +262,21 @@ class Process:
         if self.world.story is not None:
             self._tell_progress()
         self.world.checks.after_event(self)
+
+    def _announce_after(self, delay_ms: Milliseconds) -> Callable[[], None]:
+        is_cancelled = False
+
+        def cancel() -> None:
+            nonlocal is_cancelled
+            is_cancelled = True
+
+        def announce_commit() -> None:
+            if not is_cancelled:
+                self.raft.announce_commit()
+                self.turn()
+
+        self.world.after(self.machine.clock.virtual_us(delay_ms * 1000), self.machine.input, (self, announce_commit))
+        return cancel
 
     def _tell_progress(self) -> None:
         """Before the checks, so that a violation stands below what led to it."""

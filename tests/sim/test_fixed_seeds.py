@@ -77,8 +77,8 @@ def test_five_seeds_with_pools():
 
 
 @pytest.mark.slow
-def test_three_seeds_with_takes():
-    calls = [call for seed in range(3) for taker in run(seed, takes=True).takers for call in taker.calls]
+def test_four_seeds_with_takes():
+    calls = [call for seed in range(4) for taker in run(seed, takes=True).takers for call in taker.calls]
     sizes = [len(pair.value) for call in calls for pair in call.keys or ()]
     assert len(sizes) > 50 and sizes.count(LARGE_BYTES) > 5
 

@@ -22,6 +22,7 @@ from raftkv.server.member.leadership import Leadership
 from raftkv.server.raft.effects import RoleChange
 from raftkv.server.raft.messages import AppendEntries, Heartbeat, Message, SnapshotMeta
 from raftkv.server.raft.node import Raft
+from raftkv.server.replica.announcer import CommitAnnouncer
 from raftkv.server.replica.groups import Group
 from raftkv.server.replica.ports import SnapshotReader
 from raftkv.server.replica.replica import Replica
@@ -119,6 +120,7 @@ class ReplicaLoop:
         self._loop = loop
         self._raft = raft
         self._replica = replica
+        self._announcer = CommitAnnouncer(raft, self._announce_after)
         self._service = service
         self._storage = storage
         self._tick_seconds = tick_ms / 1000
@@ -340,7 +342,9 @@ class ReplicaLoop:
         if self._stopped:
             return
         try:
-            self._replica.turn(monotonic_ms())
+            now_ms = monotonic_ms()
+            self._replica.turn(now_ms)
+            self._announcer.after_turn(now_ms)
         except BaseException as error:
             self.fail(error)
             return
@@ -348,6 +352,14 @@ class ReplicaLoop:
             self._loop.call_soon(self._turn)
         else:
             self._run_queue.is_awake = False
+
+    def _announce_after(self, delay_ms: int) -> Callable[[], None]:
+        return self._loop.call_later(delay_ms / 1000, self._announce_commit).cancel
+
+    def _announce_commit(self) -> None:
+        self._raft.announce_commit()
+        if self._raft.has_effects:
+            self._wake()
 
     def _on_tick(self) -> None:
         now = self._loop.time()

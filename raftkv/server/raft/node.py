@@ -104,6 +104,11 @@ class Raft(State):
         if self.is_leader and not self.is_slow:
             _advance_heartbeat(self, count)
 
+    def announce_commit(self) -> None:
+        """If this member leads, send a new commit index now, and not with the next entry or tick."""
+        if self.is_leader:
+            replication.announce_commit(self)
+
     def propose(self, kind: int, data: bytes) -> tuple[Index, Term]:
         """Append an entry and return its index and term.
 

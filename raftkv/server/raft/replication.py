@@ -113,16 +113,21 @@ def _send_append(state: State, progress: Progress, entries: list[Entry]) -> None
 def tick(state: State) -> None:
     """On a leader's tick, schedule an AppendEntries where a probe is unanswered or the commit index is unsent."""
     heartbeat_ticks = state.config.heartbeat_ticks
-    commit_index = state.commit_index
     for progress in state.progress.values():
         if progress.probe_tick is not None and state.ticks - progress.probe_tick >= heartbeat_ticks:
             progress.probe_tick = None
             progress.is_probe_repeated = True
             progress.append_due = True
-        if progress.state == REPLICATE and progress.commit_sent < commit_index:
-            progress.append_due = True
         if progress.append_due:
             state.has_effects = True
+    announce_commit(state)
+
+
+def announce_commit(state: State) -> None:
+    """Schedule an AppendEntries, an empty one if need be, for each follower that was not sent the commit index."""
+    for progress in state.progress.values():
+        if progress.state == REPLICATE and progress.commit_sent < state.commit_index:
+            progress.append_due = state.has_effects = True
 
 
 def on_append_entries_response(state: State, message: AppendEntriesResponse) -> None:
