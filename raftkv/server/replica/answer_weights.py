@@ -127,7 +127,7 @@ class EntryWeight:
                 if flags & PREV_KV:
                     found.append(_Returned(key, range_end))
             elif kind == RANGE:
-                _, flags, key, range_end, limit, revision = operation[:6]  # RangeCommand
+                _, flags, key, range_end, limit, revision, *_ = operation  # RangeCommand
                 if not flags & COUNT_ONLY:
                     read = _Returned(key, range_end, limit, self._settings.range_reply_bytes_max)
                     read.has_values, read.is_past = not flags & KEYS_ONLY, revision > 0
