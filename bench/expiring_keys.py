@@ -1,32 +1,39 @@
 """Many expiring keys on three members: their memory, a killed leader, and the expiry of all at once.
 
-    python bench/expiring_keys.py [--keys 1000000] [--expire-after 600]
+    python bench/expiring_keys.py [--keys 1000000] [--ttl 60]
 
-Each key gets the TTL that ends --expire-after seconds after the start, so the writes must take less than that. One more
-client puts a plain key every 50 ms, and its slowest put shows how long the cluster was unavailable in each phase.
-The change of leader comes before the expiry, and delays it as it would in production.
+The keys are written directly into a store, each with its own lease as after `put(ttl=)`. The members start on copies
+of it, so all TTLs end at the same moment. A client puts a plain key every 50 ms, and its slowest put shows how long the
+cluster was unavailable in each phase.
 """
 
 import argparse
 import asyncio
 import json
+import os
 import re
 import signal
 import sys
+import tempfile
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from time import monotonic
 
+from drivers.worker import key_of
+from kept_jobs import add_groups
+from large_store import KEYS_PER_GROUP, PUTS, VALUE, fill
 from machine import describe, machine, use_optimized_python
 from processes import BenchError, Cluster, Member, http_get
 from raftkv_cluster import RaftkvKind
 
 import raftkv
+from raftkv.server.storage.data_directory import STORE_NAME
+from raftkv.wire.key_leases import RANDOM_BYTES, key_lease_id
 
-IN_FLIGHT = 256
+EXPIRY_S_MAX = 1800.0
 TIMEOUT_S = 120.0
-SETTLE_S = 15.0
+SETTLE_S = 10.0
 
 
 def heap_mib(member: Member) -> int:
@@ -77,48 +84,46 @@ async def phase(name: str, cluster: Cluster, kv: raftkv.AsyncClient) -> AsyncIte
     print(f"| {name} | {seconds:.1f} | {slowest:.2f} | {term} | {heaps} |", flush=True)
 
 
-async def measure(cluster: Cluster, keys: int, expire_after_s: float) -> None:
-    endpoints = [member.endpoint for member in cluster.members]
-    numbers, expires_at = iter(range(keys)), monotonic() + expire_after_s
+def write_store(file: Path, keys: int, ttl_s: int) -> None:
+    def row(number: int) -> tuple[bytes, bytes, int]:
+        key = key_of(number, PUTS.key_bytes)
+        return key, VALUE, key_lease_id(key, os.urandom(RANDOM_BYTES))
 
-    async def write() -> None:
-        for number in numbers:
-            ttl = expires_at - monotonic()
-            if ttl < SETTLE_S:
-                raise BenchError(f"only {number:,} keys were written in time: raise --expire-after")
-            await kv.put(f"session/{number:024}", bytes(16), ttl=ttl)
+    groups = (range(first, min(first + KEYS_PER_GROUP, keys)) for first in range(0, keys, KEYS_PER_GROUP))
+    add_groups(file, (map(row, group) for group in groups), ttl_s * 1000)
 
-    async with (
-        raftkv.connect(endpoints, timeout=TIMEOUT_S) as kv,
-        raftkv.connect(endpoints, timeout=TIMEOUT_S) as other,
-    ):
+
+async def measure(cluster: Cluster, keys: int, ttl_s: int) -> None:
+    expires_at = monotonic() + ttl_s
+    async with raftkv.connect([member.endpoint for member in cluster.members], timeout=TIMEOUT_S) as kv:
         await kv.limits_set({"leases_max": 3 * keys})
         print("| phase | seconds | slowest put, s | term | heap of each member, MiB |\n|---|---|---|---|---|")
-        async with phase("empty", cluster, other):
-            await asyncio.sleep(1)
-        async with phase(f"writing {keys:,} keys", cluster, other):
-            await asyncio.gather(*(write() for _ in range(IN_FLIGHT)))
+        async with phase(f"holding {keys:,} keys", cluster, kv):
+            await asyncio.sleep(min(SETTLE_S, ttl_s / 4))
         leader = cluster.leader()
-        async with phase("the leader is killed", cluster, other):
+        async with phase("the leader is killed", cluster, kv):
             await asyncio.to_thread(cluster.stop, [leader], signal.SIGKILL)
-            await asyncio.sleep(SETTLE_S)
-        async with phase("until the first expiry", cluster, other):
-            await wait_for_leases(cluster, keys - 1, 2 * expire_after_s)
-        async with phase("all expire", cluster, other):
-            await wait_for_leases(cluster, 0, 2 * expire_after_s)
+            await asyncio.sleep(min(SETTLE_S, ttl_s / 4))
+        async with phase("until the first expiry", cluster, kv):
+            await wait_for_leases(cluster, keys - 1, ttl_s + EXPIRY_S_MAX)
+        async with phase("all expire", cluster, kv):
+            await wait_for_leases(cluster, 0, EXPIRY_S_MAX)
         print(f"\nThe last key was deleted {monotonic() - expires_at:.0f} s after the end of its TTL.")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--keys", type=int, default=1_000_000, help="the number of keys (default 1,000,000)")
-    parser.add_argument("--expire-after", type=float, default=600.0, help="seconds until all expire (default 600)")
+    parser.add_argument("--ttl", type=int, default=60, help="their TTL in seconds (default 60)")
     given = parser.parse_args()
     use_optimized_python()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the cluster's data is deleted
     print(f"{describe(machine())}\n")
-    with Cluster(RaftkvKind()) as cluster:
-        asyncio.run(measure(cluster, given.keys, given.expire_after))
+    with tempfile.TemporaryDirectory() as folder, Cluster(RaftkvKind(), ready_seconds_max=300.0) as cluster:
+        print(f"An empty member has a heap of {heap_mib(cluster.leader())} MiB.\n", flush=True)
+        write_store(Path(folder, STORE_NAME), given.keys, given.ttl)
+        fill(cluster, Path(folder, STORE_NAME), given.keys)
+        asyncio.run(measure(cluster, given.keys, given.ttl))
 
 
 if __name__ == "__main__":

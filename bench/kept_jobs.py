@@ -45,8 +45,11 @@ def add_copies(store_file: Path, copies: Iterable[Copy]) -> None:
     add_groups(store_file, (copy.puts() for copy in copies))
 
 
-def add_groups(store_file: Path, groups: Iterable[Iterable[tuple[bytes, bytes, int]]]) -> None:
-    """Add new keys, each with its value and its lease. The keys of a group get the same revision."""
+def add_groups(store_file: Path, groups: Iterable[Iterable[tuple[bytes, bytes, int]]], ttl_ms: int = 0) -> None:
+    """Add new keys, each with its value and its lease. The keys of a group get the same revision.
+
+    With `ttl_ms`, each key's lease is granted, too.
+    """
     keyspace = LmdbKeyspace.open(str(store_file), Limits())
     try:
         state = load_state(keyspace)
@@ -62,6 +65,8 @@ def add_groups(store_file: Path, groups: Iterable[Iterable[tuple[bytes, bytes, i
 
         for number, group in enumerate(groups, 1):
             for key, value, lease in group:
+                if ttl_ms:
+                    mvcc.leases.grant(lease, ttl_ms)
                 mvcc.put_over(None, key, value, lease)
             if not number % GROUPS_PER_COMMIT:
                 commit()
