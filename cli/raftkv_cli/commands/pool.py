@@ -372,7 +372,7 @@ def explanation(row: PoolRequest) -> Iterator[str]:
     else:
         details = ", ".join(f"{name} {value}" for name, value in reason_figures(row).items())
         yield f"waiting for {row.waited:.1f} s: {row.reason}" + (f" ({details})" if details else "")
-        yield f"weight {plain_number(row.weight)}, {row.ahead} ahead"
+        yield f"weight {plain_number(row.weight or 0)}, {row.ahead} ahead"
         yield from describe_shares(row)
         if latest := describe_latest_start(row):
             yield latest

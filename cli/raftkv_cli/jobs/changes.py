@@ -155,7 +155,7 @@ REMOVE = change_action(
     ("raftkv job remove --state succeeded", "clears the list of the queue"),
 )
 UNBLOCK = change_action(
-    "queue jobs that are on hold, or wait for a time or for other jobs",
+    "queue jobs that are on hold, delayed, or waiting for others",
     "release is its older name.",
     ("raftkv job unblock run-9", "queues it now, whatever it waits for"),
 )
