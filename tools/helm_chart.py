@@ -23,13 +23,15 @@ SWITCH: Schema = {"type": "boolean"}
 QUANTITY: Schema = {"type": ["string", "number"], "pattern": r"^[0-9.]+([eE][0-9]+|[mkMGTPE]|[KMGTPE]i)?$"}
 # The templates explain the 45 characters.
 NAME: Schema = {**OPTIONAL_TEXT, "pattern": "^([a-z]([-a-z0-9]*[a-z0-9])?)?$", "maxLength": 45}
-# What `snapshot save --keep` takes: a number as Python reads it, and a unit. The second pattern refuses zero.
+# What `snapshot save --keep` takes: a number as Python reads it, and a unit, or parts as in 1d12h.
+# The second pattern refuses zero.
 DIGITS = "[0-9](_?[0-9])*"
+PARTS = "".join(rf"([0-9]{{1,15}}(\.[0-9]+)?{unit})?" for unit in "dhms")
 AGE: Schema = {
     "type": ["string", "number"],
     "exclusiveMinimum": 0,
     "allOf": [
-        {"pattern": rf"^\s*\+?({DIGITS}(\.({DIGITS})?)?|\.{DIGITS})([eE][-+]?0*[0-9]{{1,2}})?\s*[smhd]?$"},
+        {"pattern": rf"^\s*\+?({DIGITS}(\.({DIGITS})?)?|\.{DIGITS})([eE][-+]?0*[0-9]{{1,2}})?\s*[smhd]?$|^{PARTS}$"},
         {"pattern": "^[^eE]*[1-9]"},
     ],
 }

@@ -56,9 +56,9 @@ def test_the_schema_of_the_chart_takes_the_ages_that_a_backup_takes() -> None:
     def fits(text: str) -> bool:
         return all(re.search(part["pattern"], text) for part in helm_chart.AGE["allOf"])
 
-    for text in ("7d", "168", "0.5h", ".5d", "1.d", "90m", "30s", "+7d", " 7 d", "1e+06", "604_800", "007d"):
+    for text in ("7d", "168", "0.5h", ".5d", "1.d", "90m", "30s", "+7d", " 7 d", "1e+06", "604_800", "007d", "1d12h"):
         assert fits(text) and keeping_time(text) > 0, text
-    for text in ("week", "1w", "7D", "1d12h", "7d ", "", "d", ".", "0", "0.0d", "0e1", "-1d", "inf", "1e999", "1__0"):
+    for text in ("week", "1w", "7D", "12h1d", "7d ", "", "d", ".", "0", "0.0d", "0e1", "-1d", "inf", "1e999", "1__0"):
         assert not fits(text), text
         with pytest.raises(ValueError, match="duration"):
             keeping_time(text)
