@@ -69,7 +69,7 @@ def put_key(
     else:
         requests.check_number(ttl, "ttl")
         if ttl <= 0:
-            raise InvalidRequest(f"ttl must be above 0 seconds, not {ttl!r}: leave it out for a key that never expires")
+            raise InvalidRequest(f"ttl must be above 0 seconds, not {ttl!r}: use None for a key that never expires")
         if lease:
             raise InvalidRequest("ttl and lease exclude each other: a key with a ttl gets a lease of its own")
         try:
