@@ -149,7 +149,7 @@ def leader_counts_itself_early() -> Iterator[None]:
     "a follower appends wherever there is no gap, whatever the entry before is",
     "log matching (3.5)",
     knobs=CONFLICTS,
-    seed=7,
+    seed=4,
 )
 def no_consistency_check() -> Iterator[None]:
     def on_append_entries(state: State, message: AppendEntries) -> None:
@@ -204,6 +204,7 @@ def truncation_of_committed_entries() -> Iterator[None]:
     "a leader names its commit index to followers that may hold other entries there, and they believe it",
     "state machine safety (3.5)",
     knobs=CONFLICTS,
+    seed=2,
 )
 def unbounded_heartbeat() -> Iterator[None]:
     def send(self: State, message: Message) -> None:

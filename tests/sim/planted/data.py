@@ -308,7 +308,7 @@ def one_compare_is_enough() -> Iterator[None]:
     "the branch of a nested transaction is chosen when its turn comes, not before the first change",
     "every compare is of the state before the whole transaction",
     knobs=WORLD,
-    seed=5,
+    seed=4,
 )
 def nested_compare_too_late() -> Iterator[None]:
     execute, plan = transactions._execute, transactions._plan

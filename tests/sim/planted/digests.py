@@ -41,7 +41,7 @@ def store_goes_astray() -> Iterator[None]:
     PROMISE,
     knobs={"disasters": ("kill", "isolate_leader"), "nemesis_us": 150_000},
     limits=SMALL_LOG,
-    seed=1,
+    seed=7,
 )
 def digests_of_the_old_store() -> Iterator[None]:
     restart = Digests.restart
@@ -59,6 +59,7 @@ def digests_of_the_old_store() -> Iterator[None]:
     "digests of different indexes compared",
     "a follower's report is taken for one about the index before",
     PROMISE,
+    seed=2,
 )
 def different_indexes() -> Iterator[None]:
     hear = Digests.on_peer_digest

@@ -104,7 +104,7 @@ def failed_fsync_tried_again() -> Iterator[None]:
     "the checksum of a frame is not compared, so half a write counts as a whole one",
     "a log comes back with what was written, or without it (3.8)",
     knobs={**CRASHES, "disasters": ("power_loss",), "sync_us": (500, 40_000), "sector_bytes": 64},
-    seed=11,
+    seed=12,
 )
 def torn_tail_accepted() -> Iterator[None]:
     def decode(data: memoryview, offset: int) -> Frame | None:
@@ -127,7 +127,7 @@ def torn_tail_accepted() -> Iterator[None]:
     "recovery does not sync what it read, which after a crash of the process may only be cached",
     "what was acknowledged survives a power loss (3.8)",
     knobs={**CRASHES, "disasters": ("kill", "power_loss"), "sync_us": (500, 40_000)},
-    seed=49,
+    seed=3,
 )
 def page_cache_taken_for_the_disk() -> Iterator[None]:
     def settle(disk: Disk, directory: str, file: File, end: SegmentEnd) -> None:

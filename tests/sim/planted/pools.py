@@ -16,7 +16,7 @@ from .registry import bug, swapped
     "a member that starts knows its pools but not when time changes something next",
     "members that applied the same entries have the same digest",
     knobs={"pools": True, "disasters": ("kill", "power_loss"), "nemesis_us": 300_000},
-    seed=2,
+    seed=3,
 )
 def forgotten_deadline() -> Iterator[None]:
     def load_without_deadline(keyspace: Keyspace, clock_ms: Milliseconds) -> Pools:

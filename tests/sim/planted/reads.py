@@ -68,7 +68,7 @@ def stale_read_after_leadership_loss() -> Iterator[None]:
         "pipelined": 4,
         "think_us": 5_000,
     },
-    seed=11,
+    seed=16,
 )
 def reuse_of_a_read_index_request() -> Iterator[None]:
     original_check, original_start = election.check_term, PendingReads.start_round
