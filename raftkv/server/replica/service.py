@@ -401,6 +401,8 @@ class Service:
             self._on_pause(now_ms)
         self.now_ms = now_ms
         due, self.run_queue.due = self.run_queue.due, 0
+        if not due:
+            return
         if due & LEASES:
             self._lessor.step(now_ms)
         if due & WRITES:
@@ -671,10 +673,13 @@ class Service:
             and raft.transfer is None
             and self._state_machine.store.has_room
         ):
-            if queue.deferred and (self._prefers_deferred or not queue.has_new) and self._propose_deferred():
-                continue
-            if not queue.has_new or not (self._propose_new() or self._propose_deferred()):
-                return  # The writes wait for memory, or are throttled near the quota. The next tick tries again.
+            if queue.deferred:
+                if (self._prefers_deferred or not queue.has_new) and self._propose_deferred():
+                    continue
+                if not queue.has_new:
+                    return  # The writes wait for memory. The next tick tries again.
+            if not (self._propose_new() or self._propose_deferred()):
+                return  # The writes are throttled near the quota. The next tick tries again.
 
     def _propose_new(self) -> bool:
         """Propose, defer or refuse the next queued writes. Returns False if they are throttled."""

@@ -202,11 +202,11 @@ class Store:
         """
         if self._steps is not None:
             return True
-        size = records = 0
-        for layer in (self._mvcc.active, self._mvcc.frozen):
-            if layer is not None:
-                size += layer.size_bytes
-                records += len(layer.log)
+        active, frozen = self._mvcc.active, self._mvcc.frozen
+        size, records = active.size_bytes, len(active.log)
+        if frozen is not None:
+            size += frozen.size_bytes
+            records += len(frozen.log)
         return size <= self._limits.overlay_bytes_max and records <= self._limits.overlay_records_max
 
     @property
@@ -374,7 +374,7 @@ class Store:
         state, mvcc = self._state, self._mvcc
         events, digest = mvcc.events, self.digest
         start = 0
-        while True:
+        while self.is_applying or len(events) > _STEPS_AT_END * mvcc.keys_per_step:
             count = left = len(events) - start
             if left > _STEPS_AT_END * mvcc.keys_per_step:
                 count = mvcc.keys_per_step
