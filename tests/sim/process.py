@@ -5,7 +5,6 @@ As there, inputs only record what happened, and one pump per turn acts on all of
 broken invariant ends the seed instead, because that is what the simulator looks for.
 """
 
-from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -253,7 +252,8 @@ class Process:
 
     def _pump(self) -> None:
         self.replica.turn(self.now_ms())
-        self._announcer.after_turn(self.now_ms())
+        if self.raft.is_leader:
+            self._announcer.after_turn(self.now_ms())
         if self.storage.wants_commit:
             self.storage.commit_if_due(self.journal.durable_index)
         self._busy_until_us = self.world.now_us + self.knobs.turn_us
@@ -263,20 +263,14 @@ class Process:
             self._tell_progress()
         self.world.checks.after_event(self)
 
-    def _announce_after(self, delay_ms: Milliseconds) -> Callable[[], None]:
-        is_cancelled = False
+    def _announce_after(self, delay_ms: Milliseconds) -> None:
+        delay_us = self.machine.clock.virtual_us(delay_ms * 1000)
+        self.world.after(delay_us, self.machine.input, (self, self._announce_if_due))
 
-        def cancel() -> None:
-            nonlocal is_cancelled
-            is_cancelled = True
-
-        def announce_commit() -> None:
-            if not is_cancelled:
-                self.raft.announce_commit()
-                self.turn()
-
-        self.world.after(self.machine.clock.virtual_us(delay_ms * 1000), self.machine.input, (self, announce_commit))
-        return cancel
+    def _announce_if_due(self) -> None:
+        self._announcer.on_timer(self.now_ms())
+        if self.raft.has_effects:
+            self.turn()
 
     def _tell_progress(self) -> None:
         """Before the checks, so that a violation stands below what led to it."""

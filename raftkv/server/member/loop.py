@@ -344,7 +344,8 @@ class ReplicaLoop:
         try:
             now_ms = monotonic_ms()
             self._replica.turn(now_ms)
-            self._announcer.after_turn(now_ms)
+            if self._raft.is_leader:
+                self._announcer.after_turn(now_ms)
         except BaseException as error:
             self.fail(error)
             return
@@ -353,11 +354,11 @@ class ReplicaLoop:
         else:
             self._run_queue.is_awake = False
 
-    def _announce_after(self, delay_ms: int) -> Callable[[], None]:
-        return self._loop.call_later(delay_ms / 1000, self._announce_commit).cancel
+    def _announce_after(self, delay_ms: int) -> None:
+        self._loop.call_later(delay_ms / 1000, self._announce_if_due)
 
-    def _announce_commit(self) -> None:
-        self._raft.announce_commit()
+    def _announce_if_due(self) -> None:
+        self._announcer.on_timer(monotonic_ms())
         if self._raft.has_effects:
             self._wake()
 

@@ -95,3 +95,12 @@ def test_waiting_for_slow_disks_is_no_pause_in_a_series(monkeypatch: pytest.Monk
         rig.cluster.settle()
         rig.wait(0)
     assert rig.events_and_messages() == (4, 6 * ROUND)
+
+
+def test_the_puts_of_a_series_share_a_timer(monkeypatch: pytest.MonkeyPatch) -> None:
+    rig = Rig(monkeypatch)
+    rig.put()
+    rig.timers.clear()
+    for _ in range(20):
+        rig.put()
+    assert len(rig.timers) == 1
