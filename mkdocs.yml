@@ -53,7 +53,7 @@ nav:
       - Programs: [programs.md, client.md, http.md, recipes.md, merges.md, testing.md]
       - Jobs: [jobs.md, workers.md, sweeps.md, job-state.md]
       - Sharing: [pools.md, teams.md, usage.md]
-      - PyTorch: [torch.md, spot-machines.md, torchft.md, torch-store.md]
+      - PyTorch: [torch.md, spot-machines.md, frameworks.md, torchft.md, torch-store.md]
       - Other libraries: [celery.md, integrations.md]
       - Setting up: [deployment.md, kubernetes.md, networks.md, tls.md, auth.md, project/SECURITY.md]
       - Operating: [backups.md, members.md, upgrading.md, monitoring.md, console.md, troubleshooting.md]
