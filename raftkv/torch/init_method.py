@@ -33,12 +33,13 @@ def rendezvous(
 
     Args:
         url: `raftkv://[USER:PASSWORD@]HOST:PORT,HOST:PORT/RUN`. The options after `?` are `round` (by default
-            RAFTKV_ROUND, or 0), `rank` and `world_size` (by default RANK and WORLD_SIZE), `ttl` and `client_timeout`
+            RAFTKV_ROUND, or 0), `rank` and `world_size` (by default RANK and WORLD_SIZE), `ttl`, `client_timeout`
             (in seconds, by default 30), `cluster_name`, `tls`, `ca_file`, `cert_file` and `key_file`. A login
             and TLS files that it leaves out come from RAFTKV_USER, RAFTKV_PASSWORD and the related variables.
             `round` and `ttl` are as in `RaftKVStore`, and the client's options as in torchrun's `--rdzv-conf`. An
             unknown or empty option is refused. So is one with two values, unless `rank` and `world_size` are given as
-            arguments: torch then passes on only the last value.
+            arguments: torch then passes on only the last value. Without `ttl`, the store outlasts a pause of all ranks
+            of `timeout`, but at least 30 minutes and at most a week.
         timeout: How long to wait for the cluster and the other ranks. The default is that of torch's groups.
         **unused: Further arguments from torch, which are ignored.
 
@@ -146,12 +147,21 @@ class _MeetingStore(RaftKVStore):
         target, timeout_s = self._target, self._meeting_timeout_s
         kv = self._client = self._client or Client(target.endpoints, **target.client)
         if not self._run_id:
-            self._run_id = meet(kv, target.run_id, target.round, *self._place, ttl_s=target.ttl_s, timeout_s=timeout_s)
+            self._run_id = meet(
+                kv,
+                target.run_id,
+                target.round,
+                *self._place,
+                ttl_s=target.ttl_s,
+                timeout_s=timeout_s,
+                series=target.series,
+            )
         # A rank keeps the round alive from now on, also if it only reads.
         store = kv.rendezvous(self._run_id, target.round, ttl=target.ttl_s).__enter__()
         if self._token not in (None, store.token):
             store.close()
             raise LockLost("the round has ended: its process group was destroyed, or RPC was shut down")
-        report_alive(kv, self._run_id, target.round, self._place[0], target.ttl_s)
+        store._async._round.is_of_one_start = True
+        report_alive(kv, self._run_id, target.round, self._place[0], target.ttl_s, store if target.series else None)
         self._opened = store
         self._is_open = True

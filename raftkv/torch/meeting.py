@@ -1,6 +1,6 @@
 """How the ranks of an init method agree on a store that no earlier run has written to.
 
-The keys of a run stay for `ttl` seconds after its last rank has stopped, and a rank that restarts within that time must
+The keys of a run stay for some time after its last rank has stopped, and a rank that restarts within that time must
 not read the stale addresses in them. So the ranks first meet in an *attempt*: all arrive, then all confirm, and the
 last to confirm picks a random name for the store. A process that stopped before the others arrived cannot confirm.
 
@@ -24,7 +24,9 @@ from raftkv.client.recipes.rendezvous.contact import when_available
 from raftkv.client.recipes.rendezvous.round import alive_prefix, round_prefix
 from raftkv.client.recipes.rendezvous.store import MISSING_S, NAMES_MAX
 from raftkv.client.threads_client import Client
-from raftkv.errors import ClientClosed, DeadlineExceeded, InvalidRequest, RaftKVError
+from raftkv.errors import ClientClosed, DeadlineExceeded, InvalidRequest, LockLost, RaftKVError
+from raftkv.torch.retention import begin_lasting_store
+from raftkv.wire import causes
 
 logger = logging.getLogger(__name__)
 
@@ -38,10 +40,19 @@ _ENDED: Final = b"ended "  # followed by the name of the next attempt
 
 
 def meet(
-    kv: Client, run_id: str, round_: int, rank: int, world_size: int, *, ttl_s: float = 30.0, timeout_s: float = 300.0
+    kv: Client,
+    run_id: str,
+    round_: int,
+    rank: int,
+    world_size: int,
+    *,
+    ttl_s: float = 30.0,
+    timeout_s: float = 300.0,
+    series: str | None = None,
 ) -> str:
     """Wait for all ranks, and return the run id of the store for them.
 
+    With a `series`, that store is kept as retention.py describes, and otherwise for `ttl_s`.
     Raises DeadlineExceeded, and InvalidRequest when another process has the same rank or another world size.
     """
     deadline = Deadline(timeout_s)
@@ -58,12 +69,14 @@ def meet(
         Otherwise all would race to start it, with two writes each.
         """
         name = _draw_name()
-        with kv.rendezvous(f"{run_id}.{name}", round_, ttl=ttl_s):
+        store_id = f"{run_id}.{name}"
+        if series is not None:
+            begin_lasting_store(kv, run_id, store_id, round_, series=series, timeout_s=timeout_s, idle_s=ttl_s)
+            return name
+        with kv.rendezvous(store_id, round_, ttl=ttl_s):
             return name
 
-    run = kv.rendezvous(run_id, round_, ttl=ttl_s)
-    wait_for_cluster(kv, run_id, round_, deadline, run)
-    with run:
+    def attend(run: Store) -> str:
         attempt = run.compare_set(_ATTEMPT, "", _draw_name()).decode()
         is_first = True
         while True:
@@ -90,6 +103,17 @@ def meet(
             attempt = run.compare_set(_ATTEMPT, attempt, outcome.removeprefix(_ENDED)).decode()
             is_first = False
 
+    while True:
+        run = kv.rendezvous(run_id, round_, ttl=ttl_s)
+        wait_for_cluster(kv, run_id, round_, deadline, run)
+        try:
+            with run:
+                return attend(run)
+        except LockLost as error:
+            # The meeting expires if all ranks that wait in it are paused. They then arrive again.
+            if causes.cause_of(error) != causes.ROUND_EXPIRED or deadline.has_passed:
+                raise
+
 
 def wait_for_cluster(kv: Client, run_id: str, round_: int, deadline: Deadline, store: Store | None) -> None:
     """Wait until the cluster is available, and enter the store if one is given. Raises RaftKVError."""
@@ -102,20 +126,31 @@ def wait_for_cluster(kv: Client, run_id: str, round_: int, deadline: Deadline, s
     adapter.run(when_available(adapter.blocking(kv), deadline, title, key, enter, logger.warning))
 
 
-def report_alive(kv: Client, run_id: str, round_: int, rank: int, ttl_s: float) -> None:
-    """Keep a key for this rank until the client is closed, so that `raftkv rendezvous` knows that it runs."""
+def report_alive(kv: Client, run_id: str, round_: int, rank: int, ttl_s: float, store: Store | None = None) -> None:
+    """Keep a key for this rank until the client is closed, so that `raftkv rendezvous` knows that it runs.
+
+    `store` is renewed as often as that key, however long its own TTL is. So a later start sees that it is in use, and
+    a waiting rank soon notices that it was closed.
+    """
     key = alive_prefix(round_prefix(run_id, round_)) + b"%d" % rank
+
+    def renew_store() -> None:
+        if store is not None:
+            with suppress(RaftKVError):
+                adapter.run(store._async._round.renew_now())
 
     def keep() -> None:
         while True:
             try:
                 with kv.lease(ttl_s) as lease:
                     kv.put(key, "", lease=lease)
-                    lease.lost.wait()
+                    while not lease.lost.wait(ttl_s / 3):
+                        renew_store()
             except ClientClosed:
                 return
             except RaftKVError:
                 clock.sleep(ttl_s / 3)  # the rank trains on, and is shown as missing meanwhile
+            renew_store()
 
     fork.new_thread("raftkv-rank", keep).start()
 

@@ -4,11 +4,13 @@ torchrun passes run and round to its workers in the environment; a plain script 
 module does not need torch.
 """
 
+import os
 import re
 from typing import Any, Final, Mapping, NamedTuple, Sequence
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from raftkv.client.options import login_of, tls_of
+from raftkv.client.sansio.debug_log import warn
 from raftkv.client.sansio.endpoints import parse_endpoints, split_endpoints
 from raftkv.client.tls import Tls
 from raftkv.common.input_text import without_login
@@ -24,6 +26,7 @@ ROUND_VARIABLE: Final = "RAFTKV_ROUND"
 _TLS_FILES: Final = ("ca_file", "cert_file", "key_file")
 CLIENT_OPTIONS: Final = ("client_timeout", "cluster_name", "tls", *_TLS_FILES)
 """The options that `client_arguments` knows."""
+_ARGUMENTS: Final = {"RAFTKV_USER": "user", "RAFTKV_CACERT": "tls", "RAFTKV_CERT": "tls"}
 _URL_OPTIONS: Final = ("round", "ttl", "rank", "world_size", *CLIENT_OPTIONS)
 
 
@@ -37,6 +40,8 @@ class RendezvousTarget(NamedTuple):
     client: dict[str, Any]
     rank: int | None
     world_size: int | None
+    series: str | None
+    """Names the starts of the run that replace each other. None if the URL has a `ttl`, which then decides alone."""
 
 
 def read_url(url: str, environment: Mapping[str, str]) -> RendezvousTarget:
@@ -62,15 +67,18 @@ def read_url(url: str, environment: Mapping[str, str]) -> RendezvousTarget:
         except ValueError:
             raise ConfigError(f"{url}: round, rank and world_size must be numbers, but {source} is {text!r}") from None
 
+    # The rounds of torchrun follow each other, whereas jobs that choose their rounds may run at the same time.
+    is_round_of_torchrun = "round" not in query and ROUND_VARIABLE in environment
     round_ = integer("round", ROUND_VARIABLE) or 0
     if round_ < 0:
         raise ConfigError(f"{url}: round must be 0 or more, not {round_}")
     rank, world_size = integer("rank", "RANK"), integer("world_size", "WORLD_SIZE")
+    series = None if "ttl" in query else "torchrun" if is_round_of_torchrun else str(round_)
     ttl_s = read_seconds("ttl", query.pop("ttl"), url) if "ttl" in query else TTL_S
     login, _, endpoints = parts.netloc.rpartition("@")
     user, _, password = login.partition(":")
     client = client_arguments(query, user, password, url, environment)
-    return RendezvousTarget(endpoints, run_id, round_, ttl_s, client, rank, world_size)
+    return RendezvousTarget(endpoints, run_id, round_, ttl_s, client, rank, world_size, series)
 
 
 def _read_query(text: str, url: str) -> dict[str, str]:
@@ -134,6 +142,13 @@ def with_variables(
     """
     found = dict(client)
     if _are_disjoint(endpoints, environment.get("RAFTKV_ENDPOINTS", "")):
+        unused = [name for name, argument in _ARGUMENTS.items() if environment.get(name) and argument not in found]
+        if unused:
+            warn(
+                "%s: not used, because RAFTKV_ENDPOINTS names none of the given addresses. For the same cluster, write "
+                "an address as it is there. For another, pass user= and tls=, which may be None",
+                ", ".join(unused),
+            )
         return found
     is_plain = any(each.strip().lower().startswith("http://") for each in split_endpoints(endpoints))
     try:
@@ -158,14 +173,16 @@ def _are_disjoint(ours: str | Sequence[str], theirs: str) -> bool:
 def explained(error: RaftKVError) -> str:
     """Format a store's error for the user of a job. If the round has expired, add advice on the option `ttl`."""
     if isinstance(error, UserEmpty):  # its own advice is for the command line
-        return (
-            f"{error.code}: the cluster needs a login: give user and password, or set RAFTKV_USER and RAFTKV_PASSWORD"
-        )
+        text = f"{error.code}: the cluster needs a login: give user and password"
+        if os.environ.get("RAFTKV_USER"):
+            return f"{text}. RAFTKV_USER is not used with user=None, or if RAFTKV_ENDPOINTS names only other addresses"
+        return f"{text}, or set RAFTKV_USER and RAFTKV_PASSWORD"
     text = f"{error.code}: {error.message}"
     if causes.cause_of(error) == causes.ROUND_EXPIRED:
         text += (
             ". A round's keys are deleted when none of its participants reaches the cluster for `ttl` seconds. Start "
-            "the job and its proxies again, and set `ttl` (torch-proxy: --ttl) to the longest outage to survive"
+            "the job and its proxies again, and set `ttl` (torch-proxy: --ttl) to the longest outage to survive. "
+            "A call that keeps the GIL counts as an outage, unless RAFTKV_LEASE_PROCESS=true is set"
         )
     return text
 

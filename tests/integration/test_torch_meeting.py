@@ -6,9 +6,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import raftkv
-from raftkv.errors import DeadlineExceeded, InvalidRequest
+from raftkv.client.recipes.rendezvous.round import round_prefix, shared_lease_id
+from raftkv.errors import DeadlineExceeded, InvalidRequest, LockLost
 from raftkv.torch import meeting
-from raftkv.torch.meeting import meet
+from raftkv.torch.meeting import meet, report_alive
 from raftkv_jepsen.machines.waiting import wait_until
 
 pytestmark = pytest.mark.integration
@@ -99,3 +100,47 @@ def test_waiting_ranks_log_who_is_missing_and_few_of_them_list_the_ranks(start, 
     wait_until(lambda: len({one.thread for one in caplog.records if "8 of 15" in one.getMessage()}) == 7, "all lines")
     assert len(listers) == 3
     assert len(names(*ranks, *(start(rank, 15) for rank in range(7, 15)))) == 1
+
+
+def lease_of(name):
+    return shared_lease_id(round_prefix(name, 0))
+
+
+@pytest.mark.parametrize(
+    ("series", "timeout_s", "ttl_s"), [("0", 60, 1830), ("0", 7200, 7230), ("0", 1e8, 604_830), (None, 7200, 30)]
+)
+def test_the_store_outlasts_the_timeout_unless_it_has_a_ttl(healthy, request, series, timeout_s, ttl_s):
+    with raftkv.Client(healthy.endpoints) as kv:
+        name = meet(kv, request.node.name, 0, 0, 1, timeout_s=timeout_s, series=series)
+        assert kv.lease_ttl(lease_of(name)).ttl == ttl_s
+
+
+def test_a_start_deletes_only_the_idle_stores_of_its_series(healthy):
+    with raftkv.Client(healthy.endpoints) as kv:
+        stores = [meet(kv, "loop", 0, 0, 1, timeout_s=60, series=series) for series in (None, "1", "0", "0")]
+        kv.put("rdzv/loop/stores/0/foreign", "", lease=lease_of(stores[1]))
+        wait_until(lambda: kv.lease_ttl(lease_of(stores[3])).remaining < 1825, "the stores to be idle")
+        with kv.rendezvous(stores[2], 0) as used:
+            report_alive(kv, stores[2], 0, 0, 2, used)
+            meet(kv, "loop", 0, 0, 1, ttl_s=4, series="0")
+        assert [kv.count(round_prefix(name, 0)) > 0 for name in stores] == [True, True, True, False]
+
+
+def test_a_waiting_rank_notices_the_loss_of_its_store_long_before_the_ttl(healthy):
+    with raftkv.Client(healthy.endpoints) as kv:
+        name = meet(kv, "revoked", 0, 0, 1, series="0")
+        with kv.rendezvous(name, 0, ttl=2) as store:
+            report_alive(kv, name, 0, 0, 2, store)
+            kv.lease_revoke(lease_of(name))
+            with pytest.raises(LockLost):
+                store.get("never", 30)
+
+
+def test_a_rank_arrives_again_if_its_meeting_has_expired(healthy, request, start, came):
+    run_id = request.node.name
+    with raftkv.Client(healthy.endpoints) as kv, ThreadPoolExecutor(1) as pool:
+        first = pool.submit(meet, kv, run_id, 0, 0, 2, ttl_s=3, timeout_s=TIMEOUT_S)
+        came(1)
+        kv.lease_revoke(kv.get_prefix(f"rdzv/{run_id}.")[0].lease)
+        came(1)
+        assert len(names(first, start(1, 2))) == 1

@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftkv.errors import ConfigError
-from raftkv.torch.url import read_url, with_variables
+from raftkv.errors import ConfigError, UserEmpty
+from raftkv.torch.url import explained, read_url, with_variables
 
 
 def test_a_url_names_cluster_run_and_login():
@@ -93,3 +93,18 @@ def test_plain_endpoints_do_not_take_tls_from_the_variables():
 def test_variables_of_another_cluster_do_not_apply(named, apply):
     variables = {"RAFTKV_ENDPOINTS": named, "RAFTKV_USER": "ann:hers", "RAFTKV_CACERT": "ca.pem"}
     assert set(with_variables({}, variables, "127.0.0.1:1")) == ({"user", "password", "tls"} if apply else set())
+
+
+def test_variables_that_do_not_apply_are_explained(caplog, monkeypatch):
+    variables = {"RAFTKV_ENDPOINTS": "localhost:1", "RAFTKV_USER": "ann:hers", "RAFTKV_CACERT": "ca.pem"}
+    with_variables({"user": None, "tls": None}, variables, "127.0.0.1:1")
+    assert not caplog.text
+    with_variables({}, variables, "127.0.0.1:1")
+    assert "RAFTKV_USER, RAFTKV_CACERT: not used, because RAFTKV_ENDPOINTS" in caplog.text
+    monkeypatch.setenv("RAFTKV_USER", "ann")
+    assert "RAFTKV_ENDPOINTS" in explained(UserEmpty("no login"))
+
+
+@pytest.mark.parametrize(("query", "series"), [("", "torchrun"), ("round=2", "2"), ("ttl=30", None)])
+def test_which_starts_replace_each_other(query, series):
+    assert read_url(f"raftkv://a:2379/run?{query}", {"RAFTKV_ROUND": "3"}).series == series

@@ -63,8 +63,8 @@ class Round(PickledByArguments):
         self.prefix = round_prefix(run_id, round_)
         self.lease_id = shared_lease_id(self.prefix)
         self.is_of_one_start = False
-        """Whether a launcher has made this round for one start of its ranks, so that it has no keys of another."""
-        self._ttl = ttl
+        """Whether this round was made for one start of its ranks, so that it has no keys of another."""
+        self.ttl_s = ttl
         # By process id, because a forked child is a participant of its own
         self._incarnation: dict[int, RoundIncarnation] = {}
         self._resumed: dict[LeaseHandle, RoundIncarnation] = {}  # by the lease that was lost
@@ -133,6 +133,14 @@ class Round(PickledByArguments):
         token, _, reason = (b"" if closed is None else closed.value).partition(b" ")
         return reason.decode(errors="replace") if token == b"%d" % current.token else ""
 
+    async def renew_now(self) -> None:
+        """Renew the lease ahead of its schedule, and mark it as lost if it is gone. Raises RaftKVError."""
+        if (current := self.entered) is not None and not current.lease.lost.is_set():
+            try:
+                await self.kv.lease_keep_alive_once(self.lease_id)
+            except LeaseNotFound:
+                current.lease.kept._abandon()
+
     async def leave(self) -> None:
         """Stop keeping the lease alive."""
         if self.entered is not None:
@@ -143,7 +151,7 @@ class Round(PickledByArguments):
 
     async def _renew(self) -> LeaseHandle:
         """Start renewing the lease of the round. The lease is granted first if it does not exist."""
-        lease = self.kv.lease(self._ttl, shared_id=self.lease_id)
+        lease = self.kv.lease(self.ttl_s, shared_id=self.lease_id)
         handle = await LeaseHandle.enter(self.kv, lease, "this rendezvous")
         handle.kept._end_with_client()  # each unpickled store has a client of its own, which nobody closes
         return handle

@@ -704,6 +704,11 @@ class AsyncStore(PickledByArguments):
 
         Raises LockLost when the incarnation that this client is in expires or is closed.
         """
+
+        def wait_within_ttl(timeout_s: float) -> Awaitable[T]:
+            # A loss is noticed between requests, and the lease may have a longer TTL than this client asked for.
+            return wait(min(timeout_s, max(self._round.ttl_s, MISSING_S)))
+
         lost = None
         while True:
             current = None
@@ -714,7 +719,7 @@ class AsyncStore(PickledByArguments):
             if lost is not None and lease in (lost, None):  # None: the store was closed meanwhile
                 raise await self._round.ended()
             try:
-                found = await repeat_wait(wait, deadline, lease)
+                found = await repeat_wait(wait if lease is None else wait_within_ttl, deadline, lease)
                 if lease is not None and found is not None:
                     lease.check()  # the answer may come from the next incarnation
                 return found
