@@ -35,6 +35,7 @@ TORCH_VERSIONS: Final = "2.13 and 2.14"
 _MARK: Final = "_is_wrapped_by_raftkv"
 _USED: Final = (
     "_start_workers _stop_workers _shutdown ._worker_group ._shutdown_timeout ._exit_barrier_timeout ._in_exit_barrier"
+    " ._remaining_restarts"
 )
 
 
@@ -91,6 +92,7 @@ def _signals_raise() -> Iterator[None]:
 
 
 def _rendezvous(handler: RaftKVRendezvousHandler, agent: Any, rendezvous: Callable[[], Any]) -> None:
+    handler.has_used_all_restarts = agent._remaining_restarts <= 0
     handler.in_a_whole_round(rendezvous)
 
 

@@ -81,6 +81,7 @@ class RaftKVRendezvousHandler(RendezvousHandler):
             return Agent(kv, conf.settings, log)
 
         self.is_restartable = False
+        self.has_used_all_restarts = False
         self.stop_s = 0.0
         """How long the workers may take to stop."""
         self.thread: threading.Thread | None = None
@@ -140,7 +141,13 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         # false. Otherwise its workers have failed.
         has_failed, self._has_workers = self._has_workers, False
         self._close_stores()
-        join = partial(self._agent.join, has_failed=has_failed, is_restartable=self.is_restartable, stop_s=self.stop_s)
+        join = partial(
+            self._agent.join,
+            has_failed=has_failed,
+            is_restartable=self.is_restartable,
+            has_used_all_restarts=self.has_used_all_restarts,
+            stop_s=self.stop_s,
+        )
         with self._as_torch_errors():
             began = self._call(join)
         rank, size = self._agent.rank, len(began.ids)
@@ -237,7 +244,7 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         return self._agent.must_stop_now
 
     def finish(self, timeout: float) -> bool:
-        """Report that the workers have succeeded, and wait up to `timeout` seconds for the workers of the other nodes.
+        """Report that the workers have succeeded, and wait for those of the other nodes, as `Agent.finish` does.
 
         Returns False if the workers have to start again with the other nodes. Raises RendezvousClosedError if the run
         is over without them, and RendezvousConnectionError if the cluster cannot say whether the job is finished.

@@ -11,7 +11,7 @@ from raftkv.torch.url import CLIENT_OPTIONS, client_arguments, read_flag, read_s
 
 WHERE: Final = "--rdzv-conf"
 CLOSE_S: Final = 300.0
-_OWN: Final = ("ttl", "keep", "spares", "rank0", "stop_when_cut_off", "master", "user", "password")
+_OWN: Final = ("ttl", "keep", "spares", "rank0", "stop_when_cut_off", "finish_timeout", "master", "user", "password")
 _TORCH: Final = ("join_timeout", "last_call_timeout", "close_timeout", "keep_alive_interval", "keep_alive_max_attempt")
 _ALWAYS_THERE: Final = ("timeout", "900")  # torch always adds this option, for its backend `static`
 _FLAGS: Final = ("0", "1", "true", "false", "yes", "no")
@@ -52,6 +52,7 @@ def read_conf(config: Mapping[str, object], endpoints: str, base: Settings) -> C
         join_s=seconds("join_timeout", base.join_s),
         ttl_s=seconds("ttl", base.ttl_s),
         keep_s=seconds("keep", base.keep_s),
+        finish_s=seconds("finish_timeout", 0) or base.finish_s,
         is_spare=flag("spares"),
         wants_rank_0=rank0 in (base.address, host, host.partition(".")[0]) if rank0 else flag("rank0"),
         stops_when_cut_off=flag("stop_when_cut_off"),

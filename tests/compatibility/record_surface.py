@@ -127,7 +127,7 @@ INTERNAL = {
 def mention_attributes(self):
     """raftkv checks that the code of torch's classes mentions the attributes that it uses."""
     agent = self._worker_group, self._shutdown_timeout, self._exit_barrier_timeout, self._in_exit_barrier
-    return agent, self.subprocess_handlers
+    return agent, self._remaining_restarts, self.subprocess_handlers
 
 
 class StandInModule(types.ModuleType):

@@ -27,6 +27,7 @@ def test_options_become_settings():
         lost_after_s=6, last_call_s=0, keep_s=60, is_spare=True, stops_when_cut_off=True
     )
     assert "tls" not in conf.client
+    assert read(finish_timeout=900).settings.finish_s == 900
 
 
 @pytest.mark.parametrize(("value", "is_chosen"), [("1", True), ("no", False), ("10.0.0.7", True), ("10.0.0.8", False)])
@@ -34,7 +35,9 @@ def test_rank_0_is_this_node_or_the_one_of_a_name(value, is_chosen):
     assert read(rank0=value).settings.wants_rank_0 == is_chosen
 
 
-@pytest.mark.parametrize("option", ["ttl=30s", "join_timeout=-1", "spares=2", "keep=5", "master=any", "tls=maybe"])
+@pytest.mark.parametrize(
+    "option", ["ttl=30s", "join_timeout=-1", "spares=2", "finish_timeout=0", "keep=5", "master=any", "tls=maybe"]
+)
 def test_a_wrong_value_is_refused_with_the_name_of_its_option(option):
     name, value = option.split("=")
     with pytest.raises(ConfigError, match=f"--rdzv-conf: {name} must be"):

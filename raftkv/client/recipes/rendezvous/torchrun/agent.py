@@ -12,6 +12,7 @@ from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.rendezvous.contact import when_available
 from raftkv.client.recipes.rendezvous.round import Round, round_ended
 from raftkv.client.recipes.rendezvous.store import AsyncStore
+from raftkv.client.recipes.rendezvous.torchrun.early_exit import NextCommand, is_needed, record_exit
 from raftkv.client.recipes.rendezvous.torchrun.node import TRANSITIONS, Node, State
 from raftkv.client.recipes.rendezvous.torchrun.presence import Presence
 from raftkv.client.recipes.rendezvous.torchrun.record_copy import End, RecordCopy, Refused
@@ -19,6 +20,7 @@ from raftkv.client.recipes.rendezvous.torchrun.records import (
     AGENTS_STORE,
     CLOSED,
     ENDED,
+    EXPIRY_S,
     FAILED,
     RUNNING,
     WAITING,
@@ -26,7 +28,7 @@ from raftkv.client.recipes.rendezvous.torchrun.records import (
     Run,
     listed,
 )
-from raftkv.client.recipes.rendezvous.torchrun.rules import Note, read_note
+from raftkv.client.recipes.rendezvous.torchrun.rules import Census, Note, read_note
 from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
 from raftkv.client.recipes.rendezvous.torchrun.tasks import Changes, first_of
 from raftkv.client.recipes.rendezvous.torchrun.view import read_census
@@ -40,8 +42,6 @@ POLL_EVERY_S: Final = 1.0
 BEFORE_TIMEOUT_S: Final = 3.0
 """How long before its `join_timeout` a node reads who is missing."""
 SHORT_REQUEST_S: Final = 5.0
-EXPIRY_S: Final = 2.0
-"""The time allowed from the expiry of a node's lease until every agent has the resulting record."""
 
 _RECOVERABLE: Final = (LeaseNotFound, Compacted, WatchCompacted)
 """Errors from which the agent recovers by itself, by taking a new lease or by reading again."""
@@ -84,8 +84,15 @@ class Agent:
         node_id = f"{self._presence.lease_id:x}"
         size = settings.size_min, settings.size_max
         self._node = Node(
-            node_id, settings.address, os.getpid(), settings.lost_after_s, settings.wants_rank_0, size=size
+            node_id,
+            settings.address,
+            os.getpid(),
+            settings.lost_after_s,
+            settings.wants_rank_0,
+            size=size,
+            finish_s=settings.finish_s,
         )
+        self._next_command = NextCommand(kv, settings, self._record, self._changes)
         self._had_place = False
         self._was_awaited = False
         """Whether this node has seen the run waiting for nodes, and so belongs to this run and not to a later one."""
@@ -135,7 +142,14 @@ class Agent:
         elif not self.is_round_over:
             self._log_trouble("the workers go on without the cluster")
 
-    async def join(self, *, has_failed: bool = False, is_restartable: bool = False, stop_s: float = 0.0) -> Run:
+    async def join(
+        self,
+        *,
+        has_failed: bool = False,
+        is_restartable: bool = False,
+        has_used_all_restarts: bool = False,
+        stop_s: float = 0.0,
+    ) -> Run:
         """Wait for a place in the next round. The workers of the previous round must have stopped.
 
         `stop_s` is how long this node's workers may take to stop.
@@ -143,12 +157,18 @@ class Agent:
         Raises RunEnded, NoRound or Refused. Raises RaftKVError if the cluster refuses this client, or is not reached
         within `join_timeout`.
         """
-        self._become(State.WAITING, has_failed=has_failed, is_restartable=is_restartable, stop_s=stop_s)
+        self._become(
+            State.WAITING,
+            has_failed=has_failed,
+            is_restartable=is_restartable,
+            has_used_all_restarts=has_used_all_restarts,
+            stop_s=stop_s,
+        )
         await self._quit_round()
         deadline = Deadline(self.settings.join_s)
         while True:
             if self._record.run is None or self._begins_another_run():
-                await self._enter(deadline)
+                deadline = await self._enter(deadline)
             if (run := await self._wait_for_place(deadline)) is not None:
                 break
         self.round, self._had_place, self._lapses_before = run, True, self._presence.lapses
@@ -161,15 +181,32 @@ class Agent:
             self._log(f"{self._title} has --nnodes={run.size_min}:{run.size_max} from another node, which counts here")
         return run
 
-    async def _enter(self, deadline: Deadline) -> None:
-        run = await when_available(
-            self._kv, deadline, self._title, self._record.keys.record, self._record.enter, self._log
-        )
+    async def _enter(self, deadline: Deadline) -> Deadline:
+        """Enter the run that this node belongs to. Returns the deadline for its first round."""
+        record, is_first = self._record, self._record.run is None
+        run = await when_available(self._kv, deadline, self._title, record.keys.record, record.enter, self._log)
+        if is_first and await self._wait_behind_earlier_command():
+            deadline = Deadline(self.settings.join_s)
+            if self.end is not None:
+                return await self._enter(deadline)
         self._update_node(round=0)
         self._presence.start()
         if run.previous_state and not run.ids:
             before = f"{run.previous_state}: {printable(run.previous_cause)}"
             self._log(f"{self._title} begins again. This is a new run with its id; the last one is {before}")
+        return deadline
+
+    async def _wait_behind_earlier_command(self) -> bool:
+        """Wait for the end of a run that an earlier torchrun of this node has left. Returns whether there was one."""
+        text = f"{self._title}: an earlier torchrun on {printable(self.settings.address)} has finished its part"
+        if not await self._next_command.wait(lambda: self._log(f"{text}, so this one waits for the next run")):
+            raise NoRound(
+                f"{text}, but the other nodes have stopped without finishing, and have not resumed within "
+                f"join_timeout ({self.settings.join_s:g} s). Start that job again on all nodes"
+            )
+        if self.end is not None and self.end.state == CLOSED:
+            raise self._ended(self.end)
+        return bool(self._next_command.follows)
 
     def _begins_another_run(self) -> bool:
         """Whether the run has finished or failed, and this node should begin a new run with the same id.
@@ -180,7 +217,9 @@ class Agent:
         run = self._record.run
         if run is None or run.state not in (ENDED, FAILED) or self._had_place:
             return False
-        return run.was_abandoned or not (self.settings.is_spare or self._was_awaited or self._presence.lapses)
+        if run.was_abandoned or run.generation == self._next_command.follows:
+            return True
+        return not (self.settings.is_spare or self._was_awaited or self._presence.lapses)
 
     async def _wait_for_place(self, deadline: Deadline) -> Run | None:
         """Wait for a round that includes this node.
@@ -305,7 +344,10 @@ class Agent:
         return AsyncStore(round_)
 
     async def finish(self, timeout: float, *, must_confirm: bool = True) -> bool:
-        """Report that the workers have succeeded, and wait up to `timeout` seconds for the workers of all nodes.
+        """Report that the workers have succeeded, and wait for the workers of all nodes.
+
+        The wait takes up to `timeout` seconds, and is repeated while a restart would need this node. The setting
+        `finish_s` limits the total.
 
         Returns False if the other nodes have to restart: the job is not done then, and this node joins them. Raises
         RunEnded if the run has failed, was closed, or has finished in a later round.
@@ -316,7 +358,8 @@ class Agent:
         """
         assert self.round is not None, "it is in a round"
         self._become(State.FINISHED)
-        leave_at, report_at, run = monotonic() + timeout, monotonic() + REPORT_EVERY_S, self.round
+        stay_until, is_staying = monotonic() + self._node.stay_s_max, False
+        leave_at, report_at, run = min(monotonic() + timeout, stay_until), monotonic() + REPORT_EVERY_S, self.round
         over_since, confirm_at = float("inf"), float("-inf")
         must_confirm &= len(run.ids) > 1  # the only node of a round knows that all workers have succeeded
         # No lease expires during an outage, so a node that has left meanwhile keeps its key for this long afterwards.
@@ -342,7 +385,16 @@ class Agent:
             trouble = self._presence.trouble
             if trouble is None and monotonic() >= max(leave_at, confirm_at):
                 try:
-                    if await self._is_round_intact(run):
+                    census = await self._census_if_intact(run)
+                    if census and monotonic() < stay_until and await is_needed(self._kv, run, census, self._node):
+                        leave_at = min(monotonic() + timeout, stay_until)
+                        if not is_staying:
+                            is_staying = True
+                            self._log(
+                                f"{self._title}: this node stays, because the others could not restart without it. "
+                                "--rdzv-conf=finish_timeout=SECONDS limits this wait"
+                            )
+                    elif census and not self.is_round_over and await record_exit(self._record, run, self._node):
                         break
                 except RaftKVError as error:
                     trouble = error
@@ -367,13 +419,13 @@ class Agent:
             self._log(f"the workers of this node have finished; {self._ended(self.end)}")
         return True
 
-    async def _is_round_intact(self, run: Run) -> bool:
-        """Whether the cluster has this node's success, and all other nodes train or have finished."""
+    async def _census_if_intact(self, run: Run) -> Census | None:
+        """Read the nodes. Returns None unless the cluster has this node's success, and the others train or finished."""
         if self._presence.published != self._node:
-            return False
+            return None
         census = await read_census(self._kv, self._record.keys, run)
         await self._record.refresh()
-        return census.keeps_all_places and not self.is_round_over
+        return census if census.keeps_all_places and not self.is_round_over else None
 
     def _has_missed_success(self, end: End) -> bool:
         """Whether the record has expired so early that the run must have succeeded. Any other stays for `keep_s`."""

@@ -56,6 +56,15 @@ class Node(NamedTuple):
     """The minimum and the maximum of its `--nnodes`. Version 0.4 does not report them."""
     stop_s: float = 0.0
     """How long its workers may take to stop."""
+    has_used_all_restarts: bool = False
+    """Whether the next failure of its workers is final. Versions before 0.7 do not report it."""
+    finish_s: float | None = 0.0
+    """Its `finish_timeout`, or None if it has none. Versions before 0.7 do not stay for a restart."""
+
+    @property
+    def stay_s_max(self) -> float:
+        """How long the node stays after it has finished, if a restart would need it."""
+        return float("inf") if self.finish_s is None else self.finish_s
 
     @property
     def name(self) -> str:

@@ -5,6 +5,7 @@
 - `rdzv/RUN.nodes/round` is the number of the last round. It has no lease, so that rounds rise for as long as the id is
   used.
 - `rdzv/RUN.nodes/gGENERATION/coordinator` is on the lease of the coordinator. Its value says whom the run waits for.
+- `rdzv/RUN.nodes/gGENERATION/exited/ADDRESS` is a node that has exited with 0 before the others (early_exit.py).
 - `rdzv/RUN.NAME/0/` is the store of the workers in the round with this name, and `rdzv/RUN.NAME/1/` that of the agents.
 
 Below `rdzv/`, each slash in RUN is written as an underscore.
@@ -22,6 +23,8 @@ STATE_PREFIX: Final = b"rdzv-state/"
 NAMES_MAX: Final = 10  # in one line of a log
 STOP_S_MIN: Final = 30
 """The time that torch gives workers when it stops them for a new round."""
+EXPIRY_S: Final = 2.0
+"""The time allowed from the expiry of a node's lease until every agent has the resulting record."""
 WORKERS_STORE: Final = 0
 AGENTS_STORE: Final = 1
 _MARK: Final = b"\nraftkv-run "
@@ -125,6 +128,9 @@ class RunKeys:
 
     def coordinator(self, generation: int) -> bytes:
         return self.of_generation(generation) + b"coordinator"
+
+    def exited(self, generation: int, address: str) -> bytes:
+        return self.of_generation(generation) + b"exited/" + address.encode()
 
     def stores(self, run: Run) -> str:
         """The run id under which the stores of the last round are kept."""

@@ -25,3 +25,5 @@ class Settings(NamedTuple):
     wants_rank_0: bool = False
     stops_when_cut_off: bool = False
     """Whether the node stops its workers as soon as the other nodes may count it as lost."""
+    finish_s: float | None = None
+    """The longest time for which a finished node waits for nodes that still work. None sets no limit."""

@@ -108,7 +108,10 @@ class Host:
         has_failed = False
         while True:
             began = await self.agent.join(
-                has_failed=has_failed, is_restartable=self._is_restartable, stop_s=self._job.stop_s
+                has_failed=has_failed,
+                is_restartable=self._is_restartable,
+                has_used_all_restarts=not self._restarts,
+                stop_s=self._job.stop_s,
             )
             has_failed = False
             try:
@@ -126,7 +129,7 @@ class Host:
             self.is_in_step = False
             await asyncio.sleep(self.stops_in_s)
             self.group, has_failed = None, bool(code)
-            if code == 0 and await self.agent.finish(300):
+            if code == 0 and await self.agent.finish(self._job.barrier_s):
                 return "success"
             if has_failed and not self._restarts:
                 await self.agent.give_up(30)
@@ -140,6 +143,8 @@ class Job:
         self.hosts = []
         self.stop_s = 0.0
         """The `--shutdown-timeout` of its hosts."""
+        self.barrier_s = 300
+        """The `exit_barrier_timeout` of torch's agent."""
         self.is_done = False
         """Workers that start again have nothing left to do."""
         self.kv = world.connect()

@@ -217,6 +217,37 @@ class Operator:
                 assert seconds > 300 and ("auth_failed" in str(host.result)) == (fault == "refused login")
         self.fill()
 
+    async def fail_after_a_long_upload(self):
+        """One host works for longer than torch's exit barrier lasts, and then fails."""
+        self.job.barrier_s = 20
+        last = self.chance.choice(self.wanted)
+        for host in self.wanted:
+            host.exit_code, host.stops_in_s = None if host is last else 0, 0
+        await asyncio.sleep(self.chance.choice((19, 21, 50)))
+        self.check_no_false_success()
+        self.job.barrier_s, last.exit_code = 300, 1
+        await self.job.until(lambda: all(host.trains for host in self.wanted))
+
+    async def run_two_commands(self):
+        """Each host runs `torchrun && torchrun` with one id, and one of them is late with the first command."""
+        job, chance = self.job, self.chance
+        job.is_done, job.barrier_s = False, 20
+        options = {"restarts": chance.choice((0, 3)), "finish_s": chance.choice((None, 5, 30))}
+        options |= {"is_spare": chance.random() < 0.5, "size_min": chance.randint(1, 3), "size_max": 3}
+        first = [job.start(address, **options) for address in "xyz"]
+        await job.group_of(*first)
+
+        async def start_next(host, works_s):
+            await asyncio.sleep(works_s)
+            host.exit_code = 0
+            assert await job.ends(host, seconds=120) == ["success"]
+            return job.start(host.agent.settings.address, **options)
+
+        works_s = chance.sample((0, chance.choice((0, 10)), chance.choice((20, 21, 50, 90))), 3)
+        second = await asyncio.gather(*map(start_next, first, works_s))
+        await job.group_of(*second)
+        await job.succeeds(*second)
+
     def check_no_false_success(self):
         succeeded = [str(host) for host in self.job.hosts if host.result in ("success", "not needed")]
         assert self.job.is_done or not succeeded, "an unfinished job exits with 0"
@@ -255,6 +286,8 @@ def test_no_refused_replacement_no_two_groups_no_falling_round_and_no_false_succ
             if chance.random() < 0.4:
                 await job.group_of(*operator.wanted, seconds=300)
         await job.group_of(*operator.wanted, seconds=300)
+        await job.until(lambda: all(host.trains for host in operator.wanted), 300)
+        await operator.fail_after_a_long_upload()
         check()
         hosts, operator.wanted, job.is_done = operator.wanted, [], True
         for host in hosts:
@@ -262,5 +295,7 @@ def test_no_refused_replacement_no_two_groups_no_falling_round_and_no_false_succ
         assert set(await job.ends(*hosts, seconds=600)) == {"success"}
         for host in job.hosts:
             host.kill()
+        del job.check_one_group  # from here on, hosts may exit with 0 before the others
+        await operator.run_two_commands()
 
     in_virtual_time(run)
