@@ -918,6 +918,8 @@ class Member:
                 self.requests.append(command)
                 is_greeting = isinstance(command[-1], dict) and "protocol" in command[-1]
                 answer = [0, greeting] if is_greeting else [1, "invalid_request", False, "refused", {}]
+                if command[0] == 42:  # LEASED_TXN: an old member lacks it, and must get the recorded requests instead
+                    answer[1] = "unsupported"
                 if number:  # 0: a notice, which has no answer
                     connection.sendall(msgpack.packb([number, answer]))
 
