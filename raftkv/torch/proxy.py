@@ -11,7 +11,8 @@ for a queue, through any proxy, need a reservation: only one at a time learns th
 reservation is released by its next request.
 
 Each rank of a job waits for the addresses of all ranks, and then reads them. The proxy decodes such a list of keys
-once, and clients that ask for it at the same time share their requests to the cluster.
+once, and clients that ask for it at the same time share their requests to the cluster. NCCL's polls are
+answered from memory (nccl.py), even ahead of writes that wait for the cluster.
 """
 
 import asyncio
@@ -27,6 +28,7 @@ from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.lock import AsyncLock
 from raftkv.client.recipes.rendezvous.store import FOREVER_S, MANY_KEYS, AsyncStore
 from raftkv.errors import LockLost, QueueEmpty, RaftKVError
+from raftkv.torch.nccl import SIGNAL_KEY, Signals
 from raftkv.torch.proxy_retries import SLOW_S, ProxyRetries
 from raftkv.torch.url import explained
 
@@ -43,6 +45,7 @@ BACKLOG_BYTES_MAX: Final = 8 * 1024 * 1024  # reading pauses while a connection'
 REQUEST_BYTES: Final = 1024  # what each request adds to the backlog besides its own bytes
 # The longest wait for a cancelled WAIT to leave the queue's lock, which is slow while the cluster has no majority.
 CANCEL_S: Final = 1.0
+FIRST_POLL_S: Final = 1.0  # how long a connection's first check of one of NCCL's signals waits for the cluster
 RESERVATION_S: Final = 5.0  # how long an item is reserved for a client that was told of it but does not pop it
 
 (VALIDATE, SET, COMPARE_SET, GET, ADD, CHECK, WAIT, NUM_KEYS, DELETE_KEY, APPEND, MULTI_GET, MULTI_SET) = range(12)
@@ -110,6 +113,10 @@ class _Request:
         self.task: asyncio.Task[None] | None = None
         self.is_cancelled = False
 
+    @property
+    def will_answer(self) -> bool:
+        return self.has_answer and not self.is_cancelled and (self.task is None or not self.task.done())
+
     def cancel(self) -> None:
         if self.task is not None and not self.is_cancelled:
             self.task.cancel()
@@ -148,8 +155,9 @@ class Proxy:
         self._host = host
         self.port = port
         self._server: asyncio.Server | None = None
-        self._lines: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
         self._key_lists: deque[_KeyList] = deque(maxlen=KEY_LISTS_MAX)
+        self._signals = Signals(self._start_reading_signals)
 
     async def __aenter__(self) -> "Proxy":
         """Listen. Raises OSError."""
@@ -167,31 +175,36 @@ class Proxy:
         for _ in range(3):  # an accepted connection needs this many loop iterations to reach `_serve`
             await asyncio.sleep(0)
         self._server.close()
-        for line in tuple(self._lines):
-            line.cancel()
-        await asyncio.gather(*self._lines, return_exceptions=True)
+        for task in tuple(self._tasks):
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def _start_reading_signals(self) -> None:
+        task = asyncio.get_running_loop().create_task(self._signals.read(lambda: self._store))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         assert task is not None, "a server makes a task of each connection"
-        self._lines.add(task)
+        self._tasks.add(task)
         try:
-            await _ProxyConnection(self._store, self._key_lists, reader, writer).run()
+            await _ProxyConnection(self, reader, writer).run()
         except asyncio.CancelledError:
             pass
         finally:
-            self._lines.discard(task)
+            self._tasks.discard(task)
             writer.transport.abort()
 
 
 class _ProxyConnection:
     """The connection of one client."""
 
-    def __init__(
-        self, store: AsyncStore, key_lists: deque[_KeyList], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> None:
-        self._store = store
-        self._key_lists = key_lists  # the most recent long lists, shared by all connections
+    def __init__(self, proxy: Proxy, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._store = proxy._store
+        self._signals = proxy._signals
+        self._checked_signals: set[bytes] = set()
+        self._key_lists = proxy._key_lists  # the most recent long lists, shared by all connections
         self._reader = reader
         self._buffer, self._at = b"", 0  # received bytes, and how many of them were read
         self._writer = writer
@@ -334,6 +347,12 @@ class _ProxyConnection:
     async def _key(self) -> bytes:
         return await self._bytes(KEY_BYTES_MAX)
 
+    async def _key_to_write(self) -> bytes:
+        key = await self._key()
+        if SIGNAL_KEY.fullmatch(key):
+            self._signals.note_written(key)  # a later check must not overtake this write
+        return key
+
     async def _value(self) -> bytes:
         return await self._bytes(VALUE_BYTES_MAX)
 
@@ -392,11 +411,11 @@ class _ProxyConnection:
         self._add_request(echo)
 
     async def _set(self) -> None:
-        key, value = await self._key(), await self._value()
+        key, value = await self._key_to_write(), await self._value()
         self._add_request(lambda: self._store.set(key, value), has_answer=False)
 
     async def _compare_set(self) -> None:
-        key, expected, desired = await self._key(), await self._value(), await self._value()
+        key, expected, desired = await self._key_to_write(), await self._value(), await self._value()
         self._answer(lambda: self._store.compare_set(key, expected, desired), lambda value: _encoded([value]))
 
     async def _get(self) -> None:
@@ -404,12 +423,28 @@ class _ProxyConnection:
         self._answer(lambda: self._store._read([key]), _encoded)
 
     async def _add(self) -> None:
-        key, amount = await self._key(), await self._i64()
+        key, amount = await self._key_to_write(), await self._i64()
         self._answer(lambda: self._store.add(key, amount), _I64.pack)
 
     async def _check(self) -> None:
         keys = (await self._key_list()).keys
-        self._answer(lambda: self._store.check(keys), lambda exist: _READY if exist else _NOT_READY)
+        if len(keys) == 1 and await self._is_absent_signal(keys[0]):
+            self._writer.write(_NOT_READY)
+            await self._writer.drain()
+        else:
+            self._answer(lambda: self._store.check(keys), lambda exist: _READY if exist else _NOT_READY)
+
+    async def _is_absent_signal(self, key: bytes) -> bool:
+        """Whether a check of this key is a poll of NCCL that can be answered with "no" ahead of the backlog."""
+        # torch awaits each answer before its next request. Other clients must get their answers in order.
+        if not SIGNAL_KEY.fullmatch(key) or any(request.will_answer for request in self._backlog):
+            return False
+        if key not in self._checked_signals:  # a program that asks only once needs a current answer
+            self._checked_signals.add(key)
+            with suppress(RaftKVError):  # the background read reports it
+                if not await self._store._missing([key], 1, Deadline(FIRST_POLL_S)):
+                    self._signals.note_written(key)
+        return not self._signals.poll(key)
 
     async def _wait(self) -> None:
         asked = await self._key_list()
@@ -468,7 +503,7 @@ class _ProxyConnection:
         self._answer(lambda: self._store.delete_key(key), _I64.pack)
 
     async def _append(self) -> None:
-        key, value = await self._key(), await self._value()
+        key, value = await self._key_to_write(), await self._value()
         self._add_request(lambda: self._store.append(key, value), has_answer=False)
 
     async def _multi_get(self) -> None:
@@ -480,12 +515,12 @@ class _ProxyConnection:
         self._add_request(lambda: asked.read.run(read))
 
     async def _multi_set(self) -> None:
-        pairs = [(await self._key(), await self._value()) for _ in range(await self._key_count())]
+        pairs = [(await self._key_to_write(), await self._value()) for _ in range(await self._key_count())]
         keys, values = [key for key, _ in pairs], [value for _, value in pairs]
         self._add_request(lambda: self._store.multi_set(keys, values), has_answer=False)
 
     async def _queue_push(self) -> None:
-        key, value = await self._key(), await self._value()
+        key, value = await self._key_to_write(), await self._value()
         self._add_request(lambda: self._store.queue_push(key, value), has_answer=False)
 
     async def _queue_pop(self) -> None:

@@ -7,6 +7,7 @@ this module references every store until it is closed, and a store references it
 """
 
 import os
+import sys
 from datetime import timedelta
 from operator import index
 from typing import Any, Callable, Final, TypeVar
@@ -14,12 +15,15 @@ from typing import Any, Callable, Final, TypeVar
 import torch.distributed as dist
 
 from raftkv.client.blocking.rendezvous import Store
+from raftkv.client.process import fork
+from raftkv.client.recipes.base.adapter import run
 from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.base.waiting import CONFIRM_S, Deadline
 from raftkv.client.recipes.rendezvous.round import round_prefix
-from raftkv.client.sansio.requests import check_list
+from raftkv.client.sansio.requests import as_bytes, check_list
 from raftkv.client.threads_client import Client
 from raftkv.errors import DeadlineExceeded, QueueEmpty, RaftKVError
+from raftkv.torch import nccl
 from raftkv.torch.meeting import wait_for_cluster
 from raftkv.torch.url import CALL_TIMEOUT_S, explained, with_variables
 
@@ -86,6 +90,7 @@ class RaftKVStore(dist.Store):
             store = self._client.rendezvous(run_id, round_, ttl=ttl)
         self._opened = store
         self._clones: list[RaftKVStore] = []
+        self._nccl_signals = nccl.Signals(self._start_reading_signals)
         _open_stores.add(self)
         # With this variable, gloo reads the addresses of all ranks in one request instead of two per rank. The workers
         # of torchrun inherit it.
@@ -99,7 +104,10 @@ class RaftKVStore(dist.Store):
 
     def set(self, key: str | bytes, value: str | bytes) -> None:
         """Write a value, and wake the ranks that wait for the key."""
-        self._call(lambda: self._store.set(key, value), writes=True)
+        if isinstance(key, str) and nccl.ID_KEY.fullmatch(as_bytes(key)):
+            self._call(lambda: run(nccl.set_id(self._store._async, key, value, self._seconds())), writes=True)
+        else:
+            self._call(lambda: self._store.set(key, value), writes=True)
 
     def get(self, key: str | bytes) -> bytes:
         """Wait until the key exists, for at most the store's timeout, and return its value."""
@@ -120,6 +128,11 @@ class RaftKVStore(dist.Store):
     def check(self, keys: list[str]) -> bool:
         """Return whether all keys exist, without waiting for them."""
         check_list(keys, "keys")
+        # Only a call from one of torch's C++ threads has no calling frame. The program's own calls always read.
+        if sys._getframe().f_back is None and len(keys) == 1:
+            key = as_bytes(keys[0])
+            if nccl.SIGNAL_KEY.fullmatch(key) and not self._nccl_signals.poll(key):
+                return False
         return self._call(lambda: self._store.check(keys))
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
@@ -203,6 +216,9 @@ class RaftKVStore(dist.Store):
             translated(self._opened.close)
             self._client.close()
 
+    def _start_reading_signals(self) -> None:
+        fork.new_thread("raftkv-nccl", lambda: run(self._nccl_signals.read(lambda: self._store._async))).start()
+
     def _call(self, call: Callable[[], T], *, writes: bool = False, wait_s: float | None = None) -> T:
         """Make a call of the store. `wait_s` is its timeout if it waits for other ranks."""
         return translated(lambda: self._call_when_available(call, writes, wait_s))
@@ -247,6 +263,7 @@ class _Clone(RaftKVStore):
     def __init__(self, original: RaftKVStore) -> None:
         dist.Store.__init__(self)
         self._original = original
+        self._nccl_signals = original._nccl_signals
         self._clones = original._clones
         self._clones.append(self)
 

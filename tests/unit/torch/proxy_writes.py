@@ -18,6 +18,10 @@ def wait_for(*keys):
     return bytes((proxy.WAIT,)) + counted(keys)
 
 
+def check(*keys):
+    return bytes((proxy.CHECK,)) + counted(keys)
+
+
 WRITES = [
     (request(proxy.ADD, b"n", 5), number(5)),
     (request(proxy.APPEND, b"a", b"x"), b""),

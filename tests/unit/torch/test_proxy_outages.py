@@ -1,38 +1,16 @@
 """A rank's connection to the proxy outlives outages, in virtual time. tests/integration has the lost answers."""
 
 import asyncio
-from collections import deque
-from types import SimpleNamespace
 
 import pytest
 
 from raftkv.errors import DeadlineExceeded
 from raftkv.torch import proxy
-from raftkv.torch.proxy_retries import ProxyRetries
 from tests.unit.client.recipes.faults import Fault, at_each_request
+from tests.unit.torch.proxy_ranks import Rank
 from tests.unit.torch.proxy_writes import WRITES, number, request, wait_for
 
 NO_FAULT = Fault("none")
-
-
-class Rank:
-    """One connection, without a socket."""
-
-    def __init__(self, store):
-        self.requests, self.answers = asyncio.StreamReader(), asyncio.StreamReader()
-        self.is_closed = False
-        transport = SimpleNamespace(abort=lambda: setattr(self, "is_closed", True))
-        writer = SimpleNamespace(write=self.answers.feed_data, drain=lambda: asyncio.sleep(0), transport=transport)
-        connection = proxy._ProxyConnection(store._patient(ProxyRetries()), deque(), self.requests, writer)
-        self.served = asyncio.create_task(connection.run())
-
-    async def expect(self, sent, answer):
-        self.requests.feed_data(sent)
-        assert await self.answers.readexactly(len(answer)) == answer
-
-    async def leave(self):
-        self.requests.feed_eof()
-        await self.served
 
 
 @pytest.mark.slow
