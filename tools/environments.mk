@@ -40,6 +40,13 @@ $(TORCHFT)/.installed: | venv
 	$(INTO_TORCHFT)/opentelemetry opentelemetry-sdk==1.39.1 opentelemetry-exporter-otlp-proto-http==1.39.1
 	@touch $@
 
+# These are the versions that docs/frameworks.md names.
+FRAMEWORKS := $(VENV)/frameworks
+$(FRAMEWORKS)/.installed: | venv
+	nice $(BIN)/pip install $(PIP_OPTIONS) --no-compile --no-warn-conflicts --target $(FRAMEWORKS) \
+		torch==2.13.0 transformers==5.27.1 accelerate==1.16.0 lightning==2.6.6
+	@touch $@
+
 COMPILED := $(VENV)/compiled
 compiled: $(COMPILED)/.installed
 

@@ -79,13 +79,17 @@ steady: $(DEV)
 	for core in $$(seq $$(nproc)); do (while :; do :; done) & busy="$$busy $$!"; done; \
 	for time in $$(seq $(TIMES)); do echo "$$time of $(TIMES)"; $(REPEATED) || exit; done
 
-# Celery, filelock, OpenTelemetry and the orchestrators in their newest releases.
+# Celery, filelock, OpenTelemetry and the orchestrators in their newest releases, and the training frameworks.
 test-integrations: $(DEV)
 	$(PYTHON) -m venv $(VENV)/integrations
 	$(VENV)/integrations/bin/pip install $(PIP_OPTIONS) --upgrade --upgrade-strategy eager -e '.[dev]' flower
 	$(VENV)/integrations/bin/pytest $(PYTEST_OPTIONS) $(CI_TIERS) \
 		tests/integration/test_celery*.py $(addprefix tests/contract/processes/test_,filelock.py opentelemetry.py)
-	@$(MAKE) test-orchestrators
+	@$(MAKE) test-orchestrators test-frameworks
+
+# The part of `test-integrations` for accelerate, Trainer and Lightning; five minutes.
+test-frameworks: $(DEV) $(FRAMEWORKS)/.installed
+	FRAMEWORKS="$(FRAMEWORKS)" $(PYTEST) tests/frameworks
 
 # Each has an environment of its own: together they pin hundreds of packages.
 # The part of `test-integrations` for Airflow, Prefect and Dagster; fifteen minutes.

@@ -27,6 +27,7 @@ MARKERS_OF_PATH = {
     "monitoring": ("slow",),
     "pytorch": ("slow", "integration"),
     "e2e": ("long",),
+    "frameworks": ("long", "integration"),
     "installs": ("long",),
     "kubernetes": ("long",),
     "orchestrators": ("long",),

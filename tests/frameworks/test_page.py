@@ -1,0 +1,132 @@
+"""The commands and scripts of docs/frameworks.md, with the real packages, on two nodes that fail.
+
+`make test-frameworks` installs the packages, and names their folder in FRAMEWORKS. Only the nodes import them.
+"""
+
+import os
+import re
+import shutil
+import subprocess
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from raftkv_jepsen.machines.ports import PortReservations
+from raftkv_jepsen.machines.process import raftkv_environment
+from raftkv_jepsen.machines.waiting import wait_until
+
+HERE = Path(__file__).parent
+PAGE = HERE.parents[1] / "docs" / "frameworks.md"
+PACKAGES = Path(os.environ.get("FRAMEWORKS", HERE.parents[1] / ".venv" / "frameworks")).absolute()
+HOSTS = ("127.0.0.2", "127.0.0.3")  # The lower address gets rank 0.
+FIRST_CHECKPOINT, LAST_STEP = 100, 300
+DEADLINE_S = 400
+
+pytestmark = pytest.mark.skipif(not PACKAGES.exists(), reason="the frameworks are not installed: make test-frameworks")
+
+
+def block(language, text):
+    """The page's only block in that language that contains the text."""
+    blocks = re.findall(rf"^```{language}\n(.*?)^```", PAGE.read_text(), re.MULTILINE | re.DOTALL)
+    (found,) = (one for one in blocks if text in one)
+    return found
+
+
+class Job:
+    """The nodes of one job, with one rank each. `nodes` has the latest process of each rank's host."""
+
+    def __init__(self, folder, command, endpoints):
+        self.folder, self.command, self.nodes = folder, command, {}
+        self.environment = raftkv_environment() | {
+            "PATH": f"{PACKAGES / 'bin'}:{os.defpath}",
+            "PYTHONPATH": f"{raftkv_environment()['PYTHONPATH']}:{PACKAGES}",
+            "RAFTKV_ENDPOINTS": endpoints,
+            "JOB_NAME": folder.name,
+            "GPUS": "1",
+            "ACCELERATE_USE_CPU": "1",
+            "CUDA_VISIBLE_DEVICES": "",
+            "GLOO_SOCKET_IFNAME": "lo",
+            "OMP_NUM_THREADS": "1",
+            "HF_HUB_OFFLINE": "1",
+            "HF_HOME": str(folder),
+        }
+
+    def start(self, rank):
+        environment = self.environment | {"HOST_IP": HOSTS[rank]}
+        with (self.folder / f"{rank}.log").open("a") as log:
+            self.nodes[rank] = subprocess.Popen(
+                ["sh", "-ec", self.command], cwd=self.folder, env=environment, stdout=log, stderr=log
+            )
+
+    def output(self, rank):
+        return (self.folder / f"{rank}.log").read_text(errors="replace")
+
+    def tails(self):
+        return "\n".join(f"--- rank {rank}\n{self.output(rank)[-3000:]}" for rank in self.nodes)
+
+    def rounds(self, rank):
+        """The steps that the rank has begun, in one list for each round in which it has trained."""
+        found = {}
+        for number, step in re.findall(rf"round (\d+), rank {rank} of 2, step (\d+);", self.output(rank)):
+            found.setdefault(number, []).append(int(step))
+        return list(found.values())
+
+    def wait_for(self, *, rounds, step):
+        def is_reached():
+            assert all(node.poll() is None for node in self.nodes.values()), self.tails()
+            return all(len(seen) == rounds and seen[-1][-1] >= step for seen in map(self.rounds, self.nodes))
+
+        wait_until(is_reached, f"step {step} after {rounds} starts", deadline_s=DEADLINE_S, seen=self.tails)
+
+    def close(self):
+        for node in self.nodes.values():
+            node.kill()  # Its rank is killed with it.
+            node.wait()
+
+
+@pytest.fixture(params=["transformers", "lightning", "accelerate"])
+def job(request, healthy, tmp_path):
+    script = block("python", request.param).replace("save_steps=100", "save_steps=100, use_cpu=True")
+    (tmp_path / "train.py").write_text(script)
+    (tmp_path / "resume.py").write_text(block("python", "# resume.py"))
+    shutil.copy(HERE / "project.py", tmp_path)
+    launcher = "accelerate launch" if request.param == "accelerate" else "torchrun"
+    command = block("sh", launcher).replace(launcher, f"exec {launcher}")
+    with closing(PortReservations()) as ports:
+        # accelerate refuses to start if another program listens on its default port.
+        command = command.replace("--same_network", f"--same_network --main_process_port={ports.take()}")
+        with closing(Job(tmp_path, command, healthy.endpoints)) as made:
+            yield made
+
+
+def test_a_job_survives_a_killed_leader_a_lost_node_and_a_preemption(job, healthy):
+    job.start(0)
+    job.start(1)
+    job.wait_for(rounds=1, step=FIRST_CHECKPOINT + 1)
+
+    healthy.leader().kill()
+    job.wait_for(rounds=1, step=job.rounds(0)[0][-1] + 3)
+
+    # The node of rank 0 is lost, and leaves a newer checkpoint whose files are still empty.
+    job.nodes[0].kill()
+    job.nodes[0].wait()
+    incomplete = job.folder / "checkpoints" / "checkpoint-200"
+    shutil.copytree(incomplete.with_name(f"checkpoint-{FIRST_CHECKPOINT}"), incomplete)
+    (incomplete / "complete").unlink()
+    for path in incomplete.iterdir():
+        path.write_bytes(b"")
+    job.start(0)
+    job.wait_for(rounds=2, step=FIRST_CHECKPOINT + 2)
+
+    # Rank 0 writes the model, and gets no signal.
+    job.nodes[1].terminate()
+    assert job.nodes[1].wait(DEADLINE_S) == (1 if "torchrun" in job.command else 143), job.tails()
+    (job.folder / "hurry").touch()
+    job.start(1)
+
+    for rank, node in job.nodes.items():
+        assert node.wait(DEADLINE_S) == 0, job.tails()
+        _, after_loss, after_preemption = job.rounds(rank)
+        assert after_loss + after_preemption == [*range(FIRST_CHECKPOINT + 1, LAST_STEP + 1)], "each step runs once"
+    assert (incomplete / "complete").exists()
