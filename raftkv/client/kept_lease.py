@@ -119,6 +119,7 @@ class AsyncKeptLease:
         """The idle lease that this object will reuse when it is entered."""
         self._on_lost: set[Callable[[], None]] = set()
         """Called when the lease is lost, in any thread. They must not block."""
+        self._is_loss_harmless = False
         self._uses_reserve = False
         """Whether the lease backs a lock, a claim or another hold, for which the cluster reserves some of its leases.
         """
@@ -165,6 +166,7 @@ class AsyncKeptLease:
                     lease_id = self._draw_id()
                 ttl, renewed_at = await self._grant_and_write(lease_id) or await self._grant(lease_id), sent_at
             self._renewal = Renewal(lease_id, ttl, renewed_at, draw, self._on_change, shared=bool(self._shared_id))
+            self._renewal.is_loss_harmless = self._is_loss_harmless
             # The old Renewal refers to its holder. Keeping it would keep every earlier holder of the lease in memory.
             self._reused = None
             self.lost.is_due = self._renewal.is_over

@@ -142,7 +142,9 @@ def report_alive(kv: Client, run_id: str, round_: int, rank: int, ttl_s: float, 
     def keep() -> None:
         while True:
             try:
-                with kv.lease(ttl_s) as lease:
+                lease = kv.lease(ttl_s)
+                lease._is_loss_harmless = True  # it serves only the display, and is replaced after a pause
+                with lease:
                     kv.put(key, "", lease=lease)
                     while not lease.lost.wait(ttl_s / 3):
                         renew_store()
@@ -219,9 +221,13 @@ def _note_ranks(meeting: Store, store: Store, world_size: int) -> None:
 def _who_is_missing(store: Store, step: str, world_size: int) -> str:
     if step == _CONFIRMED:
         count = store.add(f"{step}/count", 0)
+        if count >= world_size:
+            return f"waiting for the store: all {world_size} ranks are ready"
         return f"waiting: {count} of {world_size} ranks are ready, and the others stopped after they had come"
     came = {int(key[5:]) for key in store.list_keys() if key.startswith(b"rank/")}
     missing = [rank for rank in range(world_size) if rank not in came]
+    if not missing:  # the last rank came after the wait had timed out, for example while this process was paused
+        return f"waiting: all {world_size} ranks have come, but not all are ready yet"
     return f"waiting for {len(missing)} of {world_size} ranks: {_some(missing)}; have come: {_some(sorted(came))}"
 
 

@@ -57,6 +57,7 @@ class Renewal:
         "at_risk",
         "error",
         "in_flight",
+        "is_loss_harmless",
         "lease_id",
         "lost",
         "on_change",
@@ -80,6 +81,8 @@ class Renewal:
         self.lease_id = lease_id
         self.shared = shared
         """Whether other clients also keep the lease alive, so that this client must not revoke it."""
+        self.is_loss_harmless = False
+        """Whether nothing relies on the lease, so that no warning explains its expiry."""
         self.released = False
         """Whether the lease's block has ended. The schedule then stops renewing it, and removes it lazily."""
         self.in_flight = False

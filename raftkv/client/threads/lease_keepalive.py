@@ -410,7 +410,7 @@ class LeaseRenewer:
         """
         now = _now()
         for renewal in renewals:
-            if not renewal.is_over(now):
+            if not renewal.is_over(now) or renewal.is_loss_harmless:
                 continue
             with self._lock:
                 stalled_s = self._stalls.take_cause(now, renewal.valid_until, renewal.ttl_s)

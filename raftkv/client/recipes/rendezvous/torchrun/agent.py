@@ -199,7 +199,15 @@ class Agent:
     async def _wait_behind_earlier_command(self) -> bool:
         """Wait for the end of a run that an earlier torchrun of this node has left. Returns whether there was one."""
         text = f"{self._title}: an earlier torchrun on {printable(self.settings.address)} has finished its part"
-        if not await self._next_command.wait(lambda: self._log(f"{text}, so this one waits for the next run")):
+
+        def report(is_running: bool) -> None:
+            stopped = (
+                "; the other nodes have not finished, and are no longer running a round. "
+                "If they do not resume, stop this command and start the earlier job again on all nodes"
+            )
+            self._log(f"{text}, so this one waits for the next run{'' if is_running else stopped}")
+
+        if not await self._next_command.wait(report, REPORT_EVERY_S):
             raise NoRound(
                 f"{text}, but the other nodes have stopped without finishing, and have not resumed within "
                 f"join_timeout ({self.settings.join_s:g} s). Start that job again on all nodes"

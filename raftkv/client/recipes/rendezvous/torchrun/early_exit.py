@@ -68,26 +68,29 @@ class NextCommand:
         self._is_certain = False
         """Whether the run was seen to go on after that. Until then, the whole job may have been started again."""
 
-    async def wait(self, announce: Callable[[], None]) -> bool:
-        """Wait until the run is over or this agent may join it. `announce` is called if there is a wait.
+    async def wait(self, report: Callable[[bool], None], every_s: float) -> bool:
+        """Wait until the run is over or this agent may join it.
 
+        `report` is told whether a round is running: when the wait begins, when that changes, and every `every_s`.
         Returns False if no round was seen running for `join_timeout`. Raises RaftKVError.
         """
-        deadline, is_announced = Deadline(self._settings.join_s), False
+        deadline, next_report, was_running = Deadline(self._settings.join_s), Deadline(0), False
         while (run := self._record.run) is not None and run.ids and self._record.end is None:
             try:
                 if not (self._is_certain or await self._has_earlier_agents(run)):
                     break
-                if not is_announced:
-                    announce()
-                    is_announced = True
+                is_running = False
                 if await self._kv.get_kv(self._record.keys.coordinator(run.generation)) is None:
                     if len((await read_census(self._kv, self._record.keys, run)).finished) == len(run.ids):
                         break  # no agent is left to record the success, so this one does
                 elif run.state == RUNNING:
+                    is_running = True
                     deadline = Deadline(self._settings.join_s + run.stop_s + POLL_EVERY_S)
                 if deadline.has_passed:
                     return False
+                if next_report.has_passed or is_running != was_running:
+                    report(is_running)
+                    next_report, was_running = Deadline(every_s), is_running
                 is_over = self._changes.until(lambda: self._record.end is not None)
                 await first_of(is_over, self._record.follow(), asyncio.sleep(POLL_EVERY_S))
             except RaftKVError as error:

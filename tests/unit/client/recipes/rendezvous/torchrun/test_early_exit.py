@@ -79,6 +79,22 @@ async def test_the_next_command_waits_for_the_next_run(world, is_spare, meanwhil
     await job.group_of(job.start("a"), second, seconds=3)
 
 
+@pytest.mark.parametrize("other", ["fails", "is killed"])
+@scenario
+async def test_the_next_command_repeats_why_it_waits(world, other):
+    job, a, b = await running(world, (2, 2), "ab", finish_s=1, join_s=120)
+    await finish(job, b)
+    second = job.start("b")
+    await asyncio.sleep(45)
+    assert [line.endswith("waits for the next run") for line in second.lines] == [True, True]
+    if other == "fails":
+        a.exit_code = 1
+    else:
+        a.kill()
+    await asyncio.sleep(70)
+    assert all("no longer running a round" in line and "again on all nodes" in line for line in second.lines[-2:])
+
+
 @scenario
 async def test_a_spare_that_comes_after_an_exit_is_still_a_spare(world):
     job, a, b = await running(world, (2, 2), "ab", is_spare=True, finish_s=8)
