@@ -418,8 +418,13 @@ class LmdbKeyspace:
         """Classify the error of a commit. After NoSpace, the caller repeats the commit.
 
         LMDB reports both a failed sync and a partial write as EIO. Free space does not tell them apart, because a
-        program that fills a disk often deletes its file at once. But Linux reports a failed sync once to each
-        descriptor of the file, so a sync of the second descriptor does.
+        program that fills a disk often deletes its file at once. Linux reports a failed writeback to each descriptor
+        of the file, so a sync of the second descriptor reveals it. A failed flush of the drive's cache is reported
+        only to LMDB, and looks like a partial write.
+
+        Repeating the commit is safe in both cases. LMDB writes the meta page only after a successful sync, so nothing
+        refers to the pages of the failed commit, and the next one writes all its pages anew. The log keeps the entries
+        until then. If writing the meta page has failed, every later commit fails, too, and stops the member.
         """
         verdict = disk_error(error, self.path)
         earlier_failures, self._failed_writes = self._failed_writes, 0
@@ -429,11 +434,12 @@ class LmdbKeyspace:
             system_calls.fdatasync(self._file)
         except OSError as sync_error:
             return disk_error(sync_error, self.path)
-        if isinstance(verdict, DiskFailure):
-            self._failed_writes = earlier_failures + 1
-            if self._failed_writes < _FAILED_WRITES_MAX:
-                return _no_space(self.path, "a write was incomplete, probably because the disk was full for a moment")
-        return verdict
+        if isinstance(verdict, NoSpace):
+            return NoSpace(f"{verdict.message} ({error})", details=verdict.details)
+        self._failed_writes = earlier_failures + 1
+        if self._failed_writes >= _FAILED_WRITES_MAX:
+            return verdict
+        return _no_space(self.path, f"{error}: either the disk was full for a moment, or it is failing: see `dmesg`")
 
     def _begin_writing(self) -> None:
         """End the idle period (the time between commits), because LMDB may write to the file from now on.

@@ -300,7 +300,7 @@ def test_a_disk_with_room_has_failed_when_ten_commits_in_a_row_cannot_write(tmp_
         for _ in range(2):
             keyspace.commit([TableChange(HEAD, [(b"kept", b"1")])])
             for _ in range(9):
-                with pytest.raises(NoSpace, match="full for a moment"):
+                with pytest.raises(NoSpace, match=r"Input/output error.*full for a moment.*failing"):
                     keyspace.commit(failing_with_eio())
         with pytest.raises(DiskFailure, match="Input/output error"):
             keyspace.commit(failing_with_eio())
@@ -309,13 +309,21 @@ def test_a_disk_with_room_has_failed_when_ten_commits_in_a_row_cannot_write(tmp_
 
 
 @pytest.mark.parametrize("has_room", [True, False])
-def test_a_commit_whose_sync_failed_is_never_repeated(tmp_path, monkeypatch, has_room) -> None:
+def test_a_commit_whose_writeback_failed_is_never_repeated(tmp_path, monkeypatch, has_room) -> None:
     with closing(LmdbKeyspace.open(str(tmp_path / "store.mdb"), LIMITS)) as keyspace:
         monkeypatch.setattr(system_calls, "fdatasync", Mock(side_effect=OSError(errno.EIO, os.strerror(errno.EIO))))
         if not has_room:
             monkeypatch.setattr(system_calls, "preallocate", Mock(side_effect=OSError(errno.ENOSPC, "full")))
         with pytest.raises(DiskFailure, match="Input/output error"):
             keyspace.commit(failing_with_eio())
+
+
+def test_a_full_disk_neither_stops_the_member_nor_hides_an_io_error(tmp_path, monkeypatch) -> None:
+    with closing(LmdbKeyspace.open(str(tmp_path / "store.mdb"), LIMITS)) as keyspace:
+        monkeypatch.setattr(system_calls, "preallocate", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+        for _ in range(11):
+            with pytest.raises(NoSpace, match=r"disk is full.*Input/output error"):
+                keyspace.commit(failing_with_eio())
 
 
 def test_a_copy_is_made_of_what_is_committed_and_not_after_the_end(tmp_path: Path) -> None:
