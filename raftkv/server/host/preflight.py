@@ -22,6 +22,7 @@ from raftkv.errors import ConfigError
 from raftkv.server.host.control_group import read_memory
 from raftkv.server.host.descriptors import RESERVED, soft_limit
 from raftkv.server.host.proc_files import mounts_in, read_text
+from raftkv.server.support import system_calls
 from raftkv.server.support.repairs import with_repair
 from raftkv.server.wal.disk import RealDisk, RealFile
 from raftkv.server.wal.preallocation import is_full
@@ -119,6 +120,9 @@ def check_open_files(open_files: int | None, limits: Limits) -> Finding:
     if open_files >= needed:
         return Finding(name, str(open_files))
     fitting = max(0, open_files - RESERVED)
+    if not system_calls.IS_LINUX and open_files == system_calls.OPEN_MAX:
+        # On macOS, a member does not raise its limit any further, so a higher hard limit would not help.
+        return Finding(name, f"{open_files}, enough for {fitting} clients")
     advice = (
         f"enough for {fitting} clients, more are refused: raise the hard limit to {needed} (ulimit -Hn, LimitNOFILE=, "
         "docker --ulimit nofile=)"

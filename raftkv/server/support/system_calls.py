@@ -23,7 +23,7 @@ RUSAGE_THREAD: Final[int] = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_S
 # These three constants are from macOS's sys/fcntl.h and sys/syslimits.h.
 _F_RDAHEAD: Final = 45
 _F_FULLFSYNC: Final = 51
-_OPEN_MAX: Final = 10_240
+OPEN_MAX: Final = 10_240
 
 # These three constants are FS_IOC_GETFLAGS, FS_IOC_SETFLAGS and FS_NOCOW_FL from linux/fs.h.
 _GET_FLAGS: Final = 0x80086601
@@ -113,4 +113,4 @@ def open_files_max() -> int:
     if IS_LINUX or soft == hard:
         return hard
     # macOS starts with a soft limit of 256 and no hard limit, but may refuse a soft limit above OPEN_MAX.
-    return max(soft, _OPEN_MAX if hard == resource.RLIM_INFINITY else min(hard, _OPEN_MAX))
+    return max(soft, OPEN_MAX if hard == resource.RLIM_INFINITY else min(hard, OPEN_MAX))

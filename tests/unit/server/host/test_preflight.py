@@ -11,6 +11,7 @@ from raftkv.common.limits import DEFAULT_LIMITS, GIB, MIB, Limits
 from raftkv.errors import ConfigError
 from raftkv.server.host import preflight
 from raftkv.server.host.preflight import Facts, Finding
+from raftkv.server.support import system_calls
 from tests.support.systems import needs_linux
 
 GOOD = Facts(
@@ -165,6 +166,16 @@ def test_the_bounds_follow_the_limits() -> None:
     limits = Limits(map_bytes=GIB, client_connections_max=10)
     facts = replace(GOOD, address_space_bytes=3 * GIB, open_files=266)
     assert all(found.ok for found in preflight.check(facts, limits))
+
+
+@pytest.mark.parametrize(
+    ("is_linux", "open_files", "ok"), [(False, 10_240, True), (False, 1024, False), (True, 10_240, False)]
+)
+def test_a_higher_hard_limit_is_advised_only_where_it_helps(monkeypatch, is_linux, open_files, ok) -> None:
+    monkeypatch.setattr(system_calls, "IS_LINUX", is_linux)
+    found = finding("open files", replace(GOOD, open_files=open_files))
+    assert found.ok == ok
+    assert f"{open_files - 256} clients" in found.line()
 
 
 # Measuring.
