@@ -3,6 +3,7 @@
 import re
 import threading
 import time
+from base64 import b64encode
 
 import pytest
 from celery import Celery
@@ -274,3 +275,10 @@ def test_a_login(make_cluster, open_page):
     log_in("ann", "ann's secret")
     expect(page.get_by_role("link", name="jobs/")).to_be_visible()
     expect(page.get_by_role("link", name="secret")).to_have_count(0)
+
+    page.set_extra_http_headers({"Authorization": "Basic " + b64encode(b"root:root's secret").decode()})
+    try:
+        page.get_by_role("button", name="Log out").click()
+        expect(page.get_by_role("alert")).to_contain_text("logs you in as root again")
+    finally:
+        page.set_extra_http_headers({})

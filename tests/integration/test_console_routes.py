@@ -6,6 +6,7 @@ import json
 import os
 import threading
 import time
+from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
@@ -693,6 +694,25 @@ def test_a_logout_ends_that_cookie_on_every_member_and_its_streams(guarded):
     token = cookie.partition("=")[2]
     assert {Browser(node).ask("/status", Authorization=token)[0] for node in guarded.nodes} == {401}
     assert answers(other.cookie) == {200}, "the user's other login stays"
+
+
+def test_a_logout_says_if_the_browser_keeps_a_login(guarded):
+    def problem(browser: Browser, user: str, password: str) -> str | None:
+        basic = "Basic " + b64encode(f"{user}:{password}".encode()).decode()
+        return browser.ask("/api/v1/logout", {}, Authorization=basic)[1]["problem"]
+
+    node = guarded.leader()
+    assert f"as {ANN[0]} again" in problem(Browser(node), *ANN)
+    assert f"as {ANN[0]} again" in problem(logged_in(node), *ANN)
+    assert problem(logged_in(node), "proxy", "its own password") is None
+
+
+def test_a_login_whose_cookie_was_dropped_names_the_cookie(guarded):
+    browser = Browser(guarded.leader())
+    browser.get("session")
+    status, answer = browser.ask("/api/v1/login", {"user": ANN[0], "password": ANN[1]}, Cookie="")
+    assert status == 403
+    assert "cookie" in answer["message"]
 
 
 def test_a_logout_without_a_majority_ends_the_cookie_there_and_says_so(guarded):

@@ -81,6 +81,11 @@ class BrowserSession:
         if "Authorization" in self._request.headers and not self._has_login:
             return
         sent = self._request.headers.get(CHANGE_HEADER, "")
+        if sent and not self._cookie:
+            advice = "allow cookies for this site"
+            if self._api.view.client_scheme == "https":
+                advice = f"this member has TLS, so open the console with https://, also behind a proxy, and {advice}"
+            raise PermissionDenied(f"the browser did not send the console's cookie: {advice}")
         if not self._cookie or not secrets.compare_digest(sent.encode(), self.change_token.encode()):
             raise PermissionDenied(
                 f"a change needs the header {CHANGE_HEADER} with the change_token of /api/v1/session"
@@ -129,15 +134,25 @@ class BrowserSession:
         return await self.describe({}) | {"user": user}
 
     async def log_out(self, body: Json) -> Json:
-        """Log out in this browser and on all members. `problem` says if the other members were not reached."""
-        problem = None
+        """Log out in this browser and on all members. `problem` says which login may still be valid."""
+        problems = []
         if self._has_login:
             try:
                 await self._api.authenticator.revoke(self._cookie)
             except RaftKVError as error:
-                problem = f"The other members may accept this login until it expires: {error.message}"
+                problems.append(f"The other members may accept this login until it expires: {error.message}.")
         self._set_cookie(secrets.token_urlsafe(24))
-        return await self.describe({}) | {"user": None, "problem": problem}
+        session = await self.describe({})
+        if user := session["user"]:
+            # A server cannot make a browser forget a password or a certificate.
+            reason = (
+                "the browser or a proxy sends that login with each request. Quit the browser to make it forget a login"
+                if "Authorization" in self._request.headers
+                else "the browser or a proxy presents that user's client certificate. Remove the certificate there"
+            )
+            problems.append(f"A reload logs you in as {user} again, because {reason}.")
+        # Without a user, the page shows its form, so that another user can log in.
+        return session | {"user": None, "problem": " ".join(problems) or None}
 
     def _set_cookie(self, value: str) -> None:
         self._cookie, self._is_new = value, True

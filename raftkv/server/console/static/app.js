@@ -152,8 +152,7 @@ async function loadCluster() {
 
 async function logOut() {
   try {
-    const session = await change("logout", {});
-    share({ session, cluster: null, notice: session.problem && { kind: "critical", text: session.problem } });
+    share({ session: await change("logout", {}), cluster: null, notice: null });
   } catch (error) {
     share({ notice: { kind: "critical", text: error.message } });
   }

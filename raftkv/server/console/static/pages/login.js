@@ -5,7 +5,7 @@ import { change, refresh, share } from "../api.js";
 import { Icon } from "../parts.js";
 
 export function Login({ session }) {
-  const [error, setError] = useState("");
+  const [error, setError] = useState(session.problem ?? ""); // A logout may have left a login valid.
   const [isSending, setSending] = useState(false);
   const user = useRef(null);
   useEffect(() => user.current.focus(), []);
