@@ -53,6 +53,11 @@ def common_name(pem: str) -> str:
     return name
 
 
+def issuers_in(pem: str) -> str:
+    """The certificates of a chain without the first one, as PEM."""
+    return "\n".join(_CERTIFICATE.findall(pem)[1:])
+
+
 class Certificate(NamedTuple):
     """The fields that link a certificate to its issuer, in DER. A key identifier is empty if there is none."""
 

@@ -77,6 +77,7 @@ class DaemonConfig:
     self_repair: bool
     priority: int  # The priority for becoming leader. The highest wins.
     limits: Limits
+    cacert: str | None = None  # The clients' variable RAFTKV_CACERT. A member that joins is a client of the others.
     # The names of the limits that were set explicitly.
     given_limits: frozenset[str] = field(default=frozenset(), compare=False)
 
@@ -135,7 +136,8 @@ def load_config(
     limits = _make_limits(values, given)
     own = {name: value for name, value in values.items() if not name.startswith(LIMITS_PREFIX)}
     given_limits = frozenset(name.removeprefix(LIMITS_PREFIX) for name in given if name.startswith(LIMITS_PREFIX))
-    return DaemonConfig(**own, limits=limits, given_limits=given_limits)
+    cacert = environment.get("RAFTKV_CACERT", "").strip() or None
+    return DaemonConfig(**own, limits=limits, cacert=cacert, given_limits=given_limits)
 
 
 def limits_in(environment: Mapping[str, str]) -> dict[str, int]:

@@ -15,6 +15,7 @@ import enum
 import logging
 import secrets
 import shutil
+import ssl
 from itertools import compress, cycle
 from pathlib import Path
 from typing import Any, Callable, Final
@@ -39,12 +40,13 @@ from raftkv.errors import (
     UserEmpty,
 )
 from raftkv.server.config.config import DaemonConfig
-from raftkv.server.config.tls import client_tls
+from raftkv.server.config.tls import join_context
 from raftkv.server.storage import json_files
 from raftkv.server.storage.data_directory import DataDirectory
 from raftkv.server.storage.member_file import Membership, load_membership, save_membership
 from raftkv.server.support.repairs import data_error
 from raftkv.server.transport.addresses import split_address
+from raftkv.server.transport.tls import describe_tls_error
 from raftkv.wire import builders, causes
 from raftkv.wire.commands import OK, Answer, Command, error_of
 from raftkv.wire.layouts import Failure, view
@@ -65,6 +67,8 @@ _FINAL = (ClusterMismatch, ConfigError, IncarnationMismatch, InvalidRequest, Mem
 # The messages of these login errors advise options of the client, which a member does not have. So `join` replaces them
 # with advice about the member's `join_user` setting.
 _LOGIN_REFUSED = (UserEmpty, AuthFailed, PermissionDenied)
+# OpenSSL's codes for a certificate whose issuer is missing or not trusted.
+_UNKNOWN_CA = (2, 18, 19, 20, 21)
 
 
 class NoMembership(enum.Enum):
@@ -167,6 +171,9 @@ async def join(
         address = leaders.pop() if is_named else next(addresses)
         try:
             answer = await _ask(address, config, command)
+        except ssl.SSLCertVerificationError as error:
+            reason = f"the certificate of {address} cannot be verified: {_certificate_advice(error, config)}"
+            is_news, refused_by = True, address
         except _NO_ANSWER as error:
             reason = f"{address} does not answer: {str(error) or type(error).__name__}"
             # Do not replace one member's refusal with "no answer" from another member. The refusal says more.
@@ -203,6 +210,15 @@ def _is_final(refusal: RaftKVError, config: DaemonConfig) -> bool:
     if isinstance(refusal, MembershipRefused) and config.initial_cluster:
         return False
     return isinstance(refusal, _FINAL)
+
+
+def _certificate_advice(error: ssl.SSLCertVerificationError, config: DaemonConfig) -> str:
+    cause = describe_tls_error(error).rstrip(".")
+    if error.verify_code not in _UNKNOWN_CA:
+        return cause
+    if config.cacert is not None:
+        return f"{cause}. RAFTKV_CACERT is {config.cacert}, which this member cannot read or which lacks that CA"
+    return f"{cause}. Append its CA to {config.cert_file}, or start this member with that CA's file in RAFTKV_CACERT"
 
 
 def _login_advice(refusal: RaftKVError, config: DaemonConfig) -> str:
@@ -298,14 +314,7 @@ async def _ask(address: str, config: DaemonConfig, command: Command | None = Non
     """
     host, port = split_address(address)
     async with asyncio.timeout(ANSWER_SECONDS_MAX):
-        # If this member has a certificate for its client port, the other members use TLS there, too.
-        tls = client_tls(config)
-        context = None if tls is None else tls.client()
-        if context is not None and config.trusted_ca_file is None and config.peer_trusted_ca_file is not None:
-            # Verify the other member with the peer CA instead. Clusters whose clients log in with passwords leave
-            # `trusted_ca_file` unset, because setting it makes client certificates mandatory.
-            context.load_verify_locations(config.peer_trusted_ca_file)
-        reader, writer = await asyncio.open_connection(host, port, ssl=context)
+        reader, writer = await asyncio.open_connection(host, port, ssl=join_context(config))
         try:
             hello = hello_options(cluster_name=config.cluster_name, session=None, client="a member that joins")
             commands: list[Command] = [builders.hello(hello)]

@@ -2,10 +2,12 @@
 
 import asyncio
 import logging
+import ssl
 from pathlib import Path
 
 import msgpack
 import pytest
+import trustme
 
 from raftkv.errors import (
     ClusterMismatch,
@@ -143,3 +145,43 @@ def test_each_reason_for_waiting_is_logged_once(
         run(joining.join(load_config(flags, {}, directory=tmp_path), tmp_path))
     assert asked == ["127.0.0.1:1", "127.0.0.1:2"] * 4
     assert len(caplog.records) == 2
+
+
+@pytest.mark.parametrize(
+    ("chain", "variables", "host", "refusal"),
+    [
+        (["clients"], {}, "127.0.0.1", ""),
+        ([], {"CACERT": "clients"}, "127.0.0.1", ""),
+        ([], {"CACERT": "clients", "TRUSTED_CA_FILE": "peers"}, "127.0.0.1", ""),
+        ([], {"CACERT": "missing", "PEER_TRUSTED_CA_FILE": "clients"}, "127.0.0.1", ""),
+        ([], {"TRUSTED_CA_FILE": "clients"}, "127.0.0.1", ""),
+        ([], {}, "127.0.0.1", "RAFTKV_CACERT"),
+        ([], {"CACERT": "missing"}, "127.0.0.1", "missing"),
+        (["clients"], {}, "other.invalid", "mismatch"),
+    ],
+)
+async def test_only_a_verified_member_is_asked(tmp_path, monkeypatch, chain, variables, host, refusal):
+    monkeypatch.chdir(tmp_path)
+    clients = trustme.CA()
+    clients.cert_pem.write_to_path("clients")
+    trustme.CA().cert_pem.write_to_path("peers")
+    own = clients.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.bytes()
+    (tmp_path / "own").write_bytes(own + b"".join((tmp_path / name).read_bytes() for name in chain))
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    clients.issue_cert(host).configure_cert(context)
+    received = []
+
+    async def serve(reader, writer):
+        received.append(await reader.read(1))
+        writer.transport.abort()
+
+    def stop(reason):
+        raise RuntimeError(reason)
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0, ssl=context) as server:
+        flags = {"name": "n4", "data_dir": ".", "cert_file": "own", "key_file": "own", "join_user": "root:secret"}
+        flags["join"] = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        environment = {f"RAFTKV_{name}": path for name, path in ({"PEER_TRUSTED_CA_FILE": "peers"} | variables).items()}
+        with pytest.raises(RuntimeError, match=refusal or "does not answer"):
+            await joining.join(load_config(flags, environment), tmp_path, stop)
+    assert any(received) == (not refusal)
