@@ -139,7 +139,7 @@ test-lowest: $(DEV)
 	$(VENV)/lowest/bin/pip install --quiet -r $(VENV)/lowest/requirements.txt -e . \
 		pytest pytest-asyncio hypothesis trustme h2 opentelemetry-sdk mypy
 	$(VENV)/lowest/bin/python -m pytest $(PYTEST_OPTIONS) $(CI_TIERS) $(addprefix tests/unit/,server wire client integrations) \
-		$(addprefix tests/contract/,client recipes) \
+		$(addprefix tests/contract/,client recipes cli/test_cli_cert.py) \
 		tests/integration/test_celery*.py $(addprefix tests/contract/processes/test_,filelock.py opentelemetry.py)
 
 # The last commit from a wheel, an archive and a git URL, with each extra alone.

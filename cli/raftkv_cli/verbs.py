@@ -50,6 +50,7 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         "compact": ("compact", "delete history older than a revision"),
         "defrag": ("defrag", "shrink the members' database files"),
         "limits": ("limits", "show the limits of the cluster, or change them while it runs"),
+        "cert": ("cert", "make and renew the TLS certificates of members and users"),
         "user": ("user", "manage users and their roles"),
         "role": ("role", "manage roles and their permissions"),
         "auth": ("auth", "enable or disable authentication"),

@@ -93,6 +93,11 @@ def main_job(program, cluster):
     program.run("python", "examples/main_job.py")
 
 
+def cert(program, cluster):
+    program.run("raftkv", "cert", "init", "n1", "n2", "n3")
+    assert "tls/members/n3" in program.run("raftkv", "cert", "renew")
+
+
 def cron(program, cluster):
     assert "Europe/Berlin" in run_python(program, example('job_id="report"', PAGE.with_name("sweeps.md")))
 
@@ -151,7 +156,7 @@ def dagster(program, cluster):
 
 EXAMPLES = {"": client, "instruments": client, "server": main_job, "doors": main_job} | {
     run.__name__: run
-    for run in (cron, etcd, table, torch, torchft, filelock, opentelemetry, celery, airflow, prefect, dagster)
+    for run in (cert, cron, etcd, table, torch, torchft, filelock, opentelemetry, celery, airflow, prefect, dagster)
 }
 
 

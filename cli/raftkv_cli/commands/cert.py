@@ -1,0 +1,284 @@
+"""`raftkv cert init|member|user|renew`: makes the certificates of a cluster, and the settings that use them."""
+
+import os
+from importlib.util import find_spec
+from itertools import combinations
+from pathlib import Path
+from typing import TYPE_CHECKING, Iterable, Mapping
+
+from raftkv.errors import MissingExtra
+from raftkv_cli.call import Call
+from raftkv_cli.certificates.cluster import Cluster, Member, parse_cluster_name, parse_hosts, parse_member, parse_user
+from raftkv_cli.certificates.files import write_files
+from raftkv_cli.output import write_message
+from raftkv_cli.spec import Action, Argument, Failed, Option, UsageError, Verb, converted, integer_at_least
+
+if TYPE_CHECKING:
+    from raftkv_cli.certificates.authority import Authority
+
+CA_DAYS = 3650
+DEFAULT_DAYS = 365
+RECORD = "ca/cluster.json"
+LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
+
+Files = dict[Path, bytes]
+
+
+class Issuer:
+    """Makes the files of members and users in memory. `unwritten` has the files of CAs that are not on disk yet."""
+
+    def __init__(self, call: Call, unwritten: Mapping[Path, bytes] | None = None) -> None:
+        _require_cryptography()
+        self.root = _root(call)
+        self._call, self._unwritten = call, unwritten or {}
+        try:
+            self.cluster = Cluster.from_json(self._read(RECORD))
+        except (ValueError, TypeError, KeyError) as error:
+            raise Failed(f"{self.root / RECORD} is damaged ({error}): restore it from a copy") from None
+        self.client_ca, self.peer_ca = self._authority("client"), self._authority("peer")
+
+    def folder_of(self, member: Member) -> Path:
+        return self.root / "members" / member.name
+
+    def member_folder(self, member: Member) -> Files:
+        folder = self.folder_of(member)
+        return self.member_pairs(member) | {
+            folder / "ca.pem": self.client_ca.pem,
+            folder / "peer-ca.pem": self.peer_ca.pem,
+            folder / "raftkv.toml": self.cluster.settings_of(member),
+        }
+
+    def member_pairs(self, member: Member) -> Files:
+        folder = self.folder_of(member)
+        hosts = [member.host, *member.further_hosts, *self.cluster.further_hosts, *LOCAL_HOSTS]
+        # This certificate has no common name, which would log in as the user who has the member's name.
+        client = self.client_ca.issue(member.name, hosts=hosts)
+        # This one has no host that members share, with which one could pass as another.
+        peer = self.peer_ca.issue("members", common_name=member.name, hosts=[member.host])
+        return {
+            folder / "key.pem": client.key,
+            # A member that joins verifies the others with the CA in its own chain.
+            folder / "cert.pem": client.certificate + self.client_ca.pem,
+            folder / "peer-key.pem": peer.key,
+            folder / "peer-cert.pem": peer.certificate,
+        }
+
+    def user_pair(self, folder: Path) -> Files:
+        pair = self.client_ca.issue("users", common_name=folder.name)
+        return {folder / "key.pem": pair.key, folder / "cert.pem": pair.certificate}
+
+    def report(self, folders: Iterable[Path]) -> None:
+        end = f"{min(self.client_ca.issues_until, self.peer_ca.issues_until):%Y-%m-%d}"
+        names = [str(folder) for folder in folders]
+        self._call.show(
+            [{"folder": name, "expires": end} for name in names],
+            [f"{name}: valid until {end}" for name in names],
+            table=(("folder", "expires"), [(name, end) for name in names]),
+        )
+        if self.client_ca.is_shortened or self.peer_ca.is_shortened:
+            write_message("cert", f"warning: the CA expires on {end}, so no certificate is valid for longer")
+
+    def _authority(self, purpose: str) -> "Authority":
+        from raftkv_cli.certificates.authority import Authority, Pair
+
+        pair = Pair(self._read(f"ca/{purpose}.pem"), self._read(f"ca/{purpose}-key.pem"))
+        try:
+            return Authority(pair, self._call.number("--days", DEFAULT_DAYS))
+        except ValueError as error:
+            raise Failed(f"cannot use the {purpose} CA in {self.root / 'ca'}: {error}") from None
+
+    def _read(self, name: str) -> bytes:
+        path = self.root / name
+        try:
+            return self._unwritten.get(path) or path.read_bytes()
+        except OSError as error:
+            raise Failed(
+                f"cannot read {path}: {error.strerror}; --dir must be a folder that you made with `raftkv cert init`"
+            ) from None
+
+
+def init(call: Call) -> None:
+    members = [converted("MEMBER", text, parse_member) for text in call.rest]
+    for first, second in combinations(members, 2):
+        if first.collides_with(second):
+            raise UsageError(f"the members {first.name} and {second.name} have the same name or address")
+    root = _root(call)
+    if os.path.lexists(root) and not (root.is_dir() and os.access(root, os.R_OK) and not os.listdir(root)):
+        raise Failed(f"{root} exists and is not an empty folder: use `cert member`, `cert renew`, or another --dir")
+    _require_cryptography()
+    from raftkv_cli.certificates.authority import new_ca
+
+    cluster = Cluster(
+        name=call.text("--cluster-name"),
+        client_cert_auth=call.flag("--client-cert-auth"),
+        further_hosts=call.options.get("--host", []),
+        initial_names=[member.name for member in members],
+        members=members,
+    )
+    files = {root / ".gitignore": b"*\n", root / RECORD: cluster.to_json()}
+    for purpose in ("client", "peer"):
+        files[root / f"ca/{purpose}.pem"], files[root / f"ca/{purpose}-key.pem"] = new_ca(purpose, CA_DAYS)
+    issuer = Issuer(call, files)
+    files[root / "ca.pem"] = issuer.client_ca.pem
+    for member in members:
+        files |= issuer.member_folder(member)
+    folders = [issuer.folder_of(member) for member in members]
+    write_files(files, new_folders=[root / "ca", *folders])
+    issuer.report(folders)
+    write_message("cert init", f"clients need {root / 'ca.pem'}; keep {root / 'ca'} secret, and give it to no member")
+
+
+def add_member(call: Call) -> None:
+    member = call.argument("MEMBER", parse_member)._replace(further_hosts=call.options.get("--host", []))
+    issuer = Issuer(call)
+    others = []
+    for other in issuer.cluster.members:
+        if not other.collides_with(member):
+            others.append(other)
+        elif os.path.lexists(folder := issuer.folder_of(other)):
+            raise Failed(
+                f"the member {other.name} has this name or address: use `raftkv cert renew {other.name}`, "
+                f"or delete {folder} to replace it"
+            )
+    issuer.cluster = issuer.cluster._replace(members=[*others, member])
+    folder = issuer.folder_of(member)
+    write_files(issuer.member_folder(member) | {issuer.root / RECORD: issuer.cluster.to_json()}, new_folders=[folder])
+    issuer.report([folder])
+
+
+def add_user(call: Call) -> None:
+    name = call.argument("NAME", parse_user)
+    issuer = Issuer(call)
+    folder = issuer.root / "users" / name
+    if os.path.lexists(folder):
+        raise Failed(f"{folder} exists: `raftkv cert renew {name}` replaces its certificate")
+    write_files(issuer.user_pair(folder) | {folder / "ca.pem": issuer.client_ca.pem}, new_folders=[folder])
+    issuer.report([folder])
+    if not issuer.cluster.client_cert_auth:
+        write_message(
+            "cert user",
+            "warning: the settings were made without --client-cert-auth, so members ignore this certificate "
+            "unless you set client_cert_auth, and trusted_ca_file to their ca.pem",
+        )
+
+
+def renew(call: Call) -> None:
+    issuer = Issuer(call)
+    members = {issuer.folder_of(member): member for member in issuer.cluster.members}
+    folders = [folder for folder in (*members, *sorted(issuer.root.glob("users/*"))) if os.path.isdir(folder)]
+    if unknown := sorted(set(call.rest) - {folder.name for folder in folders}):
+        raise Failed(f"{issuer.root} has no folder of a member or user {unknown[0]!r}")
+    if not folders:
+        raise Failed(f"{issuer.root} has no folder of a member or user: `raftkv cert member` makes one again")
+    folders = [folder for folder in folders if not call.rest or folder.name in call.rest]
+    files: Files = {}
+    for folder in folders:
+        if folder in members:
+            files |= issuer.member_pairs(members[folder])
+        elif _user_of(folder) == folder.name:
+            files |= issuer.user_pair(folder)
+        else:
+            # Otherwise, renaming a folder would give its holder the rights of another user.
+            raise Failed(f"{folder} has no readable certificate of the user {folder.name!r}: move the folder away")
+    write_files(files)
+    issuer.report(folders)
+    if not call.rest and (missing := [folder.name for folder in members if folder not in folders]):
+        write_message("cert renew", f"warning: members without a folder were not renewed: {', '.join(missing)}")
+
+
+def _user_of(folder: Path) -> str:
+    from raftkv.common.certificate import common_name
+
+    try:
+        return common_name((folder / "cert.pem").read_text())
+    except (OSError, ValueError):
+        return ""
+
+
+def _root(call: Call) -> Path:
+    return Path(os.fsdecode(call.key("--dir", "tls")))
+
+
+def _require_cryptography() -> None:
+    if find_spec("cryptography") is not None:
+        import cryptography
+
+        # Another package, or the system, may have installed an older one.
+        if int(cryptography.__version__.partition(".")[0]) >= 42:
+            return
+    raise MissingExtra("raftkv cert needs cryptography 42 or later: pip install '.[cert]' in raftkv's clone")
+
+
+MEMBER = Argument("MEMBER", "NAME, NAME=HOST or NAME=HOST:CLIENTPORT:PEERPORT (default: the host NAME, 2379 and 2380)")
+HOST = Option(
+    "--host",
+    "further names or IP addresses that clients connect to, such as a balancer's",
+    "HOST,...",
+    convert=parse_hosts,
+)
+COMMON = (
+    Option(
+        "--days",
+        f"days for which the certificates are valid (default: {DEFAULT_DAYS})",
+        "N",
+        convert=integer_at_least(1, CA_DAYS),
+    ),
+    Option("--dir", "folder of the CAs, members and users (default: tls)", "DIR"),
+)
+
+ACTIONS = {
+    "init": Action(
+        init,
+        "make the CAs of a cluster, and a folder for each member",
+        arguments=(MEMBER._replace(repeats=True),),
+        options=(
+            Option("--client-cert-auth", "make the members require a certificate of every client"),
+            Option("--cluster-name", "cluster_name in the members' settings", "NAME", convert=parse_cluster_name),
+            HOST,
+            *COMMON,
+        ),
+        description=(
+            "Peers and clients get separate CAs, which are valid for ten years. DIR/members/NAME has a member's "
+            "certificates and its raftkv.toml. Install or mount it as /etc/raftkv, owned by the member's user. "
+            "DIR must be new or empty."
+        ),
+        examples=(
+            ("raftkv cert init n1 n2 n3", "for Docker compose"),
+            ("raftkv cert init n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3", "for three machines"),
+        ),
+    ),
+    "member": Action(
+        add_member,
+        "make the folder of one more member",
+        arguments=(MEMBER,),
+        options=(HOST, *COMMON),
+        description=(
+            "The options of `cert init` apply, except for --days. The member joins the others when it starts. "
+            "If the cluster has users, give it a login as join_user."
+        ),
+        examples=(("raftkv cert member n4=10.0.0.4", "writes tls/members/n4"),),
+    ),
+    "user": Action(
+        add_user,
+        "make the client certificate of a user",
+        arguments=(Argument("NAME", "the user as whom the certificate logs in"),),
+        options=COMMON,
+        description="This does not create the user in the cluster: `raftkv user add` does.",
+        examples=(("raftkv cert user ann", "writes tls/users/ann"),),
+    ),
+    "renew": Action(
+        renew,
+        "replace the keys and certificates of members and users",
+        arguments=(
+            Argument("NAME", "a member or user (default: all that have a folder)", required=False, repeats=True),
+        ),
+        options=COMMON,
+        description=(
+            "The files keep their owners and modes. The CAs and settings do not change. Members load the new files "
+            "without a restart. The old certificates stay valid until they expire."
+        ),
+        examples=(("raftkv cert renew", "renews all"), ("raftkv cert renew n1 ann", "renews a member and a user")),
+    ),
+}
+
+VERB = Verb(actions=ACTIONS, uses_cluster=False)

@@ -1,0 +1,140 @@
+"""`raftkv cert`: who accepts its certificates, who can read its files, and what it refuses."""
+
+import errno
+import json
+import os
+import shutil
+import ssl
+import sys
+import tomllib
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from tests.contract.messages import mentions
+
+
+@pytest.fixture(autouse=True)
+def in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def made(cli):
+    members = "n1=192.0.2.1", "root=[2001:db8::2]:1:2", "n3.invalid"
+    options = "--client-cert-auth", "--cluster-name=prod", "--host=kv.invalid"
+    assert cli("cert", "init", *members, *options).code == 0
+    assert cli("cert", "user", "ann").code == 0
+
+
+def contents():
+    return {path: path.is_file() and path.read_bytes() for path in Path().rglob("*")}
+
+
+def user_seen(server, client, host, trusting=None):
+    """Connects two sets of files, given by the start of their paths. Returns the client's common name."""
+    contexts = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    for context, own, ca in zip(contexts, (server, client), (server, trusting or client), strict=True):
+        context.verify_mode = ssl.CERT_REQUIRED
+        context.verify_flags |= ssl.VERIFY_X509_STRICT  # This is the default from Python 3.13 on.
+        context.load_cert_chain(f"tls/{own}cert.pem", f"tls/{own}key.pem")
+        context.load_verify_locations(f"tls/{ca}ca.pem")
+    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+    sides = contexts[0].wrap_bio(up, down, server_side=True), contexts[1].wrap_bio(down, up, server_hostname=host)
+    for side in sides * 4:
+        with suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+    return dict(part[0] for part in sides[0].getpeercert()["subject"]).get("commonName")
+
+
+def test_each_certificate_serves_only_its_purpose(made):
+    for host in ("192.0.2.1", "kv.invalid", "localhost", "127.0.0.1"):
+        assert user_seen("members/n1/", "users/ann/", host) == "ann"
+    assert user_seen("members/n1/", "members/root/", "192.0.2.1") is None
+    assert user_seen("members/root/peer-", "members/n1/peer-", "2001:db8::2") == "n1"
+    for server, client, host in (
+        ("members/n1/peer-", "users/ann/", "192.0.2.1"),
+        ("members/n1/", "members/root/peer-", "192.0.2.1"),
+        ("members/n1/peer-", "members/root/peer-", "127.0.0.1"),
+        ("users/ann/", "members/n1/", "ann"),
+    ):
+        with pytest.raises(ssl.SSLCertVerificationError):
+            user_seen(server, client, host, trusting=server)
+
+
+def test_each_key_is_private_and_in_one_file(made):
+    keys = {path: content for path, content in contents().items() if content and b"PRIVATE" in content}
+    assert len(set(keys.values())) == len(keys) == 2 + 3 * 2 + 1
+    assert {path.stat().st_mode & 0o777 for path in (*keys, *Path().rglob("*.toml"))} == {0o600}
+
+
+def test_a_further_member_has_the_options_of_the_first_and_cannot_bootstrap(cli, made):
+    for host in ("192.0.2.4", "192.0.2.5"):
+        assert cli("cert", "member", f"n4={host}").code == 0
+        first, new = (tomllib.loads(Path(f"tls/members/{name}/raftkv.toml").read_text()) for name in ("n1", "n4"))
+        assert (new["cluster_name"], new["client_cert_auth"]) == ("prod", True)
+        assert (new["initial_cluster"], new["join"]) == (first["initial_cluster"], f"{first['join']},{host}:2379")
+        assert user_seen("members/n4/", "users/ann/", "kv.invalid")
+        assert user_seen("members/n4/peer-", "members/n1/peer-", host)
+        shutil.rmtree("tls/members/n4")
+    assert mentions(cli("cert", "renew").stderr, "n4")
+
+
+@pytest.mark.parametrize(("names", "count"), [((), 14), (("n1", "ann"), 6)])
+def test_a_renewal_changes_only_the_contents_of_pairs(cli, made, names, count):
+    key, owner = Path("tls/members/n1/key.pem"), os.getuid() or 10001
+    os.chown(key, owner, -1)
+    key.chmod(0o640)
+    before = contents()
+    assert cli("cert", "renew", *names).code == 0
+    changed = [path for path, content in contents().items() if content != before[path]]
+    assert len(changed) == count and all(path.name.endswith(("key.pem", "cert.pem")) for path in changed)
+    assert (key.stat().st_uid, key.stat().st_mode & 0o777) == (owner, 0o640)
+    assert user_seen("members/n1/", "users/ann/", "kv.invalid") == "ann"
+
+
+def test_no_certificate_outlives_its_ca(cli, made):
+    done = cli("cert", "renew", "ann", "--days=3650", "-o", "json")
+    assert json.loads(done.stdout)[0]["expires"] in done.stderr
+
+
+def test_bad_names_and_addresses_write_nothing(bad_usage):
+    hosts = "", "a b", "0.0.0.0", "*", "192.0.2.256", "a:2380", "a:1:1", "a:1:65536", "https://a", "a..b", "::1", "n1"
+    for member in ("../n2", "n2,n3", "N1=b", "", *(f"n2={host}" for host in hosts)):
+        bad_usage("cert", "init", "n1", member)
+    for user in ("../root", "root ", "ann,CN=root", "é" * 33, ".."):
+        bad_usage("cert", "user", user)
+    assert not contents()
+
+
+def test_a_refusal_changes_nothing(cli, made):
+    shutil.copytree("tls/users/ann", "tls/users/admin")
+    shutil.copytree("tls", "mixed")
+    shutil.copy("mixed/ca/peer-key.pem", "mixed/ca/client-key.pem")
+    before = contents()
+    existing = "init n9", "member n1", "member n9=192.0.2.1", "user ann"
+    for line in (*existing, "renew n1 n9", "renew admin", "renew --dir none", "renew n1 --dir mixed"):
+        done = cli("cert", *line.split())
+        assert (done.code, len(done.stderr.splitlines())) == (1, 1), line
+    assert contents() == before
+
+
+@pytest.mark.parametrize("line", ["init n1 --dir a/b", "member n4", "user bob", "renew"])
+def test_a_full_disk_changes_nothing(cli, made, monkeypatch, line):
+    before, synced = contents(), []
+
+    def fsync(descriptor):
+        synced.append(descriptor)
+        if len(synced) == 3:
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    assert cli("cert", *line.split()).code == 1
+    assert contents() == before
+
+
+def test_the_missing_extra_is_named(cli, monkeypatch):
+    monkeypatch.setitem(sys.modules, "cryptography", None)
+    assert "[cert]" in cli("cert", "init", "n1").stderr
+    assert not contents()
