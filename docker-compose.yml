@@ -17,7 +17,7 @@
 #   RAFTKV_PORT_N1 ...     client ports on the host (2379, 2381, 2383); peer ports are not published
 #   RAFTKV_NOFILE          open files of a member (65536); lower it after "error setting rlimits"
 #
-# docs/deployment.md has TLS, docs/backups.md backups, docs/upgrading.md upgrades, and docs/troubleshooting.md repairs.
+# docs/tls.md has TLS and users, docs/backups.md backups, docs/upgrading.md upgrades, and docs/troubleshooting.md repairs.
 
 x-member: &member
   image: ${RAFTKV_IMAGE:-raftkv:local}

@@ -7,6 +7,7 @@ from typing import Iterator
 import pytest
 
 from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.openssl_setup import AUTHORITY, COMPOSE_OVERRIDE, ISSUE
 from tests.support.runbook_commands import ComposeRunbook
 
 from .harness.compose import MEMBERS, ComposeCluster
@@ -25,6 +26,7 @@ def compose_cluster(built: ComposeCluster) -> Iterator[ComposeCluster]:
     assert built.type(get.replace(page_endpoints, built.endpoints())) == "hello\n"
     yield built
     built.compose("down", "--volumes", "--remove-orphans")
+    built.type("rm -rf tls docker-compose.override.yml")
 
 
 def follow(cluster: ComposeCluster, lines: list[str]) -> None:
@@ -62,6 +64,7 @@ def test_back_up_and_restore(compose_cluster: ComposeCluster) -> None:
     compose_cluster.type(in_container("raftkv put saved wrong"))
     follow(compose_cluster, ComposeRunbook().restore)
     wait_all_have(compose_cluster, "saved")
+    assert compose_cluster.type("find . -name 'backup.rkv' -printf '%p %m'") == "./backup.rkv 600"
 
 
 def wait_all_have(cluster: ComposeCluster, key: str) -> None:
@@ -90,7 +93,7 @@ def test_recover_a_lost_quorum(compose_cluster: ComposeCluster) -> None:
     recover = ComposeRunbook().recover.removeprefix("raftkv ")
     stop, _, restore, *others = ComposeRunbook().restore
     follow(compose_cluster, [stop])
-    compose_cluster.type(re.sub(r"(?<= n1 )snapshot.*", recover, restore), given="n1\n")
+    compose_cluster.type(re.sub(r"-v \S+ n1 snapshot.*", f"n1 {recover}", restore), given="n1\n")
     follow(compose_cluster, others)
     wait_all_have(compose_cluster, "last")
 
@@ -130,16 +133,15 @@ def test_upgrade(compose_cluster: ComposeCluster) -> None:
     wait_all_have(compose_cluster, "last")
 
 
-def test_tls(compose_cluster: ComposeCluster) -> None:
-    """The page's settings, and certificates that the containers' user can read."""
-    issue = "".join(ComposeRunbook().certificates)
+def test_tls_with_the_files_and_settings_of_0_6(compose_cluster: ComposeCluster) -> None:
+    issue = AUTHORITY + ISSUE
     compose_cluster.type(issue)
     compose_cluster.type(f"mkdir peers && cd peers\n{issue}")
     others = "".join(
         f"""  {name}:\n    volumes: ["./tls/{name}:/etc/raftkv/tls:ro"]\n    environment: *tls\n"""
         for name in MEMBERS[1:]
     )
-    (compose_cluster.context / "docker-compose.override.yml").write_text(ComposeRunbook().tls_settings + others)
+    (compose_cluster.context / "docker-compose.override.yml").write_text(COMPOSE_OVERRIDE + others)
     for name in MEMBERS:
         for source, target in ((".", f"tls/{name}/"), ("peers", f"tls/{name}/peer-")):
             compose_cluster.type(f"install -D -m 0644 {source}/ca.pem {target}ca.pem")

@@ -13,7 +13,8 @@ import pytest
 import raftkv
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.in_process import run_in_process
-from tests.support.runbook import block, certificates, section
+from tests.support.openssl_setup import AUTHORITY, COMPOSE_OVERRIDE, ISSUE
+from tests.support.runbook import block, section
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")]
 
@@ -27,17 +28,17 @@ def shell(folder, commands):
 
 
 class Site:
-    """Three members with the compose example's variables, and a folder of certificates for each."""
+    """Three members with the variables of 0.6's compose example, and a folder of certificates for each."""
 
     def __init__(self, cluster, folder):
         self.cluster, self.folder = cluster, folder
-        issue = "".join(certificates(names="")).replace("rsa:2048", "ec -pkeyopt ec_paramgen_curve:P-256")
+        issue = (AUTHORITY + ISSUE).replace("rsa:2048", "ec -pkeyopt ec_paramgen_curve:P-256")
         shell(folder / "first", issue.replace("n1 n2 n3", "n1 n2 n3 root"))
         shell(folder / "second", issue)
         self.tls = raftkv.Tls(*(str(folder / "first" / name) for name in ("ca.pem", "root.pem", "root-key.pem")))
         self.install("first", "")
         for node in cluster.nodes:
-            example = block("TLS").replace("/etc/raftkv/tls", str(folder / node.name))
+            example = COMPOSE_OVERRIDE.replace("/etc/raftkv/tls", str(folder / node.name))
             node.environment.update(re.findall(r'(RAFTKV_\w+): "?([^"\n]+)', example))
 
     def install(self, authority, prefix):
@@ -47,6 +48,12 @@ class Site:
                 shutil.copy(
                     self.folder / authority / f"{source}.pem", self.folder / node.name / f"{prefix}{target}.pem"
                 )
+
+    def install_new_peer_files(self):
+        members = [f"{node.name}=127.0.0.1:{2379 + 2 * i}:{2380 + 2 * i}" for i, node in enumerate(self.cluster.nodes)]
+        self.run("cert", "init", *members, "--dir", str(self.folder / "tls"))
+        for file in self.folder.glob("tls/members/*/peer-*.pem"):
+            shutil.copy(file, self.folder / file.parent.name / file.name.replace("peer-", "new-"))
 
     def name_peer_files(self, prefix):
         for node in self.cluster.nodes:
@@ -118,7 +125,7 @@ def site(make_cluster, tmp_path):
     return Site(make_cluster(), tmp_path)
 
 
-def test_the_compose_example_admits_only_members(site):
+def test_files_and_settings_of_0_6_work_and_admit_only_members(site):
     site.install("second", "peer-")
     assert site.start_with_users() == "OK\n"
     assert "peer port" not in site.run("doctor")
@@ -139,7 +146,7 @@ def test_a_cluster_with_one_ca_is_repaired_while_it_serves(site, repair):
                 node.environment["RAFTKV_PEER_CERT_ALLOWED_CN"] = names
         else:
             trust_both, switch, remove_old = re.findall(r"```sh\n(.*?)```", section(HEADING, "tls"), re.DOTALL)
-            site.install("second", "new-")
+            site.install_new_peer_files()
             site.on_each(trust_both)
             site.name_peer_files("peer-")
             site.restart()

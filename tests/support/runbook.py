@@ -26,11 +26,3 @@ def row(heading: str, platform: str) -> list[str]:
     """The commands in a section's table for this platform, in their order."""
     (text,) = re.findall(rf"^\| {platform} \|(.*)$", section(heading), re.MULTILINE)
     return re.findall(r"`([^`]+)`", text)
-
-
-def certificates(*, names: str) -> tuple[str, str]:
-    """docs/tls.md: the commands that make the CA, and those that issue a certificate to each member,
-    also for `names`.
-    """
-    authority, loop, each = block("A small CA with openssl", page="tls").partition("for n in")
-    return authority, (loop + each).replace("IP:127.0.0.1", f"IP:127.0.0.1{names}")

@@ -5,12 +5,12 @@ Those tests need Docker or systemd. Making one of these objects needs neither, a
 
 import re
 
-from tests.support.runbook import block, certificates, row, section
+from tests.support.runbook import RUNBOOKS, block, row, section
 
 
-def inline(heading: str, start: str) -> str:
+def inline(heading: str, start: str, page: str = RUNBOOKS) -> str:
     """The only command in the prose of a section that begins with this pattern, on one line."""
-    (command,) = re.findall(rf"`({start}[^`]*)`", section(heading))
+    (command,) = re.findall(rf"`({start}[^`]*)`", section(heading, page))
     return " ".join(command.split())
 
 
@@ -29,12 +29,10 @@ class ComposeRunbook(Runbook):
         super().__init__("compose", "Compose:")
         self.first_steps = block("Docker compose").splitlines()
         self.in_member = "docker compose exec n1"
-        self.save = inline("Back up", "docker compose exec [^`]*snapshot save")
+        self.save = inline("Back up", r"\(umask [^`]*snapshot save")
         self.grow = row("Add and remove members", "compose")[-2]
         self.remove = inline("Add and remove members", "docker compose rm ")
         self.upgrade = row("Upgrading", "compose")
-        self.certificates = certificates(names="")
-        self.tls_settings = block("TLS")
         assert (len(self.first_steps), len(self.upgrade)) == (3, 2)
         assert f"`{self.in_member} raftkv ...`" in section("Changing the members")
 
@@ -61,7 +59,38 @@ class SystemdRunbook(Runbook):
         self.settings = block("systemd", after="on the first of three machines")
         self.crontab = block("Back up", after="In a crontab")
         self.upgrade = row("Upgrading", "systemd")
-        self.certificates = certificates(names=",IP:10.0.0.${n#n}")
-        self.renew = block("Renewing", page="tls")
         assert len(self.upgrade) == 2
         assert "install `n4` and `n5` like the first" in section("Add and remove members")
+
+
+class SecureRunbook:
+    """What docs/tls.md says for both platforms."""
+
+    LIFE = "Back up, replace and restore"
+
+    def __init__(self, heading: str, plain: Runbook) -> None:
+        self.start = block(heading, page="tls").splitlines()
+        self.enable_users = block("Enable users", page="tls").splitlines()
+        self.certificates_option = inline("Client certificates", "--client-", "tls")
+        self.own_certificate = block("Client certificates", page="tls").splitlines()
+        self.further_user = [inline("Client certificates", f"raftkv {verb} ", "tls") for verb in ("cert", "user")]
+        self.save = inline(self.LIFE, "raftkv snapshot save", "tls")
+        self.replace, self.restore = plain.replace, plain.restore
+
+
+class SecureComposeRunbook(SecureRunbook):
+    def __init__(self) -> None:
+        super().__init__("With compose", ComposeRunbook())
+        self.join_user = block(self.LIFE, after="With compose", page="tls")
+        self.renew = block("Renewing", after="With compose", page="tls")
+
+
+class SecureSystemdRunbook(SecureRunbook):
+    def __init__(self) -> None:
+        super().__init__("With systemd", SystemdRunbook())
+        self.install_tools = inline("A secure cluster", "pip install", "tls")
+        self.install = block("With systemd", after="as root", page="tls").splitlines()
+        self.join_user = block(self.LIFE, after="With systemd", page="tls")
+        self.member_variables = block(self.LIFE, after="these variables", page="tls")
+        self.renew = inline("Renewing", "raftkv cert renew", "tls")
+        self.install_renewed = block("Renewing", after="With systemd", page="tls")

@@ -8,9 +8,11 @@ import shutil
 import subprocess
 import sys
 import tomllib
+from contextlib import contextmanager
 from pathlib import Path
+from typing import Iterator
 
-from raftkv_jepsen.machines.netns import Network
+from raftkv_jepsen.machines.netns import NamespacesUnavailable, Network
 from raftkv_jepsen.machines.process import Process
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.etcd_clients.environments import missing
@@ -26,6 +28,7 @@ ENVIRONMENT = {
     "LANG": "C.UTF-8",
     "RAFTKV_ENDPOINTS": "10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379",
 }
+WHERE = {"on all machines": ("n1", "n2", "n3"), "on each of the others": ("n2", "n3")}
 BOOT_SECONDS_MAX = 120.0
 COMMAND_SECONDS_MAX = 300.0
 
@@ -47,7 +50,7 @@ def make_wheels(checkout: Path, folder: Path) -> None:
     """Everything that `pip install` in the checkout asks the package index for."""
     build = tomllib.loads((checkout / "pyproject.toml").read_text())["build-system"]["requires"]
     pip = (sys.executable, "-m", "pip", "wheel", "--quiet", "--wheel-dir", str(folder))
-    run(*pip, *build, "wheel", f"{checkout}[server,table]")
+    run(*pip, *build, "wheel", f"{checkout}[server,table,cert]")
     for own in folder.glob("raftkv-*"):
         own.unlink()
 
@@ -101,7 +104,7 @@ class Machine:
         )
         # No systemd outside has to know of the machines. So they share one tree of control groups, in which each needs
         # a branch of its own.
-        (folder / "slice.conf").write_text(f"[Service]\nSlice={name}.slice\n")
+        (folder / "slice.conf").write_text(f"[Service]\nSlice={folder.name}.slice\n")
         self._command = (
             # What is killed ends with all its processes, which systemd-nspawn would leave behind.
             *("unshare", "--pid", "--mount-proc", "--fork", "--kill-child"),
@@ -153,3 +156,28 @@ class Machine:
     def close(self) -> None:
         if self._process is not None:
             self._process.kill()
+
+
+@contextmanager
+def booted(folder: Path, wheels: Path) -> Iterator[dict[str, Machine]]:
+    """The machines n1 to n4, on which nothing is installed."""
+    try:
+        network = Hosts(4)
+    except NamespacesUnavailable as error:
+        missing(str(error))
+    machines = {name: Machine(name, network, folder / f"{folder.name}{name}", wheels) for name in network.hosts}
+    try:
+        for machine in machines.values():
+            machine.start()
+        for machine in machines.values():
+            machine.wait_booted()
+        yield machines
+    finally:
+        for machine in machines.values():
+            machine.close()
+        network.close()
+
+
+def places(comment: str) -> tuple[str, ...]:
+    """The machines that the comment of a runbook's line names, or else the first one."""
+    return next((names for words, names in WHERE.items() if words in comment), ("n1",))

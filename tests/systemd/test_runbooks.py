@@ -6,17 +6,17 @@ In the order of this file, on one cluster.
 import re
 import shutil
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Iterator
 
 import pytest
 
 from raftkv import __version__
-from raftkv_jepsen.machines.netns import NamespacesUnavailable
 from raftkv_jepsen.machines.waiting import wait_until
-from tests.etcd_clients.environments import missing
+from tests.support.openssl_setup import AUTHORITY, ISSUE, RENEW
 from tests.support.runbook_commands import SystemdRunbook
 
-from .machines import Hosts, Machine, copy_checkout, install, make_wheels
+from .machines import Machine, booted, places
 
 pytestmark = pytest.mark.integration
 
@@ -24,7 +24,6 @@ MEMBERS = ("n1", "n2", "n3")
 PHASE_S_MAX = 900  # four systems start, and one installs all packages
 WAIT_SECONDS = 60.0
 CRON_SECONDS = 90.0
-WHERE = {"on all machines": MEMBERS, "on the first machine": ("n1",), "on each of the others": ("n2", "n3")}
 TLS = """
 cert_file = "/etc/raftkv/cert.pem"
 key_file = "/etc/raftkv/key.pem"
@@ -38,33 +37,14 @@ peer_cert_allowed_cn = "n1,n2,n3"
 
 
 @pytest.fixture(scope="module")
-def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Machine]]:
+def machines(tmp_path_factory: pytest.TempPathFactory, wheels: Path) -> Iterator[dict[str, Machine]]:
     """Three machines on which the page was followed, and a fourth that has only booted."""
-    install()
-    folder = tmp_path_factory.mktemp("machines")
-    source = folder / "source"
-    source.mkdir()
-    copy_checkout(source)
-    make_wheels(source, folder / "wheels")
-    try:
-        network = Hosts(4)
-    except NamespacesUnavailable as error:
-        missing(str(error))
-    machines = {name: Machine(name, network, folder / name, folder / "wheels") for name in network.hosts}
-    try:
-        for machine in machines.values():
-            machine.start()
-        for machine in machines.values():
-            machine.wait_booted()
+    with booted(tmp_path_factory.mktemp("plain"), wheels) as machines:
         # Installing takes a minute: the others get a copy.
         machines["n1"].run(SystemdRunbook().install[0])
         for name in MEMBERS:
             set_up(machines[name], machines["n1"])
         yield machines
-    finally:
-        for machine in machines.values():
-            machine.close()
-        network.close()
 
 
 def set_up(machine: Machine, installed: Machine) -> None:
@@ -84,8 +64,7 @@ def follow(machines: dict[str, Machine], lines: list[str]) -> None:
     """
     for line in lines:
         command, _, comment = line.partition(" #")
-        names = next((names for words, names in WHERE.items() if words in comment), ("n1",))
-        for name in names:
+        for name in places(comment):
             if "until" in comment:
                 wait_done(machines[name], command)
             else:
@@ -191,18 +170,17 @@ def test_upgrade(machines: dict[str, Machine]) -> None:
     assert machines["n1"].run("raftkv status").count("9.9.9") == 3
 
 
-def test_tls_and_a_renewed_certificate(machines: dict[str, Machine]) -> None:
+def test_tls_and_a_renewal_with_the_files_and_settings_of_0_6(machines: dict[str, Machine]) -> None:
     """Clients must have a certificate, too."""
-    authority, issue = SystemdRunbook().certificates
-    renew = SystemdRunbook().renew
-    machines["n1"].run(authority + issue)
+    issue = ISSUE.replace("IP:127.0.0.1", "IP:127.0.0.1,IP:10.0.0.${n#n}")
+    machines["n1"].run(AUTHORITY + issue)
     for name in MEMBERS:
         machine = machines[name]
         machine.run("systemctl stop raftkv")
         for file in ("ca.pem", f"{name}.pem", f"{name}-key.pem"):
             if name != "n1":
                 shutil.copy(machines["n1"].checkout / file, machine.checkout)
-        machine.run(f"install -m 0644 ca.pem /etc/raftkv/ && {renew.replace('n1', name)}")
+        machine.run(f"install -m 0644 ca.pem /etc/raftkv/ && {RENEW.replace('n1', name)}")
         machine.run("cat >> /etc/raftkv/raftkv.toml", given=TLS)
     for name in MEMBERS:
         machines[name].run("systemctl start raftkv")
@@ -214,7 +192,7 @@ def test_tls_and_a_renewed_certificate(machines: dict[str, Machine]) -> None:
     serial = "openssl x509 -noout -serial"
     served = f"(openssl s_client -connect 10.0.0.1:2379 </dev/null 2>/dev/null || true) | {serial}"
     before = machines["n1"].run(served)
-    machines["n1"].run(issue + renew)
+    machines["n1"].run(issue + RENEW)
     renewed = machines["n1"].run(f"{serial} -in n1.pem")
     assert renewed != before
     wait_until(lambda: machines["n1"].run(served) == renewed, "the new certificate", deadline_s=WAIT_SECONDS)

@@ -11,7 +11,13 @@ import pytest
 from raftkv_cli.main import GLOBAL_OPTIONS, HELP, make_plan, parse_args, with_verb
 from raftkv_jepsen.nemesis.catalogue import KINDS
 from tests.e2e.harness.faults import FAULTS
-from tests.support.runbook_commands import ComposeRunbook, KubernetesRunbook, SystemdRunbook
+from tests.support.runbook_commands import (
+    ComposeRunbook,
+    KubernetesRunbook,
+    SecureComposeRunbook,
+    SecureSystemdRunbook,
+    SystemdRunbook,
+)
 
 PROJECT = Path(__file__).resolve().parents[2]
 # What the tests expect in a log or an error, by the file that says it.
@@ -22,7 +28,9 @@ EXPECTED = {
 }
 
 
-@pytest.mark.parametrize("runbook", [ComposeRunbook, KubernetesRunbook, SystemdRunbook])
+@pytest.mark.parametrize(
+    "runbook", [ComposeRunbook, KubernetesRunbook, SecureComposeRunbook, SecureSystemdRunbook, SystemdRunbook]
+)
 def test_their_commands_are_in_the_docs_and_are_accepted(runbook: type) -> None:
     texts = [each if isinstance(each, str) else "\n".join(each) for each in vars(runbook()).values()]
     assert all(texts)
@@ -31,8 +39,8 @@ def test_their_commands_are_in_the_docs_and_are_accepted(runbook: type) -> None:
     lines = {line for text in texts for line in re.findall(pattern, text, re.MULTILINE)}
     assert any("snapshot restore" in line for line in lines)
     for line in lines:
-        # `recover` works on a data directory, and takes no endpoints.
-        words = shlex.split(line if line.startswith("recover") else f"--endpoints a:1 {line}")
+        # `recover` and `cert` work on local files, and take no endpoints.
+        words = shlex.split(line if line.startswith(("recover", "cert")) else f"--endpoints a:1 {line}")
         assert make_plan(with_verb(parse_args(words, (*GLOBAL_OPTIONS, HELP), stop_at_argument=True))).verb, line
 
 

@@ -24,6 +24,7 @@ CONTEXT = (
     "README.md",
     "raftkv",
     "cli",
+    "deploy",
 )
 WHEELS = "dist/wheels"
 

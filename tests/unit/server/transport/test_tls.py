@@ -5,7 +5,6 @@ import datetime
 import os
 import socket
 import ssl
-import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +23,6 @@ from raftkv.server.transport.peer_tls import PeerTls
 from raftkv.server.transport.tls import TlsContexts, TlsHandshakes, matches_host
 from tests.support.cases import first_quick
 from tests.support.member_loop import Run
-from tests.support.runbook import block
 from tests.support.waiting import eventually
 from tests.unit.server.transport.authority import Authority
 
@@ -413,12 +411,6 @@ def test_the_end_of_a_ca_is_announced(authority, caplog):
     end = x509.load_pem_x509_certificate(ending).not_valid_after_utc.timestamp()
     assert contexts.not_after == contexts.ends[authority.ca_file] == end
     assert f"a CA in {authority.ca_file} expires" in caplog.text and files.cert_file not in caplog.text
-
-
-def test_the_paths_of_the_manual_do_not_depend_on_the_working_directory():
-    settings = tomllib.loads(block("A small CA with openssl", after="Add each member's", page="tls"))
-    paths = [value for name, value in settings.items() if name.endswith("_file")]
-    assert paths and all(path.startswith("/etc/raftkv/") for path in paths)
 
 
 def test_errors_name_the_files(authority: Authority, tmp_path: Path) -> None:

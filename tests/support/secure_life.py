@@ -1,0 +1,157 @@
+"""The life of the cluster of docs/tls.md: start, backup, a replaced member, restore and renewal.
+
+The steps on the operator's machine and all checks are here. Compose and systemd each add their own steps.
+"""
+
+import json
+import shlex
+from abc import ABC, abstractmethod
+from subprocess import CompletedProcess
+from typing import Callable
+
+from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.runbook_commands import SecureRunbook
+
+MEMBERS = ("n1", "n2", "n3")
+LOGINS = ("passwords", "certificates")
+PASSWORD = "PASSWORD"  # as on the page
+WAIT_SECONDS = 90.0
+
+
+class Shell:
+    """A shell on one machine, which keeps the exported variables from line to line."""
+
+    def __init__(self, execute: Callable[[str], CompletedProcess[str]], logs: Callable[[], str]) -> None:
+        self._execute, self._logs = execute, logs
+        self._exports = ["unset RAFTKV_ENDPOINTS"]
+
+    def ask(self, line: str) -> CompletedProcess[str]:
+        return self._execute("\n".join([*self._exports, line]))
+
+    def type(self, *lines: str) -> str:
+        """Returns all that the lines print. Each must succeed, or is repeated if its comment says "until"."""
+        shown = ""
+        for line in lines:
+            if line.startswith("export "):
+                self._exports.append(line)
+            elif "until" in line.partition(" #")[2]:
+                self.wait(lambda line=line: self.ask(line).returncode == 0, line)
+            else:
+                done = self.ask(line)
+                assert done.returncode == 0, f"{line}\n{done.stdout}{done.stderr}\n{self._logs()}"
+                shown += done.stdout + done.stderr
+        return shown
+
+    def wait(self, condition: Callable[[], object], what: str) -> None:
+        wait_until(condition, what, deadline_s=WAIT_SECONDS, interval_s=0.5, seen=self._logs)
+
+
+class SecureLife(ABC):
+    """`own` is the shell on the operator's machine."""
+
+    def __init__(self, page: SecureRunbook, own: Shell) -> None:
+        self.page, self.own = page, own
+
+    @abstractmethod
+    def start(self, lines: list[str]) -> None:
+        """Types these lines, which follow `cert init`, and starts the members."""
+
+    @abstractmethod
+    def empty_n2(self, lines: list[str]) -> None:
+        """Gives n2 the login to join with, and types these lines, which delete its data."""
+
+    @abstractmethod
+    def restore(self) -> None:
+        """Restores the operator's backup.rkv."""
+
+    @abstractmethod
+    def renew(self) -> None:
+        """Renews and installs all certificates."""
+
+    @abstractmethod
+    def peer_address(self, member: str) -> str:
+        """Where the operator's machine reaches the member's peer port."""
+
+    def check(self, login: str) -> None:
+        self._set_up(login)
+        self._assert_secure(login)
+        self.own.type("raftkv put saved 1", self.page.save)
+
+        # The renewal comes first, so that the members then join with renewed certificates.
+        before = self._served()
+        self.renew()
+        self.own.wait(lambda: not before & self._served(), "new certificates on all ports")
+        self._wait_intact()
+
+        *delete, let_in = self.page.replace
+        old_id = self._voters()["n2"]
+        self.empty_n2(delete)
+        self.own.type(let_in)
+        self._wait_intact()
+        assert self._voters()["n2"] != old_id
+
+        self.own.type("raftkv put saved wrong")
+        self.restore()
+        self._wait_intact()
+        self._assert_secure(login)
+        assert self.own.type("find . -name backup.rkv -printf '%p %m'") == "./backup.rkv 600"
+
+    def _set_up(self, login: str) -> None:
+        init, *start = self.page.start
+        wait, enable, name_user, doctor = self.page.enable_users
+        if login == "certificates":
+            self.own.type(f"{init} {self.page.certificates_option}")
+            self.start(start)
+            self.own.type(*self.page.own_certificate)
+        else:
+            self.own.type(init)
+            self.start(start)
+        self.own.type(f"timeout --foreground {WAIT_SECONDS} sh -c {shlex.quote(wait)}")
+        assert self.own.type(f"echo {PASSWORD} | {enable}").split() == ["OK"] * 3
+        if login == "certificates":
+            self.own.type(*self.page.further_user)
+        else:
+            self.own.type(name_user, f"export RAFTKV_PASSWORD={PASSWORD}")
+        self.own.type(doctor)
+        self._wait_no_findings()
+
+    def _assert_secure(self, login: str) -> None:
+        nobody = "RAFTKV_USER= RAFTKV_PASSWORD= RAFTKV_CERT= RAFTKV_KEY="
+        refusals = {nobody: "user"}
+        if login == "certificates":
+            ann = "RAFTKV_CERT=tls/users/ann/cert.pem RAFTKV_KEY=tls/users/ann/key.pem"
+            refusals = {nobody: "certificate", ann: "ann"}
+        for variables, reason in refusals.items():
+            done = self.own.ask(f"{variables} raftkv put saved wrong")
+            assert done.returncode != 0 and reason in done.stdout + done.stderr, done
+
+    def _endpoints(self) -> list[str]:
+        return self.own.type("printenv RAFTKV_ENDPOINTS").strip().split(",")
+
+    def _served(self) -> set[str]:
+        """The serial numbers of the certificates on all six ports."""
+        ask = "(openssl s_client -connect {} </dev/null 2>/dev/null || true) | openssl x509 -noout -serial"
+        addresses = [*self._endpoints(), *map(self.peer_address, MEMBERS)]
+        serials = set(self.own.type("\n".join(map(ask.format, addresses))).split())
+        assert len(serials) == 6
+        return serials
+
+    def _voters(self) -> dict[str, int]:
+        done = self.own.ask("raftkv member list -o json")
+        return (
+            {}
+            if done.returncode
+            else {row["name"]: row["id"] for row in json.loads(done.stdout) if row["role"] == "voter"}
+        )
+
+    def _wait_no_findings(self) -> None:
+        def findings() -> list[object]:
+            return list(json.loads(self.own.ask("raftkv doctor -o json").stdout))
+
+        wait_until(lambda: not findings(), "no findings", deadline_s=WAIT_SECONDS, interval_s=1.0, seen=findings)
+
+    def _wait_intact(self) -> None:
+        self.own.wait(lambda: set(self._voters()) == set(MEMBERS), "all members to vote")
+        self._wait_no_findings()
+        for endpoint in self._endpoints():
+            assert self.own.type(f"raftkv get saved --endpoints {endpoint}") == "1\n"

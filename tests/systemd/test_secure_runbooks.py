@@ -1,0 +1,87 @@
+"""docs/tls.md for systemd, word for word, through the life of a cluster. The operator's own machine is n4."""
+
+import shutil
+from pathlib import Path
+from typing import Iterator
+
+import pytest
+
+from tests.support.runbook_commands import SecureSystemdRunbook
+from tests.support.secure_life import LOGINS, MEMBERS, SecureLife, Shell
+
+from .machines import Machine, booted, places
+
+pytestmark = pytest.mark.integration
+
+PHASE_S_MAX = 900  # four systems start, and two install packages
+UNINSTALL = """
+systemctl disable --now raftkv || true
+userdel raftkv || true
+rm -rf /etc/raftkv /var/lib/raftkv /usr/local/bin/raftkv n? backup.rkv
+"""
+
+
+@pytest.fixture(scope="module")
+def machines(tmp_path_factory: pytest.TempPathFactory, wheels: Path) -> Iterator[dict[str, Machine]]:
+    """Machines with the packages. Only the operator's has the extra `cert`."""
+    page = SecureSystemdRunbook()
+    with booted(tmp_path_factory.mktemp("secure"), wheels) as machines:
+        # Installing is slow, so the others get a copy.
+        machines["n1"].run(page.install[0])
+        for name in ("n2", "n3", "n4"):
+            shutil.copytree(machines["n1"].opt, machines[name].opt, symlinks=True, dirs_exist_ok=True)
+        machines["n4"].run(f"/opt/raftkv/bin/{page.install_tools} && {page.install[1]}")
+        yield machines
+
+
+class SystemdLife(SecureLife):
+    page: SecureSystemdRunbook
+
+    def __init__(self, machines: dict[str, Machine]) -> None:
+        self.machines = machines
+        self.shells = {name: Shell(machine.ask, self._logs) for name, machine in machines.items()}
+        super().__init__(SecureSystemdRunbook(), self.shells["n4"])
+
+    def _logs(self) -> str:
+        return "\n".join(self.machines[name].log() for name in MEMBERS)
+
+    def _install_folders(self, *lines: str) -> None:
+        for name in MEMBERS:
+            shutil.copytree(self.machines["n4"].checkout / "tls/members" / name, self.machines[name].checkout / name)
+            self.shells[name].type(*(line.replace("n1", name) for line in lines))
+
+    def _give_login(self, name: str) -> None:
+        self.shells[name].type(f"sed -i '1i {self.page.join_user.strip()}' /etc/raftkv/raftkv.toml")
+
+    def start(self, lines: list[str]) -> None:
+        self.own.type(*lines)
+        self._install_folders(*self.page.install[1:])
+
+    def empty_n2(self, lines: list[str]) -> None:
+        self._give_login("n2")
+        self.shells["n2"].type(*lines)
+
+    def restore(self) -> None:
+        shutil.copy(self.machines["n4"].checkout / "backup.rkv", self.machines["n1"].checkout)
+        self._give_login("n3")  # n2 has had it since it was replaced
+        self.shells["n1"].type(self.page.member_variables)
+        for line in self.page.restore:
+            for name in places(line):
+                self.shells[name].type(line)
+
+    def renew(self) -> None:
+        self.own.type(self.page.renew)
+        self._install_folders(self.page.install_renewed)
+
+    def peer_address(self, member: str) -> str:
+        return f"{self.machines[member].address}:2380"
+
+
+@pytest.mark.parametrize("login", LOGINS)
+def test_the_life_of_a_secure_cluster(machines: dict[str, Machine], login: str) -> None:
+    try:
+        SystemdLife(machines).check(login)
+    finally:
+        machines["n4"].run("rm -rf tls backup.rkv")
+        for name in MEMBERS:
+            machines[name].run(UNINSTALL)
