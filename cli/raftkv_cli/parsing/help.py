@@ -63,9 +63,10 @@ def verb_help(verb: Verb) -> str:
         sections.append(section("arguments", [(argument.name, argument.help) for argument in verb.arguments]))
     if verb.options and not verb.actions:
         sections.append(section("options", [option_row(option) for option in verb.options]))
-    pointers = [f"Arguments, options and examples: raftkv {verb.name} ACTION --help"] * bool(verb.actions)
-    if pointers := pointers + [GLOBAL_POINTER] * verb.uses_cluster:
-        sections.append(paragraphs("\n\n".join(pointers)).replace("\n\n", "\n"))
+    if verb.actions:  # the help of each action points to the global options
+        sections.append(paragraphs(f"Arguments, options and examples: raftkv {verb.name} ACTION --help"))
+    elif verb.uses_cluster:
+        sections.append(paragraphs(GLOBAL_POINTER))
     return page(sections, verb.examples)
 
 
