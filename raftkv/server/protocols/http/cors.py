@@ -69,8 +69,8 @@ class BrowserPolicy:
             host = _host_of(request.headers.get("Host", ""))
             if not (ALL in self.hosts or host in self.hosts or _cannot_be_rebound(host)):
                 return (
-                    f"without users and TLS, a browser may not reach this member under the name {_shown(host)}: use "
-                    "its IP address, or add the name to the setting host_whitelist (origins of pages go into cors)"
+                    f"this port has no login and no TLS, so a browser may not reach it under the name {_shown(host)}: "
+                    "use its IP address, or add the name to the setting host_whitelist (origins of pages go into cors)"
                 )
         return None
 
