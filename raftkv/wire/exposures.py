@@ -7,6 +7,8 @@ the console print these texts.
 from typing import Final, Sequence
 
 CLIENT_PORT_WITHOUT_USERS: Final = "client_port_without_users"
+CLIENT_PORT_WITHOUT_TLS: Final = "client_port_without_tls"
+PEER_PORT_ON_NETWORK: Final = "peer_port_on_network"
 PEER_PORT_OPEN: Final = "peer_port_open"
 PEER_PORT_SHARES_CA: Final = "peer_port_shares_ca"
 
@@ -16,6 +18,17 @@ _TEXTS: Final = {
         "connect may read and write all keys, and run commands on the workers",
         "enable users (docs/auth.md), unless only trusted programs can reach that port, as when a container publishes "
         "it on 127.0.0.1",
+    ),
+    CLIENT_PORT_WITHOUT_TLS: (
+        "authentication is on, but the client port of {members} listens beyond loopback without TLS: passwords, tokens "
+        "and data can be read on the network",
+        "set up TLS for clients (docs/tls.md), unless the network is encrypted, or a container publishes that port "
+        "only on 127.0.0.1",
+    ),
+    PEER_PORT_ON_NETWORK: (
+        "the peer port of {members} listens beyond loopback without mutual TLS: a program that reaches that port can "
+        "act as a member, and read and write everything, although the client port does not admit it",
+        "set up mutual TLS between the members (docs/tls.md), unless only members can reach that port",
     ),
     PEER_PORT_OPEN: (
         "authentication is on, but the peer port of {members} has no mutual TLS: a program that reaches that port can "

@@ -127,3 +127,22 @@ def test_the_loaded_files_count_and_each_change_is_logged_once(tmp_path, monkeyp
         exposures.log_new(has_users=True)
         exposures.log_new(has_users=True)
     assert caplog.text.count("the peer port of n1 trusts a CA") == 2
+
+
+@pytest.mark.parametrize(
+    ("on_network", "with_tls", "without_users", "with_users"),
+    [
+        (["listen_peer"], [], ["peer_port_on_network"], ["peer_port_open"]),
+        (["listen_peer"], ["peer_"], [], []),
+        (["listen"], ["peer_"], ["client_port_without_users"], ["client_port_without_tls"]),
+        (["listen", "listen_peer"], [], ["client_port_without_users"], ["peer_port_open", "client_port_without_tls"]),
+        (["listen", "listen_peer"], [""], ["client_port_without_users", "peer_port_on_network"], ["peer_port_open"]),
+        (["listen", "listen_peer"], ["", "peer_"], ["client_port_without_users"], []),
+    ],
+)
+def test_each_port_on_the_network_needs_tls(tmp_path, on_network, with_tls, without_users, with_users):
+    settings = {name: f"192.0.2.1:{port}" for port, name in enumerate(on_network, start=1)}
+    for port in with_tls:
+        settings |= port_files(tmp_path, port, [OTHER if port else ROOT])
+    exposures, _, _ = load(tmp_path, **settings)
+    assert (exposures.find(has_users=False), exposures.find(has_users=True)) == (without_users, with_users)
