@@ -5,12 +5,16 @@ them in order; a subclass supplies them. client/engine.py documents the methods.
 """
 
 from abc import ABC, abstractmethod
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
+from threading import TIMEOUT_MAX
+from time import monotonic
 from typing import TYPE_CHECKING, Callable, ContextManager, Final, Generic, Iterator, Protocol, Sequence, TypeVar
 from weakref import ref
 
 from raftkv.client.options import Options
+from raftkv.client.process import fork
 from raftkv.client.sansio.endpoints import ClusterView
+from raftkv.client.sansio.requests import check_number
 from raftkv.client.sansio.retry import LONG_READ, STALE_READ
 from raftkv.client.threads.dispatcher import Dispatcher, NativeDispatcher
 from raftkv.errors import ClientClosed, RaftKVError
@@ -139,6 +143,29 @@ class NativeEngine(BaseEngine[NativeDispatcher]):
             dispatcher = NativeDispatcher(self.cluster_view, self.options, 1, window=window, lock=self._dispatcher.lock)
             self._other_dispatchers.append(dispatcher)
         return dispatcher.call
+
+    def ask_status(self, addresses: Sequence[str], timeout_s: float | None) -> "list[Status]":
+        """Ask all addresses at the same time, so that the delays of far or silent members do not add up."""
+        check_number(timeout_s)
+        ask_in_turn = super().ask_status
+        replies: dict[str, Status] = {}
+
+        def ask_one(address: str) -> None:
+            with suppress(Exception):  # The last line asks again, and raises in the caller's thread.
+                (replies[address],) = ask_in_turn([address], timeout_s)
+
+        threads = []
+        if len(addresses) > 1:
+            with suppress(RuntimeError):  # No further thread can be started, as at the exit of the interpreter.
+                for address in set(addresses):
+                    thread = fork.new_thread("raftkv-status", ask_one, address, is_brief=True)
+                    thread.start()
+                    threads.append(thread)
+        # The wait has a limit, because a signal handler may call this while its thread holds a lock that they need.
+        ends_at = monotonic() + 2 * (self.options.timeout_s if timeout_s is None else timeout_s)
+        for thread in threads:
+            thread.join(min(ends_at - monotonic(), TIMEOUT_MAX))
+        return [replies.get(address) or ask_in_turn([address], timeout_s)[0] for address in addresses]
 
     @contextmanager
     def separate(self) -> Iterator["NativeEngine"]:
