@@ -52,6 +52,13 @@ UNKNOWN_OPERATION: Final = "unknown_operation"
 NO_KEY_PERMISSION: Final = "no_key_permission"
 CONDITION_NOT_MET: Final = "condition_not_met"  # A member has served a wait until its timeout.
 
+# A member serves, but a restart or a join would fail (server/member/obstacles.py). CERTIFICATE_EXPIRED is one, too.
+RESTART_FAILS: Final = "restart_fails"
+PEER_CERTIFICATE_REFUSED: Final = "peer_certificate_refused"
+JOIN_TLS_FAILS: Final = "join_tls_fails"
+JOIN_LOGIN_FAILS: Final = "join_login_fails"
+MEMBERS_MAX_REACHED: Final = "members_max_reached"
+
 # A server process runs without its member (server/protocols/standby.py).
 WAITS_TO_JOIN: Final = "waits_to_join"
 SECOND_CLUSTER: Final = "second_cluster"

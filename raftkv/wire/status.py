@@ -143,6 +143,8 @@ class StatusRow(LogEnd, Resources, total=False):
     limit_conflicts: list[tuple[str, str]]
     """Pairs of a description and a remedy, as in `near_limits`."""
     near_limits: list[tuple[str, str]]
+    obstacles: list[tuple[str, str]]
+    """What would make a restart or a join fail, as pairs of a cause and a description."""
     exposures: list[str]
     exposures_with_users: list[str]
     build: str

@@ -115,6 +115,7 @@ def test_while_all_disks_are_full_the_leader_stays_and_clients_of_etcd_log_in_an
         wait_until(
             lambda: all("NOSPACE" in node.http_get("/health")[1] for node in cluster.nodes), "all disks to be full"
         )
+        assert run_raftkv("health", "--endpoints", cluster.endpoints).stderr.count(b"its disk is full") == 3
         with pytest.raises(NoSpace):
             kv.delete("large")
         token = log_in(cluster.leader())["token"]

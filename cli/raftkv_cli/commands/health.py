@@ -3,6 +3,8 @@
 It uses HTTP instead of the native protocol, so that it sees what load balancers and container engines see.
 """
 
+import re
+
 from raftkv.client.tls import TlsConnector
 from raftkv.errors import ClusterMismatch, RaftKVError
 from raftkv_cli import exit_codes
@@ -10,16 +12,18 @@ from raftkv_cli.call import Call
 from raftkv_cli.connection.connect import require_raftkv
 from raftkv_cli.connection.probe import ProbeReply, probe_all
 from raftkv_cli.connection.settings import Settings
+from raftkv_cli.output import write_message
 from raftkv_cli.spec import Verb
 
 MISDIRECTED = 421  # HTTP status 421, Misdirected Request
+FAILED_CHECK, WARNING = "[-]", "[!]"
 
 
 def run(call: Call) -> int:
     endpoints, settings = call.settings.endpoints, call.settings
     require_raftkv(settings, "health", "`raftkv status` or `etcdctl endpoint health`")
     tls = None if settings.tls is None else TlsConnector(settings.tls)
-    replies = list(zip(endpoints, probe_all(endpoints, "/readyz", settings.timeout_seconds, tls), strict=True))
+    replies = list(zip(endpoints, probe_all(endpoints, "/readyz?verbose", settings.timeout_seconds, tls), strict=True))
     if settings.cluster_name is not None:
         replies = [(endpoint, with_name_checked(settings, endpoint, reply)) for endpoint, reply in replies]
     rows = [(endpoint, health_text(reply), f"{reply.seconds * 1000:.1f}", reason(reply)) for endpoint, reply in replies]
@@ -28,6 +32,9 @@ def run(call: Call) -> int:
         [f"{endpoint} {health} ({ms} ms)" + (f": {why}" if why else "") for endpoint, health, ms, why in rows],
         table=(("endpoint", "health", "took ms", "reason"), rows),
     )
+    for endpoint, reply in replies:
+        for warning in marked_lines(reply, WARNING):
+            write_message("health", f"warning: {endpoint}: {warning}; `raftkv doctor` says what to do")
     if all(reply.ok for _, reply in replies):
         return exit_codes.OK
     return exit_codes.FAILED if any(reply.status for _, reply in replies) else exit_codes.NOT_DONE
@@ -64,9 +71,13 @@ def reason(reply: ProbeReply) -> str:
     """Returns the checks that failed; empty if all passed."""
     if reply.ok:
         return ""
-    checks = reply.text.split("[")
-    failed = [check.removeprefix("-]").strip() for check in checks if check.startswith("-]")]
-    return "; ".join(failed) or reply.text
+    return "; ".join(marked_lines(reply, FAILED_CHECK)) or reply.text
+
+
+def marked_lines(reply: ProbeReply, mark: str) -> list[str]:
+    """Returns the lines of /readyz with this mark. `probe` has joined the lines, and they may contain brackets."""
+    lines = re.split(r" (?=\[[-+!]\])", reply.text.removesuffix(" ok") if reply.ok else reply.text)
+    return [line.removeprefix(mark) for line in lines if line.startswith(mark)]
 
 
 def document(endpoint: str, reply: ProbeReply) -> dict[str, object]:
@@ -76,13 +87,14 @@ def document(endpoint: str, reply: ProbeReply) -> dict[str, object]:
         "health": health_text(reply),
         "took_ms": round(reply.seconds * 1000, 3),
         "reason": reason(reply) or None,
+        "warnings": marked_lines(reply, WARNING),
     }
 
 
 VERB = Verb(
     description=(
         "Asks every endpoint whether it has a leader and is caught up. Exit code 0: all are healthy; 1: some are not; "
-        "4: none answered."
+        "4: none answered. A member that serves reads but refuses writes is healthy, with a warning on stderr."
     ),
     run=run,
     examples=(

@@ -3,6 +3,8 @@
 `raftkv doctor` and the console use it. It does no I/O. A "row" is the status of one member, as `Client.status` returns
 it. Findings follow from the causes in the rows (wire/causes.py), and a cause is listed before its symptoms. A step that
 deletes data is advised only while a healthy majority of other members has that data.
+
+If a put, a join or a restart would fail for a reason that a member knows, there is a finding for it.
 """
 
 from typing import Literal, NamedTuple, Sequence, TypeVar
@@ -91,6 +93,28 @@ REPAIRS = {
     ),
 }
 """The repair for each cause that a member can report in its status."""
+
+JOIN_TLS = (
+    "append the CA to the member's cert_file, or set RAFTKV_CACERT for the member. Each cert_file must be valid for "
+    "its address in join. With trusted_ca_file, it must also allow clientAuth, and come from a CA in that file"
+)
+# An obstacle is a notice if it depends on what the member cannot see: the CA files of the other members, or the
+# settings with which a member will be started to join.
+OBSTACLES = {
+    causes.CERTIFICATE_EXPIRED: (
+        PROBLEM,
+        "renew it (docs/tls.md): the member reads the new files by itself. Restart no member before that",
+    ),
+    causes.RESTART_FAILS: (PROBLEM, "correct that before the member or its machine restarts"),
+    causes.PEER_CERTIFICATE_REFUSED: (
+        NOTICE,
+        "correct the files before a member restarts, unless the other members have settings that accept them",
+    ),
+    causes.JOIN_TLS_FAILS: (NOTICE, JOIN_TLS),
+    causes.JOIN_LOGIN_FAILS: (NOTICE, "correct join_user, or give its user the role root"),
+    causes.MEMBERS_MAX_REACHED: (NOTICE, "before you add a member, raise members_max on all members"),
+}
+"""The level and the repair for each cause in the `obstacles` of a status."""
 
 REPAIRS_WITH_MAJORITY = {"duplicate_member": "stop the second process and delete its data directory"}
 """Repairs that delete data. They are suggested only while a healthy majority has that data."""
@@ -181,9 +205,11 @@ def diagnose(rows: Sequence[StatusRow], members: Sequence[Member]) -> list[Findi
     # A slow member that times out here still reports to its peers, so it is neither down nor behind a firewall.
     late = [row for row in rows if row["id"] in slow and _causes(row) & {causes.TIMED_OUT, causes.NO_ANSWER}]
     hidden = [row for row in _hidden_members(rows, members) if row not in late]
+    obstacles = [_obstacle(row, *found) for row in answering for found in row.get("obstacles", ())]
     outage = _quorum(rows, members)
     return [
         *_clusters(answering),
+        *(finding for finding in obstacles if finding.level == PROBLEM),
         *outage,
         *_partial_view(hidden),
         *_unreachable_members([row for row in rows if row not in hidden + late], members, has_majority),
@@ -195,6 +221,7 @@ def diagnose(rows: Sequence[StatusRow], members: Sequence[Member]) -> list[Findi
         *(finding for row in answering for finding in _resources(row, slow.get(row["id"]))),
         *_damage_found(answering, has_majority),
         *(Finding(NOTICE, row["name"], *found) for row in answering for found in row.get("limit_conflicts", ())),
+        *(finding for finding in obstacles if finding.level == NOTICE),
         *_near_limits(answering),
         *_membership(members, answering, has_majority),
         *_versions(answering),
@@ -365,13 +392,14 @@ def _standby(row: StatusRow, has_majority: bool) -> Finding | None:
     (cause,), subject = _causes(row), _subject(row)
     if cause == causes.WAITS_TO_JOIN:
         repair = (
-            "it joins by itself, once the step that it names is done"
+            "it keeps trying, but cannot join until the cause that it names is removed"
             if has_majority
             else (
                 "if its volume is not mounted, mount it and restart the member. "
-                "Otherwise it joins once the cluster has a leader"
+                "Otherwise it cannot join until it reaches a cluster with a leader"
             )
         )
+        repair += f". If TLS fails: {JOIN_TLS}"
     elif cause == causes.SECOND_CLUSTER:
         repair = ONE_OF_TWO
     elif cause == causes.DIRECTORY_MOVED:
@@ -593,6 +621,11 @@ def _errors(row: StatusRow, has_majority: bool) -> list[Finding]:
     return found
 
 
+def _obstacle(row: StatusRow, cause: str, text: str) -> Finding:
+    level, repair = OBSTACLES.get(cause, (NOTICE, "run `raftkv doctor` of that member's version for the repair"))
+    return Finding(level, row["name"], text, repair)
+
+
 def _cut_off(answering: Sequence[StatusRow], members: Sequence[Member]) -> list[Finding]:
     """Findings for members that know no leader although the cluster has one."""
     if not _has_leader(answering):
@@ -658,7 +691,8 @@ def _resources(row: StatusRow, slow: MemberDelays | None) -> list[Finding]:
         text = "has shortened the history in the last ten minutes, because a store was near its quota"
         repair = "`raftkv doctor --usage` shows who writes the most. For a longer history, raise quota_bytes"
         found.append(Finding(NOTICE, row["name"], text, repair))
-    if days is not None and days < CERTIFICATE_DAYS_MIN:
+    is_reported = any(cause == causes.CERTIFICATE_EXPIRED for cause, _ in row.get("obstacles", ()))
+    if days is not None and days < CERTIFICATE_DAYS_MIN and not is_reported:
         end = f"ends in {days:g} days" if days > 0 else "ends today" if days == 0 else "has ended"
         text = f"has a certificate that {end}" + (f", in {file}" if (file := row.get("certificate_file")) else "")
         repair = "replace its files: the member reads the new ones by itself. For a CA, follow docs/tls.md"

@@ -7,12 +7,13 @@ from typing import Any, Collection, NamedTuple, Sequence, cast
 import raftkv
 from raftkv.common.queued_output import dropped_lines
 from raftkv.common.units import NO_NODE, Index, NodeId, Revision, Term
-from raftkv.errors import RaftKVError
+from raftkv.errors import NoSpace, RaftKVError
 from raftkv.server.api.limit_conflicts import limit_conflicts
 from raftkv.server.api.limit_use import near_limits
 from raftkv.server.member.answer_waiter import ask
 from raftkv.server.member.build import BUILD
 from raftkv.server.member.member import Member
+from raftkv.server.member.obstacles import Obstacles
 from raftkv.server.raft.state import LEARNER
 from raftkv.server.replica.no_store import NoStore
 from raftkv.server.replica.service import LACKS_ENTRIES, LEADER, NO_WHOLE_STORE
@@ -22,8 +23,8 @@ from raftkv.server.store.leases.leases import Leases
 from raftkv.server.store.mvcc.hashing import ContentHash
 from raftkv.server.store.store import Store
 from raftkv.wire import builders
-from raftkv.wire.alarms import CORRUPT
-from raftkv.wire.causes import OVER_QUOTA, status_code
+from raftkv.wire.alarms import CORRUPT, NOSPACE
+from raftkv.wire.causes import CERTIFICATE_EXPIRED, OVER_QUOTA, status_code
 from raftkv.wire.limit_changes import REQUEST_BYTES_CEILING
 from raftkv.wire.protocol import PROTOCOL_VERSION
 from raftkv.wire.status import Greeting, MemberDelays, PeerLink, Resources, StatusRow
@@ -111,6 +112,7 @@ class MemberStatusView:
         self._raft, self._service, self._storage = member.raft, member.service, member.storage
         self._limits = member.config.limits
         self._hashing = Hashing(member.storage)
+        self._obstacles = Obstacles(member.config, member.tls)
         self.health_checks = HealthCheckStats()
         # Clients of etcd connect to the URLs in the member list.
         self.client_scheme, self.peer_scheme = (
@@ -193,10 +195,12 @@ class MemberStatusView:
 
         The indexes in it are Raft log indexes. `db_size_bytes` is the size of the data in the store.
 
-        With `shows_names`, the row names the roles and users that are near a limit.
+        With `shows_names`, the row names the roles and users that are near a limit, and quotes errors of settings.
         """
         status, no_store = self._full_status(), self._service.no_store
         if no_store is None:
+            if obstacles := self._obstacles.find(self._storage.store, is_for_root=shows_names):
+                status["obstacles"] = obstacles
             near = near_limits(self._storage.store, shows_names=shows_names)
             return status | {"near_limits": near} if near else status
         errors = status["errors"]
@@ -427,6 +431,21 @@ class MemberStatusView:
         if not self._service.is_published:
             return False, "its address is not in the log yet"
         return True, "ok"
+
+    def warnings(self) -> list[str]:
+        """What is refused although this member may be ready. The texts need no login, so they name no files."""
+        found, cluster = [], self._storage.store.cluster
+        if self._service.no_store is None and cluster.alarm_names(NOSPACE):
+            why = "the store is over its quota" if cluster.over_quota() else "an operator has raised the alarm NOSPACE"
+            found.append(f"puts are refused, because {why}")
+        if (block := self._service.write_block) is not None:
+            why = "its disk is full" if isinstance(block, NoSpace) else "it is short of memory"
+            found.append(f"this member refuses writes, because {why}")
+        # Health checks are frequent, so the handshakes are tried only once a date has passed.
+        is_overdue = any(end < time.time() for tls in self._member.tls.values() for end in tls.ends.values())
+        if is_overdue and any(cause == CERTIFICATE_EXPIRED for cause, _ in self._obstacles.of_tls()):
+            found.append("new connections fail, because a certificate has expired")
+        return found
 
     def hello(self) -> Greeting:
         """The reply to HELLO, the first request on a connection of the native protocol."""

@@ -10,6 +10,7 @@ asyncio, lmdb or aiohttp, because the command line loads it to parse `raftkv ser
 import json
 import re
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import combinations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Callable, Mapping
@@ -80,6 +81,8 @@ class DaemonConfig:
     cacert: str | None = None  # The clients' variable RAFTKV_CACERT. A member that joins is a client of the others.
     # The names of the limits that were set explicitly.
     given_limits: frozenset[str] = field(default=frozenset(), compare=False)
+    # Reads the settings as a restart would; None unless they come from a regular file. Raises ConfigError.
+    read_again: "Callable[[], DaemonConfig] | None" = field(default=None, compare=False, repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +140,9 @@ def load_config(
     own = {name: value for name, value in values.items() if not name.startswith(LIMITS_PREFIX)}
     given_limits = frozenset(name.removeprefix(LIMITS_PREFIX) for name in given if name.startswith(LIMITS_PREFIX))
     cacert = environment.get("RAFTKV_CACERT", "").strip() or None
-    return DaemonConfig(**own, limits=limits, cacert=cacert, given_limits=given_limits)
+    # A pipe, as in `--config <(...)`, can be read only once.
+    read_again = partial(load_config, flags, environment, directory=directory) if path and path.is_file() else None
+    return DaemonConfig(**own, limits=limits, cacert=cacert, given_limits=given_limits, read_again=read_again)
 
 
 def limits_in(environment: Mapping[str, str]) -> dict[str, int]:

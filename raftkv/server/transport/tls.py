@@ -100,6 +100,23 @@ class TlsContexts:
         """The earliest expiry of any certificate in use, in seconds since 1970; None if no file can be parsed."""
         return min(self.ends.values(), default=None)
 
+    @property
+    def own_end(self) -> float:
+        """The expiry of the port's own certificate, in seconds since 1970."""
+        return self._loaded.own_end
+
+    def refusal(self) -> str | None:
+        """Why the other side would refuse the certificates that are in use; None if it would not."""
+        return self._refusal(self._loaded)
+
+    def handshake_error(self, client: ssl.SSLContext, host: str) -> Exception | None:
+        """The error of a handshake in memory between this client and the port; None if it succeeds."""
+        try:
+            handshake_with_itself(self._loaded._replace(client=client), host)
+        except (ssl.SSLError, ValueError) as error:  # ValueError: the host is no valid name
+            return error
+        return None
+
     def server(self) -> ssl.SSLContext:
         """The context for an incoming connection."""
         self.reload_if_changed()
@@ -134,7 +151,7 @@ class TlsContexts:
             # `_refusal` predicts whether the other side would refuse a certificate. It can be wrong, because other
             # members may use another CA file. So the new certificates are rejected only if the current ones pass the
             # same check. In particular, expired certificates are always replaced.
-            if (reason := self._refusal(loaded)) is not None and self._refusal(self._loaded) is None:
+            if (reason := self._refusal(loaded)) is not None and self.refusal() is None:
                 # Retry later: the certificate's validity may not have begun yet.
                 self._retry_at = now + REFUSED_RETRY_S
                 raise ConfigError(reason)
@@ -163,7 +180,7 @@ class TlsContexts:
         return f"clients would refuse {path}: it has expired" if loaded.own_end < self._wall_clock() else None
 
     def _warn_of_refusal(self) -> None:
-        if (reason := self._refusal(self._loaded)) is not None:
+        if (reason := self.refusal()) is not None:
             logger.warning("%s", reason)
 
     def _check_expiry(self) -> None:

@@ -139,3 +139,17 @@ def test_health_checks_the_name_of_the_cluster(cli, servers, monkeypatch, error,
     servers.append(Server(b"HTTP/1.1 200 OK\r\n\r\nok"))
     result = cli("health", "--endpoints", servers[0].endpoint, "--cluster-name", "prod", "-o", "json")
     assert (result.code, result.document[0]["reason"]) == (code, reason)
+
+
+def test_health_shows_a_reason_with_brackets_in_full(cli, servers):
+    reason = "ready failed: [::1]:1 does not answer: [SSL: CERTIFICATE_VERIFY_FAILED] unknown CA"
+    servers.append(Server(f"HTTP/1.1 503 No\r\n\r\n[+]a ok\n[-]{reason}\n[-]b failed: c\n[!]d\n".encode()))
+    (row,) = cli("health", "--endpoints", servers[0].endpoint, "-o", "json").document
+    assert (row["reason"], row["warnings"]) == (f"{reason}; b failed: c", ["d"])
+
+
+def test_a_warning_changes_neither_the_exit_code_nor_the_line_of_health(cli, servers):
+    servers.append(Server(b"HTTP/1.1 200 OK\r\n\r\n[+]ready ok\n[!]puts are refused\nok\n"))
+    result = cli("health", "--endpoints", servers[0].endpoint)
+    assert (result.code, result.stdout.endswith(b" ms)\n")) == (0, True)
+    assert ": puts are refused; " in result.stderr

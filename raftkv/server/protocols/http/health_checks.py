@@ -10,7 +10,7 @@
 
 `?verbose` lists the checks, and `?exclude=NAME` (repeatable) leaves a check out. For /health, `exclude` names an alarm,
 and `?serializable=true` checks only what this member can answer alone. The texts are etcd's, because scripts look for
-them.
+them. `/readyz?verbose` also has a line that begins with `[!]` for each thing that a ready member refuses.
 """
 
 import json
@@ -93,6 +93,9 @@ async def _run(
         lines.append(f"[-]{name} failed: {reason}\n" if reason else f"[+]{name} ok\n")
     if unknown := sorted(excluded - checks.keys()):
         lines.append(f"warn: some health checks cannot be excluded: no matches for {', '.join(map(repr, unknown))}\n")
+    if checks is READINESS and "verbose" in request.query:
+        # These do not fail the check: a balancer must still pass reads, and the deletes that free space.
+        lines += [f"[!]{warning}\n" for warning in view.warnings()]
     if failed:
         return web.Response(text="".join(lines), status=503)
     return web.Response(text=("".join(lines) if "verbose" in request.query else "") + "ok\n")

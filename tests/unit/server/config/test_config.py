@@ -85,7 +85,7 @@ def test_defaults(tmp_path: Path) -> None:
 
 
 def test_every_field_has_a_row_and_every_limit_too() -> None:
-    own = {field.name for field in fields(DaemonConfig)} - {"limits", "given_limits", "cacert"}
+    own = {field.name for field in fields(DaemonConfig)} - {"limits", "given_limits", "read_again", "cacert"}
     assert set(BY_NAME) == own | {f"limits.{field.name}" for field in fields(Limits)}
 
 

@@ -55,6 +55,9 @@ class MemberStatusView:
 
     def refusal_without_store(self) -> None: ...
 
+    def warnings(self) -> list[str]:
+        return []
+
     def readiness(self) -> tuple[bool, str]:
         return self.ready
 
