@@ -120,7 +120,7 @@ class SecureLife(ABC):
         refusals = {nobody: "user"}
         if login == "certificates":
             ann = "RAFTKV_CERT=tls/users/ann/cert.pem RAFTKV_KEY=tls/users/ann/key.pem"
-            refusals = {nobody: "certificate", ann: "ann"}
+            refusals = {nobody: "certificate", ann: "permission_denied"}
         for variables, reason in refusals.items():
             done = self.own.ask(f"{variables} raftkv put saved wrong")
             assert done.returncode != 0 and reason in done.stdout + done.stderr, done
