@@ -26,7 +26,7 @@ def compose_cluster(built: ComposeCluster) -> Iterator[ComposeCluster]:
     assert built.type(get.replace(page_endpoints, built.endpoints())) == "hello\n"
     yield built
     built.compose("down", "--volumes", "--remove-orphans")
-    built.type("rm -rf tls docker-compose.override.yml")
+    built.type("rm -rf tls docker-compose.override.yml backup.rkv")
 
 
 def follow(cluster: ComposeCluster, lines: list[str]) -> None:
