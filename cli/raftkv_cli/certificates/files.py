@@ -11,13 +11,18 @@ from typing import Callable, Collection, Mapping
 from raftkv_cli.exit_codes import Failed
 
 
-def write_files(files: Mapping[Path, bytes], *, new_folders: Collection[Path] = ()) -> None:
-    """Creates `new_folders`, which must not exist, and writes the files. Raises Failed."""
+def write_files(
+    files: Mapping[Path, bytes], *, new_folders: Collection[Path] = (), private_folder: Path | None = None
+) -> None:
+    """Creates `new_folders`, which must not exist, and writes the files. Raises Failed.
+
+    `private_folder` is the one among them that only its owner may enter.
+    """
     path = Path()
     try:
         with ExitStack() as undo:
             for path in new_folders:
-                _make_folder(path, undo)
+                _make_folder(path, undo, 0o700 if path == private_folder else 0o755)
             staged = {}
             for path, content in files.items():
                 staged[path] = _stage(path, content, undo)
@@ -29,10 +34,10 @@ def write_files(files: Mapping[Path, bytes], *, new_folders: Collection[Path] = 
         raise Failed(f"cannot write {path}: {error.strerror}{advice}") from None
 
 
-def _make_folder(path: Path, undo: ExitStack) -> None:
+def _make_folder(path: Path, undo: ExitStack, mode: int = 0o755) -> None:
     if not path.parent.exists():
         _make_folder(path.parent, undo)
-    path.mkdir(0o755)
+    path.mkdir(mode)
     undo.callback(_try, path.rmdir)
 
 

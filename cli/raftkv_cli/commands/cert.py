@@ -123,7 +123,7 @@ def init(call: Call) -> None:
     for member in members:
         files |= issuer.member_folder(member)
     folders = [issuer.folder_of(member) for member in members]
-    write_files(files, new_folders=[root / "ca", *folders])
+    write_files(files, new_folders=[root / "ca", *folders], private_folder=root / "ca")
     issuer.report(folders)
     write_message("cert init", f"clients need {root / 'ca.pem'}; keep {root / 'ca'} secret, and give it to no member")
 
@@ -136,10 +136,17 @@ def add_member(call: Call) -> None:
         if not other.collides_with(member):
             others.append(other)
         elif os.path.lexists(folder := issuer.folder_of(other)):
+            if other.name.lower() != member.name.lower():
+                raise Failed(
+                    f"the member {other.name} has this address: give {member.name} another host or other ports"
+                )
             raise Failed(
-                f"the member {other.name} has this name or address: use `raftkv cert renew {other.name}`, "
-                f"or delete {folder} to replace it"
+                f"the member {other.name} exists: choose another name, use `raftkv cert renew {other.name}`, "
+                f"or delete {folder} to give it other hosts"
             )
+    has_host = "=" in call.argument("MEMBER", str)
+    if not has_host and all(each.host != each.name.lower() for each in issuer.cluster.members):
+        raise UsageError(f"no member of this cluster has its name as its host: write {member.name}=HOST")
     issuer.cluster = issuer.cluster._replace(members=[*others, member])
     folder = issuer.folder_of(member)
     write_files(issuer.member_folder(member) | {issuer.root / RECORD: issuer.cluster.to_json()}, new_folders=[folder])

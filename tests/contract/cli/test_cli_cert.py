@@ -138,3 +138,25 @@ def test_the_missing_extra_is_named(cli, monkeypatch):
     monkeypatch.setitem(sys.modules, "cryptography", None)
     assert "[cert]" in cli("cert", "init", "n1").stderr
     assert not contents()
+
+
+def test_only_the_folder_of_the_cas_is_private(made):
+    Path("usual").mkdir(0o755)
+    assert Path("tls/ca").stat().st_mode & 0o777 == 0o700
+    assert Path("tls").stat().st_mode == Path("tls/members/n1").stat().st_mode == Path("usual").stat().st_mode
+
+
+def test_a_forgotten_or_mistyped_host_is_refused(cli):
+    assert cli("cert", "init", "n1=192.0.2.1").code == 0
+    before = contents()
+    assert "n6=HOST" in cli("cert", "member", "n6").stderr
+    said = cli("cert", "member", "n6=192.0.2.1").stderr
+    assert "n1" in said and "delete" not in said
+    assert contents() == before
+    assert cli("cert", "member", "n6=n6").code == 0
+
+
+def test_a_host_name_can_be_added_later(cli, made):
+    shutil.rmtree("tls/members/n1")
+    assert cli("cert", "member", "n1=192.0.2.1", "--host=new.invalid").code == cli("cert", "renew").code == 0
+    assert user_seen("members/n1/", "users/ann/", "new.invalid")
