@@ -11,6 +11,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
+_REPORTED_CAS_MAX: Final = 32  # The bundle of a system would make every status large.
 _SEQUENCE: Final = 0x30
 _VERSION: Final = 0xA0
 _COMMON_NAME: Final = bytes.fromhex("0603550403")  # the object identifier 2.5.4.3, with tag and length
@@ -82,6 +83,31 @@ def certificates_in(pem: str) -> frozenset[Certificate]:
         with suppress(ValueError, IndexError):
             found.add(_certificate(ssl.PEM_cert_to_DER_cert(text)))
     return frozenset(found)
+
+
+def key_ids(cert_pem: str, ca_pem: str) -> tuple[list[str], list[str]] | None:
+    """The key identifiers of a port's CAs, and those of its chain, in hexadecimal. None if some are unknown.
+
+    A port refuses a chain that shares no identifier with its CAs. Names would not prove that, because OpenSSL accepts
+    several spellings of a name.
+    """
+    try:
+        chain, trusted = (
+            [_certificate(ssl.PEM_cert_to_DER_cert(text)) for text in _CERTIFICATE.findall(pem)]
+            for pem in (cert_pem, ca_pem)
+        )
+    except (ValueError, IndexError):
+        return None
+    # OpenSSL also reads blocks with other labels, such as TRUSTED CERTIFICATE.
+    has_all = (cert_pem + ca_pem).count("CERTIFICATE-----") == 2 * len(chain + trusted)
+    if not (has_all and chain and 0 < len(trusted) <= _REPORTED_CAS_MAX and all(ca.key_id for ca in trusted)):
+        return None
+    for each in chain:  # The list grows, because OpenSSL completes the chain that it shows from the CA file.
+        if not each.issuer_key_id and each.issuer != each.subject:
+            return None
+        chain.extend([ca for ca in trusted if ca.key_id == each.issuer_key_id and ca not in chain])
+    of_chain = {key_id.hex() for each in chain for key_id in (each.key_id, each.issuer_key_id) if key_id}
+    return sorted({ca.key_id.hex() for ca in trusted}), sorted(of_chain)
 
 
 def have_common_ca(first: Trust, second: Trust) -> bool:

@@ -145,6 +145,9 @@ class StatusRow(LogEnd, Resources, total=False):
     near_limits: list[tuple[str, str]]
     obstacles: list[tuple[str, str]]
     """What would make a restart or a join fail, as pairs of a cause and a description."""
+    peer_ca_key_ids: list[str]
+    peer_chain_key_ids: list[str]
+    """The key identifiers of the peer certificate and its issuers. Each other member must have one among its CAs."""
     exposures: list[str]
     exposures_with_users: list[str]
     build: str

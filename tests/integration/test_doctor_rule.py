@@ -5,8 +5,10 @@ of several members, such as a lost quorum, are in tests/unit/cli/test_cli_doctor
 """
 
 import json
+import ssl
 from contextlib import suppress
 from datetime import UTC, datetime
+from itertools import product
 
 import pytest
 import trustme
@@ -14,7 +16,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 
 import raftkv
+from raftkv.client.sansio.diagnosis import diagnose
 from raftkv.errors import NoSpace
+from raftkv.server.transport.tls import TlsContexts, TlsFiles
 from raftkv.wire import builders
 from raftkv.wire.alarms import CORRUPT, NOSPACE
 from raftkv_jepsen.machines.waiting import wait_until
@@ -153,3 +157,47 @@ def test_only_root_sees_the_text_of_a_wrong_setting(site):
     site.variables["RAFTKV_USER"] = "ann:pw"
     said = str(site.findings())
     assert ("would not start again" in said, "secret" in said) == (True, False)
+
+
+def test_a_reload_of_peer_files_of_another_ca_is_a_problem(make_cluster, tmp_path):
+    sites = []
+    for node in make_cluster(size=2).nodes:
+        (tmp_path / node.name).mkdir()
+        sites.append(Site(node, tmp_path / node.name).peer_tls())
+        node.start()
+    first, second = sites
+    wait_until(lambda: first.run("doctor").returncode == 0, "the cluster", deadline_s=60)
+    second.file("peer_trusted_ca_file", OTHER_CA.cert_pem.bytes())
+    second._certificate("peer_", OTHER_CA.issue_cert("127.0.0.1"))
+    wait_until(lambda: "not trusted by n1" in str(first.findings()), "the finding", deadline_s=60)
+    assert first.run("doctor").returncode == 1
+    for each in sites:
+        each.file("peer_trusted_ca_file", CA.cert_pem.bytes() + OTHER_CA.cert_pem.bytes())
+    wait_until(lambda: first.run("doctor").returncode == 0, "the repair", deadline_s=60)
+
+
+def test_a_peer_ca_is_reported_only_if_the_handshake_fails(tmp_path):
+    child = CA.create_child_ca()
+    root, middle, other = (ca.cert_pem.bytes() for ca in (CA, child, OTHER_CA))
+    relabeled = root.replace(b"CERTIFICATE", b"TRUSTED CERTIFICATE")
+    ports = []
+    for issuer, chain in ((CA, b""), (OTHER_CA, other), (child, b""), (child, middle)):
+        issued = issuer.issue_cert("127.0.0.1")
+        leaf = issued.cert_chain_pems[0].bytes()
+        for cas in (root, middle, other, root + middle, root + other, other + relabeled, leaf):
+            paths = [tmp_path / f"{name}{len(ports)}" for name in ("cert", "key", "ca")]
+            for path, content in zip(paths, (leaf + chain, issued.private_key_pem.bytes(), cas), strict=True):
+                path.write_bytes(content)
+            ports.append(TlsContexts(TlsFiles(*map(str, paths), True)))
+
+    def row(number, port):
+        ids = dict(zip(("peer_ca_key_ids", "peer_chain_key_ids"), port.key_ids or (), strict=False))
+        ids |= {"commit_index": 1, "applied_index": 1, "version": "0.7.0"}
+        return {"id": number, "name": f"n{number}", "endpoint": "", "role": "follower", "errors": [], **ids}
+
+    reported = [
+        (a, b) for a, b in product(ports, ports) if "not trusted by" in str(diagnose([row(1, a), row(2, b)], []))
+    ]
+    assert reported
+    for first, second in reported:
+        assert isinstance(first.handshake_error(second.client(), "127.0.0.1"), ssl.SSLError)

@@ -65,6 +65,7 @@ def test_the_hint_is_only_for_an_endpoint_that_never_greeted(member, is_async, h
                 writer.close()
             with pytest.raises(raftkv.RaftKVError, match="before its greeting") as raised:
                 await call(kv.get, "a", timeout=0.5)
+            assert ("--cacert" in str(raised.value)) != has_spoken
             assert ("require TLS" in str(raised.value)) != has_spoken
         finally:
             await call(kv.close)

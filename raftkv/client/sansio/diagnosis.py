@@ -210,6 +210,7 @@ def diagnose(rows: Sequence[StatusRow], members: Sequence[Member]) -> list[Findi
     return [
         *_clusters(answering),
         *(finding for finding in obstacles if finding.level == PROBLEM),
+        *_untrusted_peers(answering),
         *outage,
         *_partial_view(hidden),
         *_unreachable_members([row for row in rows if row not in hidden + late], members, has_majority),
@@ -624,6 +625,23 @@ def _errors(row: StatusRow, has_majority: bool) -> list[Finding]:
 def _obstacle(row: StatusRow, cause: str, text: str) -> Finding:
     level, repair = OBSTACLES.get(cause, (NOTICE, "run `raftkv doctor` of that member's version for the repair"))
     return Finding(level, row["name"], text, repair)
+
+
+def _untrusted_peers(answering: Sequence[StatusRow]) -> list[Finding]:
+    """Findings for peer certificates that others would refuse. Open connections hide that until a restart."""
+    known = [row for row in answering if row.get("peer_chain_key_ids")]
+    repair = (
+        "put the previous peer files back, or append that CA to peer_trusted_ca_file on all members (docs/tls.md). "
+        "Restart no member before that"
+    )
+    findings = []
+    for row in known:
+        others = [each for each in known if each["id"] != row["id"] and each.get("cluster_id") == row.get("cluster_id")]
+        chain = set(row["peer_chain_key_ids"])
+        if names := ", ".join(each["name"] for each in others if chain.isdisjoint(each["peer_ca_key_ids"])):
+            text = f"the CA of its peer certificate is not trusted by {names}, so new connections between them fail"
+            findings.append(Finding(PROBLEM, row["name"], text, repair))
+    return findings
 
 
 def _cut_off(answering: Sequence[StatusRow], members: Sequence[Member]) -> list[Finding]:

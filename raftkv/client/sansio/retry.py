@@ -126,7 +126,8 @@ def no_handshake_error(reason: BaseException | None, is_encrypted: bool, has_gre
         return _unreachable(f"{text} (does it require a client certificate?)", causes.MAY_NEED_CLIENT_CERTIFICATE)
     if has_greeted:
         return _unreachable(text, causes.CLOSED_BEFORE_GREETING)
-    return _unreachable(f"{text} (does it require TLS? then use https://)", causes.MAY_NEED_TLS)
+    hint = "then use https://, and name a private CA with --cacert or RAFTKV_CACERT"
+    return _unreachable(f"{text} (does it require TLS? {hint})", causes.MAY_NEED_TLS)
 
 
 def connect_error(reason: BaseException | str) -> RaftKVError:

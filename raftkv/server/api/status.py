@@ -201,6 +201,8 @@ class MemberStatusView:
         if no_store is None:
             if obstacles := self._obstacles.find(self._storage.store, is_for_root=shows_names):
                 status["obstacles"] = obstacles
+            if (tls := self._member.tls.get("peer")) is not None and tls.key_ids is not None:
+                status["peer_ca_key_ids"], status["peer_chain_key_ids"] = tls.key_ids
             near = near_limits(self._storage.store, shows_names=shows_names)
             return status | {"near_limits": near} if near else status
         errors = status["errors"]

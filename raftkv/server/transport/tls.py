@@ -17,7 +17,7 @@ from datetime import UTC, datetime
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Any, Callable, Final, NamedTuple, Sequence, cast
 
-from raftkv.common.certificate import Trust, certificates_in, not_after
+from raftkv.common.certificate import Trust, certificates_in, key_ids, not_after
 from raftkv.errors import ConfigError
 from raftkv.server.transport.addresses import remote_host
 
@@ -54,6 +54,7 @@ class Loaded(NamedTuple):
     ends: dict[str, float]
     own_end: float  # The expiry of the first certificate in the certificate file; infinite if it cannot be parsed.
     trust: Trust
+    key_ids: tuple[list[str], list[str]] | None = None
 
 
 class TlsContexts:
@@ -94,6 +95,11 @@ class TlsContexts:
     def trust(self) -> Trust:
         """The certificates that are in use, which may differ from those on disk."""
         return self._loaded.trust
+
+    @property
+    def key_ids(self) -> tuple[list[str], list[str]] | None:
+        """The key identifiers of the CAs and of the chain in use; None if some are unknown."""
+        return self._loaded.key_ids
 
     @property
     def not_after(self) -> float | None:
@@ -218,8 +224,10 @@ class TlsContexts:
         texts = {path: _read(path) for path in (files.cert_file, files.ca_file) if path is not None}
         ends = {path: end for path, text in texts.items() if (end := not_after(text)) is not None}
         own_end = not_after("".join(texts[files.cert_file].partition("-----END CERTIFICATE-----")[:2])) or math.inf
-        trusted = certificates_in("" if files.ca_file is None else texts[files.ca_file])
-        return Loaded(server, client, ends, own_end, Trust(trusted, certificates_in(texts[files.cert_file])))
+        own, cas = texts[files.cert_file], "" if files.ca_file is None else texts[files.ca_file]
+        return Loaded(
+            server, client, ends, own_end, Trust(certificates_in(cas), certificates_in(own)), key_ids(own, cas)
+        )
 
 
 def handshake_with_itself(loaded: Loaded, host: str) -> dict[str, Any]:
