@@ -141,12 +141,24 @@ def _layout(code: int, cls: type[Any], **fields: type[Any]) -> Layout:
     return Layout(code, cls, tuple(fields), types, values, itemgetter(0, *integers))
 
 
+# The codes of the two messages that have a nested field with an encoding of its own.
+_APPEND_ENTRIES: Final = 3
+_INSTALL_SNAPSHOT: Final = 7
+
 _TO = {"term": int, "source": int, "target": int}
 
 LAYOUTS: Final[tuple[Layout, ...]] = (
     _layout(1, raft.RequestVote, **_TO, last_index=int, last_term=int, pre_vote=bool, transfer=bool),
     _layout(2, raft.RequestVoteResponse, **_TO, granted=bool, pre_vote=bool),
-    _layout(3, raft.AppendEntries, **_TO, previous_index=int, previous_term=int, commit_index=int, entries=list),
+    _layout(
+        _APPEND_ENTRIES,
+        raft.AppendEntries,
+        **_TO,
+        previous_index=int,
+        previous_term=int,
+        commit_index=int,
+        entries=list,
+    ),
     _layout(
         4,
         raft.AppendEntriesResponse,
@@ -161,7 +173,7 @@ LAYOUTS: Final[tuple[Layout, ...]] = (
     _layout(
         6, raft.HeartbeatResponse, **_TO, read_round=int, promise_ms=int, digest_index=int, digest=int, unhealthy=bool
     ),
-    _layout(7, raft.InstallSnapshot, **_TO, snapshot=list, offset=int, data=bytes, done=bool),
+    _layout(_INSTALL_SNAPSHOT, raft.InstallSnapshot, **_TO, snapshot=list, offset=int, data=bytes, done=bool),
     _layout(8, raft.InstallSnapshotResponse, **_TO, snapshot_id=int, next_offset=int, installed=bool),
     _layout(9, raft.TimeoutNow, **_TO),
     _layout(10, raft.ReadIndex, **_TO, context=int),
@@ -226,10 +238,10 @@ def encode_message(message: PeerMessage, entries: PackedEntries) -> bytes:
     """One message as msgpack, without a frame."""
     layout = _BY_TYPE[type(message)]
     values = layout.values(message)
-    if layout.code == 3:
-        packed = _pack((3, *values[:-1]))
+    if layout.code == _APPEND_ENTRIES:
+        packed = _pack((_APPEND_ENTRIES, *values[:-1]))
         return b"".join((_APPEND_PREFIX, packed[1:], entries.pack(values[-1])))
-    if layout.code == 7:
+    if layout.code == _INSTALL_SNAPSHOT:
         values = tuple(_snapshot_items(value) if type(value) is raft.SnapshotMeta else value for value in values)
     return _pack((layout.code, *values))
 
@@ -349,9 +361,9 @@ def _decode_message(items: Any) -> PeerMessage:
         raise ProtocolError("a message must be an array that starts with a known type code")
     if tuple(map(type, items)) != layout.types or min(layout.integers(items)) < 0:
         raise ProtocolError(f"the items of a {layout.cls.__name__} have wrong types, number or signs")
-    if layout.code == 3:
+    if layout.code == _APPEND_ENTRIES:
         items[7] = _decode_entries(items[7], items[4])
-    elif layout.code == 7:
+    elif layout.code == _INSTALL_SNAPSHOT:
         items[4] = _decode_snapshot(items[4])
     message: PeerMessage = layout.cls(*items[1:])
     return message
