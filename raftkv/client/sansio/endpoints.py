@@ -8,6 +8,7 @@ met the cluster there. A probe is a handshake in the background, for which no ca
 An address that has failed is tried last, but is never dropped. retry.py uses this view to route each call.
 """
 
+from enum import Enum, auto
 from typing import Any, Final, Mapping, NamedTuple, Sequence
 
 from raftkv.client.sansio.debug_log import debug
@@ -141,10 +142,19 @@ class Handshake(NamedTuple):
     """Whether the member forwards changes of the membership and of the leader. Members up to 0.5.0 do not."""
 
 
+class Failure(Enum):
+    """How an unreachable address has failed."""
+
+    FAST = auto()
+    """Another attempt costs little, so the address is avoided only until its penalty ends."""
+    SLOW = auto()
+    """One of the SLOW_FAILURES. The address is avoided until it has answered."""
+
+
 class Route:
     """What connections to one address have shown."""
 
-    __slots__ = ("bad_until", "fails_slowly", "failures", "member_id", "round_trip_s", "unreachable")
+    __slots__ = ("bad_until", "failures", "last_failure", "member_id", "round_trip_s")
 
     def __init__(self, member_id: NodeId = NO_NODE, round_trip_s: float = 0.0) -> None:
         self.member_id = member_id
@@ -156,8 +166,8 @@ class Route:
     def forget_failures(self) -> None:
         self.bad_until = 0.0
         self.failures = 0
-        self.unreachable = False
-        self.fails_slowly = False
+        self.last_failure: Failure | None = None
+        """None unless the address is unreachable. A member that refuses calls is reachable."""
 
 
 _UNTRIED: Final = Route()
@@ -206,7 +216,7 @@ class ClusterView:
         for address, known in other._routes.copy().items():
             if address not in self._routes:
                 route = self._routes[address] = Route(known.member_id, known.round_trip_s)
-                route.unreachable = route.fails_slowly = known.fails_slowly
+                route.last_failure = Failure.SLOW if known.last_failure is Failure.SLOW else None
         if other.was_reached and not self.was_reached:
             self.was_reached = True
             self._in_use = Route(round_trip_s=other._in_use.round_trip_s)
@@ -256,7 +266,7 @@ class ClusterView:
         """A connection to this address works, even if another one has failed since its handshake."""
         route = self._in_use = self._routes.get(address, _UNTRIED)
         self.patience_s = 0.0
-        if route.unreachable:
+        if route.last_failure is not None:
             route.forget_failures()
 
     def on_unanswered(self, waited_s: float) -> None:
@@ -279,7 +289,7 @@ class ClusterView:
     def on_refusal(self, address: str, now: float) -> None:
         """The member answered that it cannot serve (no quorum, shutting down): try it last for a while."""
         route = self._routes.setdefault(address, Route())
-        route.bad_until, route.unreachable, route.fails_slowly = now + REFUSAL_PENALTY_S, False, False
+        route.bad_until, route.last_failure = now + REFUSAL_PENALTY_S, None
         self._forget_leader_at(address)
 
     def on_unreachable(self, address: str, now: float, cause: str = "") -> None:
@@ -289,18 +299,19 @@ class ClusterView:
         failure, but it is counted only once.
         """
         route = self._routes.setdefault(address, Route())
-        route.fails_slowly = cause in SLOW_FAILURES
+        is_counted = route.last_failure is not None and now < route.bad_until
+        route.last_failure = Failure.SLOW if cause in SLOW_FAILURES else Failure.FAST
         self._forget_leader_at(address)
-        if route.unreachable and now < route.bad_until:
+        if is_counted:
             return
         penalty_s = min(UNREACHABLE_PENALTY_S_MAX, UNREACHABLE_PENALTY_S * 2 ** min(route.failures, 8))
         route.failures += 1
-        route.bad_until, route.unreachable = now + penalty_s, True
+        route.bad_until = now + penalty_s
 
     def on_mismatch(self, address: str, now: float) -> None:
         """The address belongs to another cluster."""
         route = self._routes.setdefault(address, Route())
-        route.bad_until, route.unreachable = now + MISMATCH_PENALTY_S, True
+        route.bad_until, route.last_failure = now + MISMATCH_PENALTY_S, route.last_failure or Failure.FAST
 
     def _forget_leader_at(self, address: str) -> None:
         if self.leader_id != NO_NODE and address in self.addresses_of(self.leader_id):
@@ -335,7 +346,7 @@ class ClusterView:
 
     def is_unreachable(self, address: str, now: float) -> bool:
         route = self._routes.get(address, _UNTRIED)
-        return route.fails_slowly or (route.unreachable and now < route.bad_until)
+        return route.last_failure is not None and (route.last_failure is Failure.SLOW or now < route.bad_until)
 
     def is_usable(self, address: str) -> bool:
         """Whether calls may go to this endpoint or advertised address."""
@@ -361,7 +372,8 @@ class ClusterView:
 
         def rank(address: str) -> tuple[bool, float]:
             route = self._routes.get(address, _UNTRIED)
-            return route.fails_slowly, route.bad_until if route.fails_slowly or route.bad_until > now else 0.0
+            fails_slowly = route.last_failure is Failure.SLOW
+            return fails_slowly, route.bad_until if fails_slowly or route.bad_until > now else 0.0
 
         return sorted(filter(self.is_usable, self._addresses()), key=rank)
 
