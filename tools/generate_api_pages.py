@@ -15,6 +15,7 @@ import griffe
 PROJECT = Path(__file__).resolve().parents[1]
 API = PROJECT / "docs" / "reference" / "api"
 SECTION = re.compile(r"^## `(raftkv\.\S+)`\n.*?(?=^## |\Z)", re.MULTILINE | re.DOTALL)
+TWIN_HEADER = re.compile(r"The blocking twin of ([\w.]+), generated")
 STARS = {griffe.ParameterKind.var_positional: "*", griffe.ParameterKind.var_keyword: "**"}
 
 
@@ -32,11 +33,27 @@ def summary(member: Any) -> str:
 
 
 def link(member: Any, text: str) -> str:
-    return f"[{text}]({os.path.relpath(member.filepath, API)})"
+    """A link to the file that defines the member, or to the source of that file if it is generated."""
+    module = (member.final_target if member.is_alias else member).module
+    if twin := TWIN_HEADER.match(summary(module)):
+        module = modules()[twin[1]]
+    return f"[{text}]({os.path.relpath(module.filepath, API)})"
+
+
+def default_text(default: Any) -> str:
+    """A default as a program would write it. A constant of raftkv is replaced by its value."""
+    if isinstance(default, griffe.ExprName) and default.canonical_path.startswith("raftkv."):
+        named = modules()[default.canonical_path]
+        if named.is_attribute:
+            return default_text(named.value)
+    # A class such as DefaultTimeout only marks its value as one that the caller has not given.
+    if isinstance(default, griffe.ExprCall) and str(default.function).startswith("Default"):
+        return default_text(default.arguments[0])
+    return str(default)
 
 
 def parameters(function: Any) -> str:
-    """The parameters without their types. A default that is no literal is shown as an ellipsis."""
+    """The parameters with their defaults, and without their types."""
     words: list[str] = []
     for each in function.parameters:
         if each.name in ("self", "cls") or each.name.startswith("_"):
@@ -46,7 +63,7 @@ def parameters(function: Any) -> str:
         if each.kind in STARS or each.default is None:
             words.append(STARS.get(each.kind, "") + each.name)
         else:
-            words.append(f"{each.name}={each.default if isinstance(each.default, str) else '...'}")
+            words.append(f"{each.name}={default_text(each.default)}")
     return ", ".join(words)
 
 
