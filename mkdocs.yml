@@ -50,10 +50,11 @@ nav:
       - install.md
       - quick-start.md
   - How-to:
-      - Programs: [programs.md, client.md, http.md, recipes.md, merges.md, testing.md]
-      - Jobs: [jobs.md, workers.md, sweeps.md, job-state.md]
-      - Sharing: [pools.md, teams.md, usage.md]
+      - Jobs: [jobs.md, job-state.md, workers.md, sweeps.md]
       - PyTorch: [torch.md, spot-machines.md, frameworks.md, torchft.md, torch-store.md]
+      - Locks: [merges.md, recipes.md]
+      - Programs: [programs.md, client.md, http.md, testing.md]
+      - Sharing: [pools.md, teams.md, usage.md]
       - Other libraries: [celery.md, integrations.md]
       - Setting up: [deployment.md, kubernetes.md, networks.md, tls.md, auth.md, project/SECURITY.md]
       - Operating: [backups.md, members.md, upgrading.md, monitoring.md, console.md, troubleshooting.md]
