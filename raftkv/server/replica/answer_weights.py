@@ -30,7 +30,8 @@ from raftkv.wire.commands import (
     walk,
 )
 
-_RANGE_KEYS_MAX: Final = 32  # A range with more keys is not measured.
+_RANGE_KEYS_MAX: Final = 32  # The keys that the first look at a range lists.
+_WIDE_RANGE_KEYS_MAX: Final = 512  # A range with more keys is not measured.
 _LOOKUPS_MAX: Final = 4_096  # Measuring blocks the event loop, so it stops after this many keys per entry.
 
 
@@ -143,6 +144,8 @@ class EntryWeight:
         if not self._knows_growth or (returned.range_end and returned.limit):
             return self._bound_by_limits(returned)
         size_bytes = self._measure(returned, False)
+        if size_bytes is None and returned.range_end:  # With the bound of the limits, it would fill an entry alone.
+            size_bytes = self._measure(returned, False, _WIDE_RANGE_KEYS_MAX)
         if size_bytes is None:
             return self._bound_by_limits(returned)
         if not returned.range_end and returned.key not in self._keys:
@@ -172,7 +175,7 @@ class EntryWeight:
                 return False
         return True
 
-    def _measure(self, returned: _Returned, is_sample_enough: bool) -> int | None:
+    def _measure(self, returned: _Returned, is_sample_enough: bool, keys_max: int = _RANGE_KEYS_MAX) -> int | None:
         """The size of the keys in the applied state, or None if they cannot be measured cheaply."""
         if self._lookups_left <= 0 or returned.is_past:
             return None
@@ -181,7 +184,8 @@ class EntryWeight:
         try:
             if returned.range_end:
                 end = range_bound(returned.key, returned.range_end)
-                listed, resume = self._store.list_keys(returned.key, _RANGE_KEYS_MAX, end)
+                listed, resume = self._store.list_keys(returned.key, keys_max, end)
+                self._lookups_left -= max(min(len(listed), keys_max) - _RANGE_KEYS_MAX, 0)
                 if resume is not None and not is_sample_enough:
                     return None
                 keys = sorted(listed)[: returned.limit] if is_sample_enough else list(listed)

@@ -146,3 +146,13 @@ def test_a_follower_of_0_6_gets_one_message_for_writes_in_several_entries():
     cluster.settle()
     assert len(messages) == 1 and client.codes[2] == "ok"
     assert set(client.codes) <= {"ok", "answer_dropped"}
+
+
+def test_writes_that_read_many_small_keys_share_an_entry():
+    cluster, leader, _ = start()
+    Client(leader).send(*[put(b"r/%d" % number, b"") for number in range(40)])
+    cluster.settle()
+    before = leader.storage.store.applied_index
+    client = Client(leader).send(*[txn([], [put(b"mark", b""), range_(b"r/", b"r0")])] * 4)
+    cluster.settle()
+    assert client.codes == ["ok"] * 4 and leader.storage.store.applied_index == before + 1
