@@ -660,8 +660,8 @@ class AsyncJobs(AsyncWorkQueue):
         If the history was compacted during an outage, only the last of the missed changes of a job is yielded.
 
         Without `job_id` and `existing`, the watch starts at this call: it misses no change after a later `list`, `scan`
-        or `show` of this object. With the blocking client, the call waits for the cluster to answer. Errors of the
-        cluster are raised by the iteration.
+        or `show` of this object. With the blocking client, the call waits up to the client's timeout. If the cluster
+        does not answer, the first such read or the iteration starts the watch. Only the iteration raises its errors.
 
         Args:
             job_id: Yield this job now, and after each change until it finishes. By default, every job is yielded

@@ -53,6 +53,16 @@ def test_the_blocking_client(raftkv_cluster):
         assert next(changes) == next(jobs.watch(existing=True)) == jobs.wait("a", timeout=0)
 
 
+def test_a_blocking_watch_can_be_made_during_an_outage(raftkv_cluster):
+    with raftkv.Client(timeout=0.1) as kv, kv.jobs("train") as jobs:
+        raftkv_cluster.disconnect(kv)
+        changes = jobs.watch()
+        raftkv_cluster.reconnect(kv)
+        assert not jobs.list()
+        jobs.submit("x", job_id="a")
+        assert next(changes).id == "a"
+
+
 @pytest.mark.parametrize("is_compacted", [False, True])
 @pytest.mark.parametrize("outage_s", [3, 140])
 async def test_changes_and_removals_arrive_after_an_outage(memory_cluster, kv, jobs, other, outage_s, is_compacted):

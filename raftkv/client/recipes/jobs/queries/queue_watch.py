@@ -11,7 +11,7 @@ from typing import AsyncIterator, Callable, Final
 from weakref import WeakSet
 
 from raftkv.client.recipes.base.adapter import is_blocking, run
-from raftkv.client.recipes.base.outages import pause_or_raise, through_outages
+from raftkv.client.recipes.base.outages import is_temporary, pause_or_raise, through_outages
 from raftkv.client.recipes.base.paging import after, page, ranges_of
 from raftkv.client.recipes.base.runtime import ASYNCIO
 from raftkv.client.recipes.base.waiting import Deadline
@@ -41,18 +41,25 @@ class QueueWatch:
         self._created: dict[bytes, Revision] = {}
         """The create revision of each document that was yielded. It is kept only for `on_removed`."""
 
+    @property
+    def has_started(self) -> bool:
+        return bool(self._seen)
+
     async def fix_start(self) -> None:
         """Let the watch start at the current revision, unless it has started."""
         if not self._seen:
             done = await self._table.kv.txn().then(page(self._prefix, limit=1, keys_only=True)).commit()
             self._seen = self._seen or done.revision
 
-    async def start(self) -> None:
-        """Like `fix_start`, through outages. An error is kept for the iteration, where programs expect it."""
+    async def start(self, deadline: Deadline) -> None:
+        """Try `fix_start` until the deadline.
+
+        A refusal is kept for the iteration, where programs expect it. An outage may be over by then.
+        """
         try:
-            await through_outages(self._table.kv, self._deadline, _WHAT, self.fix_start)
+            await through_outages(self._table.kv, deadline, _WHAT, self.fix_start)
         except RaftKVError as error:
-            self._start_error = error
+            self._start_error = None if is_temporary(error) else error
 
     async def changes(self, existing: bool) -> AsyncIterator[Job]:
         """Yield each job that changes after the start. With `existing`, yield all jobs first."""
@@ -132,7 +139,7 @@ class QueueWatches:
 
     def __init__(self, table: JobTable) -> None:
         self._table = table
-        self._started_by_task: WeakSet[QueueWatch] = WeakSet()
+        self._started_late: WeakSet[QueueWatch] = WeakSet()
 
     def open(self, existing: bool, on_removed: Callable[[str], object] | None) -> AsyncIterator[Job]:
         """Implements `watch` of the queue without an id."""
@@ -140,15 +147,18 @@ class QueueWatches:
         if existing:
             return watch.changes(existing=True)
         if is_blocking(self._table.kv):
-            run(watch.start())
+            run(watch.start(Deadline(0)))
+            if not watch.has_started:
+                # The set is replaced, because another thread may be iterating over it.
+                self._started_late = WeakSet([*self._started_late, watch])
         else:
-            self._started_by_task.add(watch)
+            self._started_late.add(watch)
             with suppress(RuntimeError):  # without a running event loop, the first read starts the watch
                 ASYNCIO.loop()
-                ASYNCIO.spawn(watch.start(), "raftkv-watch")
+                ASYNCIO.spawn(watch.start(Deadline(None)), "raftkv-watch")
         return watch.changes(existing=False)
 
     async def fix_starts(self) -> None:
-        """Call this before jobs are read for the program. A read that overtook a watch's task would leave a gap."""
-        for watch in [*self._started_by_task]:
+        """Call this before jobs are read for the program. A read that overtook a watch's start would leave a gap."""
+        for watch in [*self._started_late]:
             await watch.fix_start()
