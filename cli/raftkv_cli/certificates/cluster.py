@@ -106,8 +106,8 @@ def parse_member(text: str) -> Member:
     return Member(name, _parse_host(found[1]), port, peer_port, [])
 
 
-def parse_hosts(text: str) -> list[str]:
-    return [_parse_host(part.strip()) for part in text.split(",")]
+def parse_hosts(text: str) -> str:
+    return ",".join(_parse_host(part.strip()) for part in text.split(","))
 
 
 def parse_cluster_name(text: str) -> str:

@@ -10,6 +10,7 @@ from raftkv.errors import MissingExtra
 from raftkv_cli.call import Call
 from raftkv_cli.certificates.cluster import Cluster, Member, parse_cluster_name, parse_hosts, parse_member, parse_user
 from raftkv_cli.certificates.files import write_files
+from raftkv_cli.converters import split_list
 from raftkv_cli.output import write_message
 from raftkv_cli.spec import Action, Argument, Failed, Option, UsageError, Verb, converted, integer_at_least
 
@@ -111,7 +112,7 @@ def init(call: Call) -> None:
     cluster = Cluster(
         name=call.text("--cluster-name"),
         client_cert_auth=call.flag("--client-cert-auth"),
-        further_hosts=call.options.get("--host", []),
+        further_hosts=split_list(call.text("--host")),
         initial_names=[member.name for member in members],
         members=members,
     )
@@ -129,7 +130,7 @@ def init(call: Call) -> None:
 
 
 def add_member(call: Call) -> None:
-    member = call.argument("MEMBER", parse_member)._replace(further_hosts=call.options.get("--host", []))
+    member = call.argument("MEMBER", parse_member)._replace(further_hosts=split_list(call.text("--host")))
     issuer = Issuer(call)
     others = []
     for other in issuer.cluster.members:
