@@ -98,6 +98,10 @@ class Issuer:
             ) from None
 
 
+def further_hosts(call: Call) -> list[str]:
+    return split_list(call.text("--host")) if "--host" in call.options else []
+
+
 def init(call: Call) -> None:
     members = [converted("MEMBER", text, parse_member) for text in call.rest]
     for first, second in combinations(members, 2):
@@ -112,7 +116,7 @@ def init(call: Call) -> None:
     cluster = Cluster(
         name=call.text("--cluster-name"),
         client_cert_auth=call.flag("--client-cert-auth"),
-        further_hosts=split_list(call.text("--host")),
+        further_hosts=further_hosts(call),
         initial_names=[member.name for member in members],
         members=members,
     )
@@ -130,7 +134,7 @@ def init(call: Call) -> None:
 
 
 def add_member(call: Call) -> None:
-    member = call.argument("MEMBER", parse_member)._replace(further_hosts=split_list(call.text("--host")))
+    member = call.argument("MEMBER", parse_member)._replace(further_hosts=further_hosts(call))
     issuer = Issuer(call)
     others = []
     for other in issuer.cluster.members:

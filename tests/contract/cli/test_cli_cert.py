@@ -160,3 +160,12 @@ def test_a_host_name_can_be_added_later(cli, made):
     shutil.rmtree("tls/members/n1")
     assert cli("cert", "member", "n1=192.0.2.1", "--host=new.invalid").code == cli("cert", "renew").code == 0
     assert user_seen("members/n1/", "users/ann/", "new.invalid")
+
+
+def test_without_further_hosts_a_certificate_names_only_its_member_and_loopback(cli):
+    from cryptography import x509
+
+    assert cli("cert", "init", "n1=192.0.2.1").code == cli("cert", "member", "n2=192.0.2.2").code == 0
+    certificate = x509.load_pem_x509_certificate(Path("tls/members/n2/cert.pem").read_bytes())
+    names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    assert {str(name.value) for name in names} == {"192.0.2.2", "localhost", "127.0.0.1", "::1"}
