@@ -33,6 +33,9 @@ Watch_co = TypeVar("Watch_co", covariant=True)
 class Renewer(Protocol):
     """Keeps the leases of one client alive. None of these methods waits for the cluster."""
 
+    def granting(self, lease_id: int) -> ContextManager[None]:
+        """Revoke this lease, too, if the client is closed or the program exits in the block. Raises ClientClosed."""
+
     def add(self, renewal: Renewal) -> None:
         """Keep a lease alive from now on. Raises ClientClosed."""
 

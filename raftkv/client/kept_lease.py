@@ -8,7 +8,7 @@ different lock, and a lock whose release has failed is still freed with its leas
 `blocking/kept_lease.py` is generated from this file.
 """
 
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from types import TracebackType
 from typing import Awaitable, Callable, Final, Protocol
 from weakref import WeakMethod
@@ -156,6 +156,7 @@ class AsyncKeptLease:
         self.at_risk.adopt()
         sent_at, reused = clock(), self._reused
         lease_id = reused.lease_id if reused else self._shared_id or self._draw_id()
+        in_flight = ExitStack()
         try:
             if reused and reused.valid_until - sent_at > REUSE_TTL_SHARE_MIN * reused.ttl_s:
                 ttl, renewed_at = reused.ttl_s, reused.valid_until - reused.ttl_s
@@ -164,6 +165,8 @@ class AsyncKeptLease:
             else:
                 if reused:  # all processes that are restored from one memory snapshot would grant this id again
                     lease_id = self._draw_id()
+                if self._first_txn is not None:  # the lease has a key before the renewer gets it
+                    in_flight.enter_context(self._get_renewer().granting(lease_id))
                 ttl, renewed_at = await self._grant_and_write(lease_id) or await self._grant(lease_id), sent_at
             self._renewal = Renewal(lease_id, ttl, renewed_at, draw, self._on_change, shared=bool(self._shared_id))
             self._renewal.is_loss_harmless = self._is_loss_harmless
@@ -185,6 +188,8 @@ class AsyncKeptLease:
                 if clock() < ends_at:
                     await self._withdraw(lease_id)
             raise
+        finally:
+            in_flight.close()
         return self
 
     async def __aexit__(

@@ -4,7 +4,7 @@ import asyncio
 import threading
 import time as machine
 from collections import deque
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from time import sleep, time
 from types import BuiltinFunctionType
@@ -479,6 +479,7 @@ class _Line:
         self._timeout_s = timeout_s
         self._renewals: dict[Renewal, None] = {}
         self.newest_lease: Renewal | None = None
+        self._granting: set[int] = set()
         self._dropped: deque[int] = deque()
         cluster.add(self)
 
@@ -545,7 +546,7 @@ class _Line:
                 return
             is_connected, self.is_closed = self.is_connected, True
             if is_connected:
-                for lease_id in [*self.unshared_ids(), *self._dropped]:
+                for lease_id in [*self.unshared_ids(), *self._dropped, *self._granting.copy()]:
                     self.cluster.end_lease(lease_id)
             self.end()
 
@@ -559,6 +560,15 @@ class _Line:
         self._renewals.clear()
 
     # Leases.
+
+    @contextmanager
+    def granting(self, lease_id: int) -> Iterator[None]:
+        """Have `close` revoke this lease, whose grant is in flight during the block."""
+        self._granting.add(lease_id)
+        try:
+            yield
+        finally:
+            self._granting.discard(lease_id)
 
     def add(self, renewal: Renewal) -> None:
         """Keep a lease alive from now on. Raises ClientClosed."""

@@ -157,6 +157,7 @@ class AsyncLeaseRenewer:
         self._dispatcher = dispatcher
         self._renewer = renewer = LeaseRenewer(LoopOwner(engine), options, new_dispatcher, client_view)
         self.add, self.remove, self.drop = renewer.add, renewer.remove, renewer.drop
+        self.granting = renewer.granting
 
     async def close(self) -> None:
         """Stop renewing all leases.

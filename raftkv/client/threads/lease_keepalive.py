@@ -13,9 +13,9 @@ only when their time is over.
 
 import threading
 from collections import deque
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from time import monotonic
-from typing import TYPE_CHECKING, Callable, Final, Sequence
+from typing import TYPE_CHECKING, Callable, Final, Iterator, Sequence
 from weakref import ref
 
 from raftkv.client.options import Options
@@ -146,6 +146,7 @@ class LeaseRenewer:
         # collection.
         self._wake_up = threading.Lock()
         owner.on_collected = self._wake
+        self._granting: set[int] = set()
         self._dropped: deque[int] = deque()
         self._revokes_at = 0.0
         self._revokes_fail_since: float | None = None
@@ -166,6 +167,18 @@ class LeaseRenewer:
     def is_of_another_process(self) -> bool:
         """Whether this is a forked child: the thread and the leases belong to the parent."""
         return fork.has_forked_since(self._generation)
+
+    @contextmanager
+    def granting(self, lease_id: int) -> Iterator[None]:
+        """Have `stop` return this lease, whose grant is in flight during the block. Raises ClientClosed."""
+        try:
+            # `stop` sets the flag before it reads the set, so one of the two sees the other.
+            self._granting.add(lease_id)
+            if self._closed:
+                raise ClientClosed()
+            yield
+        finally:
+            self._granting.discard(lease_id)
 
     def add(self, renewal: Renewal) -> None:
         """Keep a lease alive from now on. Raises ClientClosed."""
@@ -235,7 +248,7 @@ class LeaseRenewer:
             if self._closed:
                 return []
             self._closed = True
-            held = [*self._schedule.unshared_ids(), *self._dropped.copy()]
+            held = [*self._schedule.unshared_ids(), *self._dropped.copy(), *self._granting.copy()]
             lost = self._schedule.lose_all()
         self._wake()
         if self._process is not None:
