@@ -120,6 +120,7 @@ ROWS: dict[str, tuple[Needs, str]] = {
     "torch-lighthouse": (THE_ROLE_ROOT, "--job a --min-replicas 1 -- true"),
 }
 WITHOUT_A_CLUSTER = {"snapshot status", "snapshot restore", "recover", "serve", "dev", "completion", "version"}
+WITHOUT_A_CLUSTER |= {"cert init", "cert member", "cert user", "cert renew"}
 REFUSALS = ("permission_denied", "user_empty")
 
 

@@ -3,6 +3,7 @@
 import os
 import re
 import shlex
+import shutil
 import signal
 import subprocess
 from contextlib import chdir
@@ -109,6 +110,14 @@ def celery(shell):
 
 
 @story
+def cert(shell):
+    for line in shell.examples("init"):
+        shutil.rmtree(shell.folder / "tls", ignore_errors=True)
+        assert shell.run_line(line, shell.environment).returncode == 0
+    shell.run(*shell.left)
+
+
+@story
 def job(shell):
     jobs = shell.kv.jobs("jobs")
     (shell.folder / "commands.txt").write_text("true 1\ntrue 2\n")
@@ -116,7 +125,11 @@ def job(shell):
     worker = shell.start(f"{work} --name gpu-7 --queue jobs --resources gpu=1,gpu_model=a100 --address 127.0.0.1")
     wait_until(lambda: worker.exit_code is not None or jobs.workers(), "the worker", deadline_s=60)
     assert worker.exit_code is None, worker.log_text()
-    shell.run("pause", "resume", "submit", "wait", "watch", "show", "list", "workers")
+    shell.run("pause", "resume", "submit", "wait", "show", "list", "workers")
+    one, endless = shell.examples("watch")
+    assert shell.run_line(one, shell.environment).returncode == 0
+    watcher = shell.start(endless)
+    wait_until(lambda: '"run-7"' in watcher.log_text(), "the existing job", deadline_s=60, seen=watcher.log_text)
     assert shell.run("logs") == "trained\n" * 2
     wait_until(lambda: jobs.summary().has_succeeded, "all jobs", deadline_s=60, seen=jobs.list)
     shell.run("drain", "reinstate", "remove")
@@ -125,6 +138,7 @@ def job(shell):
     shell.run("declare-gone")
     jobs.submit_all(raftkv.NewJob("true", job_id=f"run-{n}", hold=n == 9) for n in (8, 9))
     jobs.submit("true", labels={"sweep": "lr"})
+    jobs.submit("x", job_id="model-7", priority=-1)
     shell.run("prioritize", "unblock", "cancel", "retry", "claim")
     with shell.kv.jobs("own", ttl=60) as own:
         for actions in (["heartbeat", "complete"], ["fail"], ["nack"]):

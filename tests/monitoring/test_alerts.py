@@ -94,7 +94,7 @@ def test_the_examples_of_the_manual(project, tmp_path):
     found = re.findall(r"```(\w+)\n(.*?)```", (project / "docs/monitoring.md").read_text(), re.DOTALL)
     blocks, (plain, for_tls) = dict(found), [text for language, text in found if language == "yaml"]
     (tmp_path / "alerts.yaml").write_text((project / "deploy/prometheus/alerts.yaml").read_text())
-    for name in ("ca.pem", "me.pem", "me-key.pem"):
+    for name in ("ca.pem", "cert.pem", "key.pem"):
         (tmp_path / name).touch()
     for text in (plain, plain + for_tls.replace("/etc/prometheus/raftkv", str(tmp_path))):
         (tmp_path / "prometheus.yaml").write_text(text)
