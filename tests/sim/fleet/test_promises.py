@@ -291,10 +291,16 @@ PLANTED = [
 ]
 
 
+def simulate_each_seed(scenario, **options):
+    # That scenario is a race of requests, which about half of all seeds win even with the planted fault.
+    for seed in range(8 if scenario is room_for_all_and_quota_for_one else 1):
+        simulate(scenario, seed, **options)
+
+
 @pytest.mark.parametrize("scenario", list(dict.fromkeys(scenario for _, scenario, _ in PLANTED)))
 @pytest.mark.slow
 def test_a_scenario_keeps_the_promises_without_a_planted_fault(scenario):
-    simulate(scenario)
+    simulate_each_seed(scenario)
 
 
 @pytest.mark.parametrize(("promise", "scenario", "plant"), PLANTED)
@@ -302,7 +308,7 @@ def test_a_scenario_keeps_the_promises_without_a_planted_fault(scenario):
 def test_a_planted_fault_is_caught(monkeypatch, promise, scenario, plant):
     plant(monkeypatch.setattr)
     with pytest.raises(Broken, match=f"the promise '{promise}' is broken"):
-        simulate(scenario, promises=[promise])
+        simulate_each_seed(scenario, promises=[promise])
 
 
 @pytest.mark.slow
