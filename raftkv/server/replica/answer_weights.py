@@ -140,7 +140,7 @@ class EntryWeight:
         return found
 
     def _weight_of(self, returned: _Returned) -> int:
-        # A range with a limit is usually the head of a long queue, so measuring it would be in vain.
+        # A range with a limit is usually the head of a long queue, which has too many keys to measure.
         if not self._knows_growth or (returned.range_end and returned.limit):
             return self._bound_by_limits(returned)
         size_bytes = self._measure(returned, False)

@@ -423,7 +423,7 @@ class LmdbKeyspace:
         only to LMDB, and looks like a partial write.
 
         Repeating the commit is safe in both cases. LMDB writes the meta page only after a successful sync, so nothing
-        refers to the pages of the failed commit, and the next one writes all its pages anew. The log keeps the entries
+        refers to the pages of the failed commit, and the next one rewrites all its pages. The log keeps the entries
         until then. If writing the meta page has failed, every later commit fails, too, and stops the member.
         """
         verdict = disk_error(error, self.path)

@@ -71,7 +71,7 @@ class NextCommand:
     async def wait(self, report: Callable[[bool], None], every_s: float) -> bool:
         """Wait until the run is over or this agent may join it.
 
-        `report` is told whether a round is running: when the wait begins, when that changes, and every `every_s`.
+        `report` receives whether a round is running: when the wait begins, when that changes, and every `every_s`.
         Returns False if no round was seen running for `join_timeout`. Raises RaftKVError.
         """
         deadline, next_report, was_running = Deadline(self._settings.join_s), Deadline(0), False
