@@ -8,6 +8,7 @@ first error. It uses only the public library, so that every version can run it.
 """
 
 import asyncio
+import inspect
 import json
 import signal
 import sys
@@ -17,6 +18,9 @@ import raftkv
 
 PAUSE_S = 0.005
 LEASE_TTL_S = 15.0
+KEY_TTL_S = 2.0
+EXPIRY_POLL_S = 0.1
+EXPIRY_DELAY_S_MAX = 60.0  # each change of the leader extends a lease
 CALL_TIMEOUT_S = 20.0
 CLOCK_INTERVAL_S = 0.01
 
@@ -44,6 +48,7 @@ class Load:
                 tasks.create_task(self.count(kv))
                 tasks.create_task(self.watch(kv))
                 tasks.create_task(self.keep_lease(kv))
+                tasks.create_task(self.let_keys_expire(kv))
                 tasks.create_task(self.take_turns(kv, "lock", lambda: kv.lock("shared", ttl=LEASE_TTL_S)))
                 tasks.create_task(self.run_jobs(kv))
                 if not endpoints.startswith("etcd://"):  # etcd has no pools
@@ -99,6 +104,20 @@ class Load:
             await lock.guard().put(f"still-held/{self.name}", "")
         await claim.complete()
         assert (await jobs.show(job.id)).state == "succeeded"
+
+    async def let_keys_expire(self, kv):
+        """Writes a key with a TTL, and again when it has expired. It must neither end early nor stay."""
+        key = f"expires/{self.name}"
+        while not self.ending.is_set():
+            due_s = time.monotonic() + KEY_TTL_S
+            if "ttl" in inspect.signature(kv.put).parameters:
+                await kv.put(key, "", ttl=KEY_TTL_S)
+            else:  # a library before 0.6
+                await kv.put(key, "", lease=(await kv.lease_grant(KEY_TTL_S)).id)
+            while await kv.get(key) is not None:
+                assert time.monotonic() < due_s + EXPIRY_DELAY_S_MAX, f"{key} does not expire"
+                await asyncio.sleep(EXPIRY_POLL_S)
+            assert time.monotonic() >= due_s, f"{key} expired early"
 
     async def run_jobs(self, kv):
         """Submits a job to the queue of all processes, and runs one, which may be that of another process."""

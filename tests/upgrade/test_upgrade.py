@@ -82,6 +82,18 @@ class Loads:
             process.kill()
 
 
+def wait_expired(cluster, loads):
+    """Waits until the key of each client has expired, and was written again."""
+    with connect(cluster) as kv:
+        since = kv.range("a").revision
+        wait_until(
+            lambda: sum(one.create_revision > since for one in kv.get_prefix("expires/")) == len(loads.processes),
+            "the keys of all clients to expire",
+            deadline_s=DEADLINE_S,
+            seen=loads.counted,
+        )
+
+
 def wait_agreed(cluster):
     """Waits until a quorum agrees on a digest of the newest entries. A member with another digest stops itself."""
     mark = max(status["commit_index"] for status in cluster.statuses().values())
@@ -135,9 +147,11 @@ def test_members_are_upgraded_one_by_one_under_load(old_cluster, loads, old, new
     for count, node in enumerate(old_cluster.others(last), 1):
         new.replace(node)
         loads.wait_progress(f"with {count} new members and an old leader")
+        wait_expired(old_cluster, loads)
         wait_agreed(old_cluster)
         move_leader(old_cluster, node)
         loads.wait_progress(f"with {count} new members and a new leader")
+        wait_expired(old_cluster, loads)
         wait_agreed(old_cluster)
         move_leader(old_cluster, last)
     new.replace(last)
