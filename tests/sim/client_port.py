@@ -12,7 +12,7 @@ import msgpack
 from raftkv.errors import InvalidRequest, RaftKVError
 from raftkv.server.protocols.native.connection import check_lease_request
 from raftkv.server.protocols.native.watch import WATCHING, NativeWatches
-from raftkv.server.replica.groups import LEADER_ONLY, Group
+from raftkv.server.replica.groups import LEADER_ONLY, SINK_READY, Group
 from raftkv.wire.commands import (
     CLIENT_WRITES,
     LEASE_TTL,
@@ -331,13 +331,13 @@ class _ResponseSink:
     NO_FLOOR.
     """
 
-    __slots__ = ("_connection", "_floor", "_process", "takes_answers")
+    __slots__ = ("_connection", "_floor", "_process", "sink_state")
 
     def __init__(self, process: "Process", connection: Connection, floor: int) -> None:
         self._process = process
         self._connection = connection
         self._floor = floor
-        self.takes_answers = True
+        self.sink_state = SINK_READY
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
         process = self._process

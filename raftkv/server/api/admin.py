@@ -13,7 +13,7 @@ from raftkv.common.units import Milliseconds
 from raftkv.errors import DeadlineExceeded, InvalidRequest, Overloaded, ProtocolError, RaftKVError
 from raftkv.server.api import audit
 from raftkv.server.api.local import LocalApi
-from raftkv.server.replica.groups import Group
+from raftkv.server.replica.groups import SINK_READY, Group
 from raftkv.server.replica.reconfiguration import read_request
 from raftkv.server.replica.service import Service
 from raftkv.server.storage.backups import PIECE_BYTES_MAX
@@ -128,7 +128,7 @@ class _Forwarded:
     def __init__(self, service: Service, request: AdminRequest) -> None:
         self._service = service
         self._request = request
-        self.takes_answers = True
+        self.sink_state = SINK_READY
 
     def send(self) -> None:
         request = self._request

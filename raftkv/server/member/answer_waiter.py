@@ -4,7 +4,7 @@ import asyncio
 from typing import Callable, Sequence
 
 from raftkv.common.units import Milliseconds
-from raftkv.server.replica.groups import Group
+from raftkv.server.replica.groups import SINK_READY, Group
 from raftkv.wire.commands import FAILED, Answer, Command, error_of
 from raftkv.wire.identity import MEMBER
 
@@ -15,7 +15,7 @@ class AnswerWaiter:
     It implements replica.groups.ResponseSink.
     """
 
-    takes_answers = True
+    sink_state = SINK_READY
 
     def __init__(self) -> None:
         self._answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()

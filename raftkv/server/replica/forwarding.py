@@ -21,7 +21,7 @@ from raftkv.server.replica.answer_transfer import (
     TransferId,
 )
 from raftkv.server.replica.answer_weights import AnswerLimits
-from raftkv.server.replica.groups import Group
+from raftkv.server.replica.groups import SINK_READY, SINK_STALLED, Group, SinkState
 from raftkv.server.replica.ports import StateMachine
 from raftkv.server.store.answer_size import TOO_LARGE
 from raftkv.wire.commands import CLIENT_WRITES, FAILED, OK, Answer, error_of, failure
@@ -297,8 +297,8 @@ class _ForwardingSink:
         self.collected: list[Answer] = []
 
     @property
-    def takes_answers(self) -> bool | None:
-        return self._forwarding.outgoing.has_room_for(self.source)
+    def sink_state(self) -> SinkState:
+        return SINK_READY if self._forwarding.outgoing.has_room_for(self.source) else SINK_STALLED
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
         self._forwarding.send_answers(self, group, answers)

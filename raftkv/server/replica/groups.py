@@ -5,6 +5,7 @@ request, is the unit at every step: one object, one callback, one write to the s
 lists that the client sent (wire/commands.py).
 """
 
+from enum import Enum, auto
 from typing import Final, Protocol, Sequence
 
 from raftkv.common.units import Milliseconds
@@ -20,6 +21,20 @@ LEADER_ONLY: Final = frozenset({KEEP_ALIVE, LEASE_TTL})  # The lease requests. T
 NEVER_MS: Final = 1 << 62  # The deadline of requests that never time out.
 
 
+class SinkState(Enum):
+    """Whether answers can reach the client of a ResponseSink."""
+
+    READY = auto()
+    STALLED = auto()  # The client does not read its answers. Its reads wait, and so do its writes with large answers.
+    DISCONNECTED = auto()  # The client's reads are not executed, but its writes are.
+
+
+# Python 3.11 reads a module's constant much faster than a member of an Enum, and every group is checked.
+SINK_READY: Final = SinkState.READY
+SINK_STALLED: Final = SinkState.STALLED
+SINK_DISCONNECTED: Final = SinkState.DISCONNECTED
+
+
 class ResponseSink(Protocol):
     """Receives the answers to a group (a batch of requests from one connection).
 
@@ -27,12 +42,7 @@ class ResponseSink(Protocol):
     """
 
     @property
-    def takes_answers(self) -> bool | None:
-        """False while the client does not read its answers. Its reads then wait.
-
-        None once the client has disconnected. Its reads are then not executed.
-        """
-        ...
+    def sink_state(self) -> SinkState: ...
 
     def on_answers(self, group: "Group", answers: Sequence[Answer]) -> None:
         """Receive one answer per command, in order.
@@ -45,7 +55,7 @@ class ResponseSink(Protocol):
 class _Nobody:
     """Drops the answers."""
 
-    takes_answers = True
+    sink_state = SINK_READY
 
     def on_answers(self, group: object, answers: Sequence[Answer]) -> None:
         pass

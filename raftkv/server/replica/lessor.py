@@ -17,7 +17,7 @@ from typing import Callable, Final, Iterable, Sequence
 
 from raftkv.common.units import Milliseconds, Term
 from raftkv.errors import DeadlineExceeded, RaftKVError
-from raftkv.server.replica.groups import NEVER_MS, Group
+from raftkv.server.replica.groups import NEVER_MS, SINK_READY, Group
 from raftkv.server.replica.ports import StateMachine
 from raftkv.server.replica.reads import PendingReads
 from raftkv.server.replica.replica import LEASES, READ_ROUNDS, RunQueue
@@ -65,7 +65,7 @@ class Lessor:
         self._propose = propose
         self._rounds = rounds
         self._run_queue = run_queue
-        self.takes_answers = True
+        self.sink_state = SINK_READY
         self.is_leading = False
         # True while the lessor waits for a ReadIndex round that it has triggered with an empty keep-alive (see `step`).
         self._awaits_round = False

@@ -12,7 +12,7 @@ from typing import Callable, Sequence
 
 from raftkv.common.units import Index, Milliseconds
 from raftkv.errors import Corruption, DeadlineExceeded, RaftKVError, Unreachable
-from raftkv.server.replica.groups import LEADER_ONLY, Group, ResponseSink
+from raftkv.server.replica.groups import LEADER_ONLY, SINK_DISCONNECTED, SINK_READY, SINK_STALLED, Group, ResponseSink
 from raftkv.server.replica.ports import StateMachine
 from raftkv.server.store.mvcc.txn_cursor import TxnCursor
 from raftkv.server.store.pools.reads import QueueCursor, listing_bytes
@@ -261,10 +261,10 @@ class ReadExecutor:
         has_room: bool | None = None
         for place, queue in self._waiting.items():
             first = queue[0]
-            takes_answers = first.group.sink.takes_answers
-            if takes_answers is False:
+            sink_state = first.group.sink.sink_state
+            if sink_state is SINK_STALLED:
                 continue
-            if takes_answers and first.is_held_back and first.cursor is None:
+            if sink_state is SINK_READY and first.is_held_back and first.cursor is None:
                 if has_room is None:
                     has_room = self._may_keep_cursor() and self.has_room()
                 if not has_room:
@@ -279,7 +279,7 @@ class ReadExecutor:
         """
         if len(self._read_in_part) >= CURSORS_MAX:
             for unfinished in self._read_in_part:
-                if unfinished.group.sink.takes_answers is False:
+                if unfinished.group.sink.sink_state is SINK_STALLED:
                     unfinished.cursor = None
             self._read_in_part = [unfinished for unfinished in self._read_in_part if unfinished.cursor is not None]
         return len(self._read_in_part) < CURSORS_MAX
@@ -292,7 +292,7 @@ class ReadExecutor:
         if built_bytes > CURSOR_BYTES:
             for other in self._read_in_part:
                 if other.built_bytes > CURSOR_BYTES:
-                    if other.group.sink.takes_answers:
+                    if other.group.sink.sink_state is SINK_READY:
                         return False
                     other.cursor = None  # Its client does not read, so it might never finish.
                     self._read_in_part.remove(other)
@@ -369,8 +369,8 @@ class ReadExecutor:
         # A range that has begun may finish, because its size is limited. That of a pool's listing is not.
         has_begun = unfinished.cursor is not None and not isinstance(unfinished.cursor, QueueCursor)
         is_admitted = unfinished.is_held_back or has_begun
-        takes_answers = group.sink.takes_answers
-        if takes_answers is None:
+        sink_state = group.sink.sink_state
+        if sink_state is SINK_DISCONNECTED:
             group.refuse(Unreachable("the client has closed its connection"))
             return
         refusal = self._state_machine.refusal
@@ -381,7 +381,7 @@ class ReadExecutor:
         if refusal is not None:
             group.refuse(refusal)
             return
-        answers, size_bytes = self._read_portion(unfinished, steps) if takes_answers else ([], 0)
+        answers, size_bytes = self._read_portion(unfinished, steps) if sink_state is SINK_READY else ([], 0)
         if size_bytes > LARGE_ANSWER_BYTES and not is_admitted and not self.has_room():
             self._deliver_small(unfinished, answers)
         else:

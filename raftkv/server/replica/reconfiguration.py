@@ -25,7 +25,7 @@ from raftkv.errors import (
 )
 from raftkv.server.raft.changes import Change
 from raftkv.server.raft.node import Raft
-from raftkv.server.replica.groups import Group
+from raftkv.server.replica.groups import SINK_READY, Group
 from raftkv.server.replica.ports import StateMachine
 from raftkv.server.store.auth.access import Access
 from raftkv.wire import builders
@@ -150,7 +150,7 @@ def name_of(node_id: NodeId, members: Sequence[MemberRecord]) -> str:
 class Reconfiguration:
     """Executes membership changes on the leader. It also receives the answers to its own proposals."""
 
-    takes_answers = True
+    sink_state = SINK_READY
 
     def __init__(
         self,

@@ -36,7 +36,7 @@ from raftkv.server.replica.admission import (
 )
 from raftkv.server.replica.answer_weights import AnswerLimits, EntryWeight, are_plain_puts
 from raftkv.server.replica.forwarding import Forwarder, Forwarding
-from raftkv.server.replica.groups import LEADER_ONLY, Group
+from raftkv.server.replica.groups import LEADER_ONLY, SINK_READY, Group
 from raftkv.server.replica.leader_wait import LeaderWait
 from raftkv.server.replica.leased_txns import LeasedTxns
 from raftkv.server.replica.lessor import Lessor
@@ -85,7 +85,7 @@ class _Confirmation:
 
     def __init__(self, done: Callable[[RaftKVError | None], None]) -> None:
         self._done = done
-        self.takes_answers = True
+        self.sink_state = SINK_READY
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
         self._done(error_of(answers[0]) if answers[0][0] == FAILED else None)

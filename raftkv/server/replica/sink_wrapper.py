@@ -1,6 +1,6 @@
 """A base class for sinks. It is not in groups.py, because plain classes cannot derive from compiled ones."""
 
-from raftkv.server.replica.groups import ResponseSink
+from raftkv.server.replica.groups import ResponseSink, SinkState
 
 
 class SinkWrapper:
@@ -14,8 +14,8 @@ class SinkWrapper:
         self._innermost: object = sink._innermost if isinstance(sink, SinkWrapper) else sink
 
     @property
-    def takes_answers(self) -> bool | None:
-        return self._sink.takes_answers
+    def sink_state(self) -> SinkState:
+        return self._sink.sink_state
 
     def __hash__(self) -> int:
         return hash(self._innermost)

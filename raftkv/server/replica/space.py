@@ -14,7 +14,7 @@ from raftkv.common.limits import KIB, MIB, Limits
 from raftkv.common.units import Milliseconds, NodeId, Revision
 from raftkv.server.raft.node import Raft
 from raftkv.server.raft.quorum import has_quorum
-from raftkv.server.replica.groups import Group
+from raftkv.server.replica.groups import SINK_READY, Group, SinkState
 from raftkv.server.replica.ports import StateMachine
 from raftkv.server.replica.system_proposals import QUOTA_CLEARED_PERCENT
 from raftkv.wire import builders
@@ -77,7 +77,7 @@ class _Member:
     written_at_report: int = 0
     is_asked: bool = False
     is_older: bool = False  # True if the member's version does not report the progress of its compaction.
-    takes_answers: bool = True
+    sink_state: SinkState = SINK_READY
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
         self.is_asked = False
@@ -128,7 +128,7 @@ class SpaceControl:
         self._passed_ms: Milliseconds = 0
         self._revision: Revision = 0
         self._revision_since_ms: Milliseconds = 0
-        self.takes_answers = True
+        self.sink_state = SINK_READY
         self.credit_bytes = UNLIMITED_BYTES  # The leader may still propose this many bytes before the next tick.
         self.is_slowing = False  # While True, only writes that fit into `credit_bytes` are proposed.
         # While True, this member delays its no-space alarm: a compaction will soon free space, or a majority has room.

@@ -8,7 +8,7 @@ from collections import deque
 from typing import Any, Callable, Final, Sequence
 
 from raftkv.common.units import Milliseconds, NodeId, Revision
-from raftkv.server.replica.groups import Group
+from raftkv.server.replica.groups import SINK_READY, Group
 from raftkv.server.replica.ports import StateMachine
 from raftkv.wire import builders
 from raftkv.wire.commands import (
@@ -108,7 +108,7 @@ class SystemProposals:
         self._last_command: Command = []
         self._last_proposed_ms: Milliseconds = 0
         self._last_succeeded = False  # True if the last command is in the log, even if it is not applied here yet.
-        self.takes_answers = True
+        self.sink_state = SINK_READY
         self.is_due = True  # If True, `propose_missing` runs at the next tick, not after the usual interval.
 
     def propose_missing(

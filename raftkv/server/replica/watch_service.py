@@ -14,7 +14,7 @@ from typing import Any, Callable, Final, NamedTuple, Protocol, Sequence
 from raftkv.common.limits import Limits
 from raftkv.common.units import Milliseconds, Revision
 from raftkv.errors import DeadlineExceeded, Overloaded, RaftKVError
-from raftkv.server.replica.groups import Group
+from raftkv.server.replica.groups import SINK_READY, Group
 from raftkv.server.store.tally import is_over_share, share_text
 from raftkv.server.store.watch.delivery import WatchHub
 from raftkv.wire import builders
@@ -253,7 +253,7 @@ class _Opening(NamedTuple):
 class _Barrier:
     """Receives the answer to a barrier read, which shows that this member is up to date. The value is ignored."""
 
-    takes_answers = True
+    sink_state = SINK_READY
 
     def __init__(self, watching: WatchService, openings: list[_Opening]) -> None:
         self._watch_service = watching

@@ -7,7 +7,7 @@ from typing import Callable, Final, Sequence
 from raftkv.common.units import Index, Milliseconds, Term
 from raftkv.errors import DeadlineExceeded, LeadershipLost, RaftKVError
 from raftkv.server.replica.answer_weights import EntryWeight
-from raftkv.server.replica.groups import NEVER_MS, NOBODY, Group
+from raftkv.server.replica.groups import NEVER_MS, NOBODY, SINK_STALLED, Group
 from raftkv.server.store.alarms import needs_space
 from raftkv.server.store.tally import Tally
 from raftkv.wire.commands import Answer
@@ -131,7 +131,7 @@ class WriteQueue:
         taken: list[Group] = []
         for group in groups:
             client = _client_of(group)
-            only_small = not has_memory or group.sink.takes_answers is False
+            only_small = not has_memory or group.sink.sink_state is SINK_STALLED
             count = 0 if client in self.deferred else weight.add(group, only_small)
             if count == len(group.commands):
                 taken.append(group)
@@ -154,7 +154,7 @@ class WriteQueue:
         for client in list(self.deferred):
             waiting, taken_before = self.deferred[client], len(taken)
             # The newest sink decides, because a session may have left a stalled connection for another one.
-            only_small = not has_memory or waiting[-1].sink.takes_answers is False
+            only_small = not has_memory or waiting[-1].sink.sink_state is SINK_STALLED
             if only_small and client in self._with_large_answer:
                 continue
             self._with_large_answer.discard(client)

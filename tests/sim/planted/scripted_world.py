@@ -14,7 +14,7 @@ from raftkv.errors import InvalidRequest
 from raftkv.server.raft import election
 from raftkv.server.raft.configurations import encode_configuration
 from raftkv.server.raft.messages import ENTRY_CONFIGURATION, Configuration, Message
-from raftkv.server.replica.groups import Group
+from raftkv.server.replica.groups import SINK_READY, Group
 from raftkv.server.replica.service import LEADER
 from raftkv.wire.commands import GET, OK, PUT, Answer, encode_batch
 from raftkv.wire.commands import INCREMENT as COUNT
@@ -197,7 +197,7 @@ class Stage:
 class _Asker:
     """The client of a read, and what was acknowledged before it."""
 
-    takes_answers = True
+    sink_state = SINK_READY
 
     def __init__(self, world: World, process: Process) -> None:
         self.answered = False

@@ -29,7 +29,15 @@ from raftkv.server.protocols.etcd.translate.long_ranges import (
     protobuf_part,
 )
 from raftkv.server.protocols.etcd.translate.methods import Method
-from raftkv.server.replica.groups import BATCH_COMMANDS_MAX, LEADER_ONLY, Group
+from raftkv.server.replica.groups import (
+    BATCH_COMMANDS_MAX,
+    LEADER_ONLY,
+    SINK_DISCONNECTED,
+    SINK_READY,
+    SINK_STALLED,
+    Group,
+    SinkState,
+)
 from raftkv.wire.commands import (
     DELETE_RANGE,
     FAILED,
@@ -131,8 +139,10 @@ class CommandBatcher:
         return len(self._pending)
 
     @property
-    def takes_answers(self) -> bool | None:
-        return None if self._responses is None else self._responses.takes_answers
+    def sink_state(self) -> SinkState:
+        if self._responses is None:
+            return SINK_DISCONNECTED
+        return SINK_READY if self._responses.takes_answers else SINK_STALLED
 
     def submit(
         self, tag: int, method: Method, request: Any, caller: Caller = ANONYMOUS, timeout_ms: Milliseconds = 0

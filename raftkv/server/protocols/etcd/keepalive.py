@@ -18,7 +18,7 @@ from raftkv.errors import PermissionDenied, RaftKVError
 from raftkv.server.api.local import LocalApi
 from raftkv.server.protocols.etcd.handlers import RpcCall, RpcError
 from raftkv.server.protocols.etcd.translate.responses import HeaderIds, lease_keep_alive_response
-from raftkv.server.replica.groups import Group
+from raftkv.server.replica.groups import SINK_READY, Group
 from raftkv.wire import builders
 from raftkv.wire.commands import FAILED, OK, Answer, error_of
 from raftkv.wire.etcd import rpc_pb2 as rpc
@@ -132,7 +132,7 @@ class _Batch:
 
     api: LocalApi
     requests: Sequence[_Request]
-    takes_answers = True
+    sink_state = SINK_READY
 
     def send(self, caller: Caller, deadline_ms: Milliseconds) -> None:
         command = builders.keep_alive([self._renewable(request.message.ID) for request in self.requests])

@@ -25,7 +25,7 @@ from raftkv.errors import Compacted, InvalidRequest, Overloaded, RaftKVError
 from raftkv.server.protocols.etcd.handlers import RpcCall
 from raftkv.server.protocols.etcd.server import EtcdServer, stream_status
 from raftkv.server.protocols.etcd.translate.watching import NO_WATCH, compacted, event, is_empty, refusal, watch_command
-from raftkv.server.replica.groups import Group
+from raftkv.server.replica.groups import SINK_READY, Group
 from raftkv.server.replica.leader_wait import is_retriable
 from raftkv.server.replica.watch_service import BARRIER, Batch
 from raftkv.wire.commands import FAILED, Answer, Command, error_of
@@ -125,7 +125,7 @@ class _Watch:
 class WatchStream:
     """Handles one Watch stream. It also gets the answer to the read with which `_wait_for_leader` detects a leader."""
 
-    takes_answers = True
+    sink_state = SINK_READY
 
     def __init__(self, server: EtcdServer, call: RpcCall) -> None:
         self._server = server

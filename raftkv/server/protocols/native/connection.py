@@ -30,7 +30,14 @@ from raftkv.server.protocols.budgets.buffers import SMALL_BYTES, BufferBudget, B
 from raftkv.server.protocols.budgets.request_part import NATIVE_ITEMS_MIN, RequestPart
 from raftkv.server.protocols.budgets.time_slices import TimeSlices
 from raftkv.server.protocols.native.watch import WATCHING, NativeWatches
-from raftkv.server.replica.groups import BATCH_COMMANDS_MAX, LEADER_ONLY, Group
+from raftkv.server.replica.groups import (
+    BATCH_COMMANDS_MAX,
+    LEADER_ONLY,
+    SINK_DISCONNECTED,
+    SINK_READY,
+    SINK_STALLED,
+    Group,
+)
 from raftkv.server.replica.reads import LARGE_ANSWER_BYTES
 from raftkv.server.store.watch.waits import WaitAnswer
 from raftkv.server.transport.addresses import remote_address, remote_host
@@ -192,8 +199,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._is_logging_in = False
         self._in_flight = self._in_flight_bytes = 0
         self._reading_paused = False
-        # This is False while the client does not read its answers, and None once the connection is lost.
-        self.takes_answers: bool | None = True
+        self.sink_state = SINK_READY
         # The requests that arrive in one socket read are collected in these batches, and then submitted together.
         self._writes = Group()
         self._reads = Group()
@@ -223,7 +229,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         if self._counted_user is not None:
             self._api.authenticator.count_connection(self._counted_user, None)
             self._counted_user = None
-        self.takes_answers = None
+        self.sink_state = SINK_DISCONNECTED
         self._cancel_timer()
         self._release()
 
@@ -401,11 +407,11 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
 
     def pause_writing(self) -> None:
         # The client does not read its responses, so no further requests are read.
-        self.takes_answers = False
+        self.sink_state = SINK_STALLED
         self._update_reading()
 
     def resume_writing(self) -> None:
-        self.takes_answers = True
+        self.sink_state = SINK_READY
         self._update_reading()
         self._service.run_queue.schedule()
 
@@ -778,7 +784,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         """Whether further requests must wait, because too many are in flight or the client reads no answers."""
         limits = self._limits
         return (
-            not self.takes_answers
+            self.sink_state is not SINK_READY
             or self._in_flight > limits.connection_in_flight_requests_max
             or self._in_flight_bytes > limits.connection_in_flight_bytes_max
         )

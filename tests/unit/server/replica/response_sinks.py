@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from raftkv.errors import RaftKVError
-from raftkv.server.replica.groups import Group
+from raftkv.server.replica.groups import SINK_READY, Group
 from raftkv.wire.commands import FAILED, GET, PUT, Answer, error_of
 
 
@@ -11,7 +11,7 @@ class ResponseRecorder:
     def __init__(self) -> None:
         self.answers: list[list[Answer]] = []
         self.errors: list[RaftKVError] = []
-        self.takes_answers = True
+        self.sink_state = SINK_READY
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
         """`errors`: of groups whose commands all have the same one."""

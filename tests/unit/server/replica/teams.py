@@ -3,7 +3,7 @@
 from typing import Any
 
 from raftkv.common.limits import Limits
-from raftkv.server.replica.groups import Group
+from raftkv.server.replica.groups import SINK_READY, Group
 from raftkv.server.store.store import Store
 from raftkv.wire import users
 from raftkv.wire.commands import OK, Command
@@ -15,7 +15,7 @@ ROOT, ANN, AMY, BOB, EVE = (Caller(name, NEVER_OUTDATED) for name in ("root", "a
 
 
 class Answers(list[Any]):
-    takes_answers = True
+    sink_state = SINK_READY
     __hash__ = object.__hash__  # type: ignore[assignment]
 
     def on_answers(self, group, answers):

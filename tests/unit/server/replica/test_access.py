@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.server.replica.groups import Group
+from raftkv.server.replica.groups import SINK_READY, SINK_STALLED, Group
 from raftkv.server.replica.watch_service import Waiter
 from raftkv.wire.commands import GET, LEASE_GRANT, LEASE_TTL, LEASES, PUT, RANGE, SERIALIZABLE, WITH_KEYS, Answer
 from raftkv.wire.identity import ANONYMOUS, Caller
@@ -174,12 +174,12 @@ def test_a_range_fails_when_its_permission_is_revoked_half_way(secured: SecuredC
     recorder = ResponseRecorder()
     command = [RANGE, 0, b"a/", b"a0", *[0] * 8]
     group = Group(recorder, [0] * 3, [command] * 3, deadline_ms=FAR_MS, caller=secured.ann)
-    recorder.takes_answers = False
+    recorder.sink_state = SINK_STALLED
     secured.leader.service.submit_reads(group)
     secured.cluster.settle()
     assert recorder.answers == []
     secured.do(ROLE_REVOKE_PERMISSION, "a", b"a/", b"a0")
-    recorder.takes_answers = True
+    recorder.sink_state = SINK_READY
     secured.leader.service.run_queue.schedule()
     secured.cluster.settle()
     assert [code(answer) for answers in recorder.answers for answer in answers] == ["permission_denied"] * 3

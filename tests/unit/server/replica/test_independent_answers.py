@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.server.replica import service
 from raftkv.server.replica.answer_weights import AnswerLimits
-from raftkv.server.replica.groups import Group
+from raftkv.server.replica.groups import SINK_READY, SINK_STALLED, Group
 from raftkv.server.store import answer_size
 from raftkv.wire.builders import append, delete, lease_grant, put, range_, take, txn
 from raftkv.wire.commands import IGNORE_VALUE, OK, PREV_KV, command_bytes
@@ -28,7 +28,7 @@ def small_sizes(monkeypatch):
 
 class Client:
     def __init__(self, member):
-        self.member, self.answers, self.takes_answers = member, {}, True
+        self.member, self.answers, self.sink_state = member, {}, SINK_READY
         self.sent = self.in_flight_bytes = 0
 
     def send(self, *commands, **options):
@@ -99,7 +99,7 @@ def test_writes_wait_for_memory_and_those_with_small_answers_pass_them(short):
     cluster, leader, follower = start()
     member = follower if short == "follower" else leader
     client, revision = Client(member), leader.storage.store.revision
-    client.takes_answers = short != "client"
+    client.sink_state = SINK_STALLED if short == "client" else SINK_READY
     member.service.hold_back_large_answers(lambda: short == "client")
     client.send(*[LARGE] * 20)
     cluster.settle()
@@ -107,7 +107,7 @@ def test_writes_wait_for_memory_and_those_with_small_answers_pass_them(short):
     other = Client(member).send(put(b"q/1", b""), put(b"q/1", b"", flags=PREV_KV), take([], b"q/", 1, b""))
     cluster.settle()
     assert other.codes == ["ok"] * 3
-    client.takes_answers = True
+    client.sink_state = SINK_READY
     member.service.hold_back_large_answers(lambda: True)
     cluster.pass_time(50)
     assert client.codes == ["ok"] * 20

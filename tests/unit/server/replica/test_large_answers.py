@@ -4,7 +4,7 @@ import pytest
 
 from raftkv.common.limits import Limits
 from raftkv.server.replica import reads
-from raftkv.server.replica.groups import Group
+from raftkv.server.replica.groups import SINK_DISCONNECTED, SINK_READY, SINK_STALLED, Group
 from raftkv.server.replica.reads import CURSORS_MAX
 from raftkv.server.store.answer_size import TOO_LARGE
 from raftkv.server.store.pools import reads as pool_reads
@@ -61,7 +61,7 @@ def test_held_back_reads_of_a_client_that_is_gone_end_at_once() -> None:
     bench, sink = with_big_value(), ResponseRecorder()
     bench.service.hold_back_large_answers(lambda: False)
     bench.service.read_now(get_group(sink, "big"))
-    sink.takes_answers = None
+    sink.sink_state = SINK_DISCONNECTED
     run(bench)
     assert len(sink.errors) == 1
     assert bench.service.is_idle
@@ -74,14 +74,14 @@ def test_few_ranges_are_read_in_part_at_a_time() -> None:
     idle, reading = [[ResponseRecorder() for _ in range(2 * CURSORS_MAX)] for _ in range(2)]
     for sink in idle:
         bench.service.read_now(range_group(sink))
-        sink.takes_answers = False
+        sink.sink_state = SINK_STALLED
     for sink in reading:
         bench.service.read_now(range_group(sink))
     run(bench)
     assert [sink.ends for sink in reading] == [1] * len(reading)
     assert [sink.ends for sink in idle] == [0] * len(idle)
     for sink in idle:
-        sink.takes_answers = True
+        sink.sink_state = SINK_READY
     run(bench)
     assert [sink.ends for sink in idle] == [1] * len(idle)
     assert bench.service.is_idle
@@ -97,12 +97,12 @@ def test_only_one_transaction_at_a_time_builds_a_long_answer(monkeypatch) -> Non
     bench, sinks = with_big_value(), [ResponseRecorder() for _ in range(4)]
     for sink in sinks:
         bench.service.read_now(transaction_group(sink, READ_TXN, 30))
-    sinks[0].takes_answers = False  # A client that does not read cannot keep the others from their answers.
+    sinks[0].sink_state = SINK_STALLED  # A client that does not read cannot keep the others from their answers.
     for _ in range(200):
         run(bench, 1)
         assert sum(each.built_bytes > 5_000_000 for each in bench.service._read_executor._read_in_part) <= 1
     assert [sink.ends for sink in sinks] == [0, 1, 1, 1]
-    sinks[0].takes_answers = True
+    sinks[0].sink_state = SINK_READY
     run(bench)
     assert [len(sink.answers[0][0][3]) for sink in sinks] == [30] * 4
 

@@ -5,7 +5,7 @@ import pytest
 from raftkv.common.limits import Limits
 from raftkv.errors import Overloaded
 from raftkv.server.raft.effects import ReadReady
-from raftkv.server.replica.groups import Group
+from raftkv.server.replica.groups import SINK_STALLED, Group
 from raftkv.wire.commands import PUBLISH_MEMBER
 from raftkv.wire.protocol import KEEP_ALIVE
 from tests.support.line_count import lines_of
@@ -40,14 +40,14 @@ def read(bench: Bench, sink: ResponseRecorder, count: int) -> None:
 
 def read_and_confirm(bench: Bench, sink: ResponseRecorder, count: int) -> None:
     """Their client does not read its answers."""
-    sink.takes_answers = False
+    sink.sink_state = SINK_STALLED
     read(bench, sink, count)
     bench.step(1)
     bench.service.on_reads_ready([ReadReady(context, 0) for context in bench.contexts])
 
 
 def read_now(bench: Bench, sink: ResponseRecorder, count: int) -> None:
-    sink.takes_answers = False
+    sink.sink_state = SINK_STALLED
     bench.service.read_now(get_group(sink, *keys(count)))
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.common.limits import Limits
 from raftkv.errors import InvalidRequest
-from raftkv.server.replica.groups import Group
+from raftkv.server.replica.groups import SINK_READY, Group
 from raftkv.server.replica.reconfiguration import NewMember, Request, read_request
 from raftkv.wire.commands import OK, Answer, error_of
 from raftkv.wire.protocol import CHANGE_MEMBERS
@@ -244,7 +244,7 @@ def test_a_member_gets_another_peer_address():
 class Asker:
     """The sink of a forwarded change."""
 
-    takes_answers = True
+    sink_state = SINK_READY
 
     def __init__(self) -> None:
         self.answers: list[Answer] = []

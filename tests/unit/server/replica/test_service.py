@@ -18,6 +18,7 @@ from raftkv.errors import (
     Unreachable,
 )
 from raftkv.server.raft.effects import ReadReady, RoleChange
+from raftkv.server.replica.groups import SINK_DISCONNECTED, SINK_READY, SINK_STALLED
 from raftkv.server.replica.service import OLD_LEADER_GRACE_DIVISOR, SWEEP_INTERVAL_MS
 from raftkv.wire.commands import CREATE_CLUSTER, EXPIRE_SESSIONS, FAILED, OK, PUBLISH_MEMBER, decode_batch, failure
 from raftkv.wire.pools import POOL_TICK
@@ -344,12 +345,12 @@ def test_large_answers_are_split_and_wait_for_a_client_that_does_not_read():
     bench, sink = with_big_value(), ResponseRecorder()
     bench.service.read_now(get_group(sink, *["big"] * 5))
     assert [len(part) for part in sink.answers] == [2], "a portion ends with the megabyte that it reached"
-    sink.takes_answers = False
+    sink.sink_state = SINK_STALLED
     bench.step(now_ms=1)
     assert len(sink.answers) == 1
     assert not bench.service.run_queue.due, "nothing to do until it takes them"
     assert not bench.service.is_idle
-    sink.takes_answers = True
+    sink.sink_state = SINK_READY
     for now_ms in (2, 3):
         bench.step(now_ms)
     assert [len(part) for part in sink.answers] == [2, 2, 1]
@@ -361,9 +362,9 @@ def test_reads_of_a_client_that_is_gone_are_not_carried_out(reads: str) -> None:
     """They would hold up others, and count as pending until the last one is done."""
     bench, sink = with_big_value(), ResponseRecorder()
     if reads == "waiting":
-        sink.takes_answers = False
+        sink.sink_state = SINK_STALLED
         bench.service.read_now(get_group(sink, *["big"] * 50))
-    sink.takes_answers = None
+    sink.sink_state = SINK_DISCONNECTED
     if reads == "new":
         bench.service.read_now(get_group(sink, *["big"] * 50))
     bench.step(now_ms=1)

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from raftkv.common.limits import KIB, MIB, Limits
-from raftkv.server.replica.groups import NEVER_MS, Group
+from raftkv.server.replica.groups import NEVER_MS, SINK_READY, Group
 from raftkv.server.replica.space import STALL_MS_MAX
 from raftkv.server.store.mvcc import history_sizes
 from raftkv.server.store.store import Store
@@ -20,7 +20,7 @@ LIMITS = Limits(quota_bytes=QUOTA, entry_bytes_max=128 * KIB)
 class Client:
     """Counts how its writes end."""
 
-    takes_answers = True
+    sink_state = SINK_READY
 
     def __init__(self):
         self.ends, self.waiting = Counter(), 0
