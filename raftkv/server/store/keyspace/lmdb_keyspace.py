@@ -424,8 +424,19 @@ class LmdbKeyspace:
 
         Repeating the commit is safe in both cases. LMDB writes the meta page only after a successful sync, so nothing
         refers to the pages of the failed commit, and the next one rewrites all its pages. The log keeps the entries
-        until then. If writing the meta page has failed, every later commit fails, too, and stops the member.
+        until then. If writing the meta page has failed, LMDB refuses all later transactions, so the member stops.
         """
+        if isinstance(error, lmdb.Error) and self._sums is not None:
+            try:
+                is_fatal = self._sums.undo_meta_write()
+            except OSError:
+                is_fatal = True
+            if is_fatal:
+                return DiskFailure(
+                    f"the meta page of {self.path} could not be written ({error}): free space on the disk or check "
+                    "it with `dmesg`, and start this member again",
+                    details={"file": self.path},
+                )
         verdict = disk_error(error, self.path)
         earlier_failures, self._failed_writes = self._failed_writes, 0
         if not isinstance(error, lmdb.Error) or os.strerror(errno.EIO) not in str(error):

@@ -158,6 +158,20 @@ class PageSums:
         if self._read_metas() != self._metas:
             raise damage(self._path, "a meta page was changed")
 
+    def undo_meta_write(self) -> bool:
+        """Call this after a failed commit. Returns whether it had changed the older meta page. Raises OSError.
+
+        If LMDB cannot write that page, it puts the old transaction number back, but leaves the new trees. The next
+        start would take that for damage, so the whole page is restored.
+        """
+        found, known = self._read_metas(), self._metas
+        older = int(_transaction(known[1]) <= _transaction(known[0]))
+        if found[older] == known[older] or found[1 - older] != known[1 - older]:
+            return False
+        if _transaction(found[older]) == _transaction(known[older]):
+            self._write(known[older], older)
+        return True
+
     @property
     def pages(self) -> int:
         """The size of the file in pages."""

@@ -1,16 +1,18 @@
 """No damaged page of the store's file is taken for a good one, whatever a commit, a crash or an older version did."""
 
+import fcntl
 import os
 import random
 import re
 import shutil
+from contextlib import closing
 from mmap import PAGESIZE
 
 import lmdb
 import pytest
 
 from raftkv.common.limits import Limits
-from raftkv.errors import Corruption
+from raftkv.errors import Corruption, DiskFailure
 from raftkv.server.store.keyspace import page_sums
 from raftkv.server.store.keyspace.keyspace import HEAD, LOG, META, TABLE_NAMES, TableChange
 from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
@@ -458,3 +460,22 @@ def test_damage_is_found_in_each_part_of_a_large_value(with_large_value, use, pa
     flip(with_large_value.path, start + min(page * PAGESIZE, len(LARGE_VALUE) - 1))
     with pytest.raises(Corruption):
         use(with_large_value)
+
+
+@needs_linux("/proc and /dev/full")
+@pytest.mark.parametrize("commits", [0, 1, 2])
+def test_a_failed_write_of_the_meta_page_is_no_damage(tmp_path, commits):
+    path = made_store(tmp_path.resolve(), commits)
+    with closing(LmdbKeyspace.open(path, LIMITS)) as keyspace, open("/dev/full", "wb") as full:
+        keyspace.commit([TableChange(HEAD, [(b"key", b"kept")])])
+        files = [int(name) for name in os.listdir("/proc/self/fd") if os.path.realpath(f"/proc/self/fd/{name}") == path]
+        (for_meta_pages,) = [file for file in files if fcntl.fcntl(file, fcntl.F_GETFL) & os.O_DSYNC]
+        os.dup2(full.fileno(), for_meta_pages)
+        with pytest.raises(DiskFailure, match=r"meta page.*No space left"):
+            keyspace.commit([TableChange(HEAD, [(b"key", b"lost")])])
+        keyspace.check(0, 1000)
+    with closing(LmdbKeyspace.open(path, LIMITS)) as keyspace:
+        assert not keyspace.was_unchecked
+        assert keyspace.get(HEAD, b"key") == b"kept"
+        keyspace.commit([TableChange(HEAD, [(b"key", b"later")])])
+    reopen(path)
