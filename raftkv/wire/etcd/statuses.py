@@ -7,7 +7,7 @@ outcome gets one of those. A test compares this table with all error codes.
 
 from typing import Final, NamedTuple
 
-from raftkv.errors import RaftKVError
+from raftkv.errors import AnswerDropped, RaftKVError
 
 CANCELED: Final = 1
 UNKNOWN: Final = 2
@@ -30,6 +30,10 @@ class Status(NamedTuple):
 
     number: int
     text: str
+
+
+class DroppedAnswerStatus(Status):
+    """The status of a write that was applied, but whose answer is too large."""
 
 
 CALL_CANCELED: Final = Status(CANCELED, "context canceled")
@@ -146,6 +150,8 @@ def status_of(error: RaftKVError) -> Status:
         return _OUTCOME_UNKNOWN
     if "answer_bytes_max" in error.details:  # etcd's text would blame the size of the request, and give no advice.
         return Status(INVALID_ARGUMENT, f"etcdserver: {error.message}")
+    if isinstance(error, AnswerDropped):
+        return DroppedAnswerStatus(_NUMBERS[error.code], f"etcdserver: {error.message}")
     for cls in type(error).__mro__:
         code = getattr(cls, "code", "")
         status = _STATUSES.get(code)

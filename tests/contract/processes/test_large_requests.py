@@ -103,3 +103,20 @@ def test_concurrent_deletes_by_the_api_of_etcd_each_get_their_previous_value(kv,
     with ThreadPoolExecutor(len(values)) as threads:
         assert list(threads.map(delete, values)) == list(values.values())
     assert kv.count(prefix=prefix) == 0
+
+
+def test_a_dropped_answer_does_not_look_like_a_refusal_to_a_python_client_of_etcd(kv, follower, prefix):
+    """With an `etcd://` endpoint, a client of 0.6 needs the status `Unknown` to look for the outcome of its write."""
+    grpc = pytest.importorskip("grpc")
+
+    def field(number, content):
+        return bytes([number << 3 | 2, len(content)]) + content
+
+    (key,) = fill(kv, prefix, 1, 1_000_000)
+    get, put = field(1, field(1, key)), field(2, field(1, f"{prefix}mark".encode()))
+    with grpc.insecure_channel(follower, [("grpc.enable_http_proxy", 0)]) as channel:
+        txn = channel.unary_unary("/etcdserverpb.KV/Txn")
+        with pytest.raises(grpc.RpcError, match="the write was applied") as raised:
+            txn(field(2, get) * 43 + field(2, put), timeout=60)
+    assert raised.value.code() == grpc.StatusCode.UNKNOWN
+    assert kv.get_kv(f"{prefix}mark").version == 1

@@ -41,6 +41,7 @@ from raftkv.wire.etcd.statuses import (
     INTERNAL,
     RESOURCE_EXHAUSTED,
     UNKNOWN,
+    DroppedAnswerStatus,
     Status,
     status_of,
 )
@@ -96,6 +97,7 @@ class RoutedRequest:
         "counts",
         "failure",
         "head",
+        "is_from_python",
         "is_stream",
         "needs_caller",
         "procedure",
@@ -115,6 +117,7 @@ class RoutedRequest:
         self.failure = failure
         self.is_stream = procedure is not None and is_stream(procedure)
         self.client_version = head.metadata.get("client-api-version")
+        self.is_from_python = "grpc-python" in head.metadata.get("user-agent", "")
         self.needs_caller = not head.path.startswith("/grpc.health.")  # Health checks skip authentication.
         self.wants_leader = requires_leader(head.metadata)
 
@@ -142,6 +145,7 @@ class CommandCall:
     counts: MethodCounts
     timeout_ms: Milliseconds
     is_gzip: bool
+    is_from_python: bool
     caller: Caller | None = None  # It is None until the caller is authenticated.
     # A reader is needed only if the message is compressed or does not fill exactly one DATA frame.
     reader: MessageReader | None = None
@@ -553,7 +557,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         call = (
             PendingAuthCall(routed, counts)
             if isinstance(procedure, Procedure)
-            else CommandCall(procedure, counts, routed.head.timeout_ms, routed.head.is_gzip)
+            else CommandCall(procedure, counts, routed.head.timeout_ms, routed.head.is_gzip, routed.is_from_python)
         )
         stream.context = call
         if stream.end_stream_received and type(call) is CommandCall:
@@ -820,6 +824,10 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         call = stream.context
         if status is _TIMED_OUT and 0 < call.timeout_ms <= self.server.api.request_timeout_ms:
             status = DEADLINE_PASSED  # The client's deadline expired no later than the server's request timeout.
+        elif isinstance(status, DroppedAnswerStatus) and call.is_from_python:
+            # Up to version 0.6, raftkv's own client takes `FailedPrecondition` for a refusal. After `Unknown`, it reads
+            # the answer from history. Its headers do not tell it apart from other Python clients.
+            status = Status(UNKNOWN, status.text.removeprefix("etcdserver: "))
         self._refuse(stream, call.counts.handled, status)
 
     def on_batch_end(self) -> None:
