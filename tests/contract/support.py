@@ -5,9 +5,12 @@ moves, change its import here, and keep each name and its meaning for as long as
 hide a change of public behaviour here.
 """
 
+from pathlib import Path
+
 import pytest
 
 import raftkv
+import raftkv_cli
 from raftkv_cli.job_work.attempt import SUPERVISOR
 from raftkv_cli.main import main
 from raftkv_cli.supervision.supervisor import MARK_VARIABLE, Supervisor
@@ -33,6 +36,7 @@ from tests.support.waiting import until
 # ruff: noqa: F401 (the tests import these names from here)
 
 MIB = 1024 * 1024
+WATCHDOG_OF_0_6 = Path(raftkv_cli.__file__).parent / "supervision" / "supervisor.py"  # this path cannot change
 
 
 def fixtures_of(folder):
