@@ -597,7 +597,8 @@ class AsyncJobs(AsyncWorkQueue):
 
         Raises:
             JobState: The machine still answers, and nothing was changed. `raftkv job work` counts as answering for ten
-                seconds after its failure, and any other worker for up to half of its `ttl`.
+                seconds after its failure, and any other worker for up to half of its `ttl`. A cluster that is too
+                full to ask the machine also refuses the call.
             PermissionDenied: The user may not write the queue, or is no administrator of its pool.
             InvalidRequest: The name is empty.
             RaftKVError: The cluster is unavailable, or has refused the call. The call can be repeated.

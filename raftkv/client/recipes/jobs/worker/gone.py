@@ -62,10 +62,11 @@ async def _leases_if_silent(table: JobTable, machine: str) -> list[int]:
 async def _answers_request(table: JobTable, machine: str) -> bool:
     """Whether the machine answers an empty request for a log (fleet/log_transfer.py).
 
-    A worker that is stopping has given up its presence, but answers while its jobs save their state.
+    A worker that is stopping has given up its presence, but answers while its jobs save their state. Raises
+    JobState if the request cannot be written.
     """
     kv, keys = table.kv, LogKeys(table.prefix)
-    with suppress(NoSpace, TooManyLeases):  # a full cluster carries no request, so there the presence alone decides
+    try:
         lease = (await kv.lease_grant(10 * ANSWER_S)).id
         try:
             await kv.put(keys.request(machine, lease), "", lease=lease)
@@ -73,7 +74,11 @@ async def _answers_request(table: JobTable, machine: str) -> bool:
             return await kv.get_kv(keys.answer(lease)) is not None
         finally:
             await revoke_all(kv, [lease])
-    return False
+    except (NoSpace, TooManyLeases) as error:
+        raise JobState(
+            f"the cluster is too full to ask whether {machine} still answers, so nothing was freed: make room, or wait "
+            f"for the ttl of its worker ({error.message})"
+        ) from error
 
 
 async def _free(table: JobTable, leases: Collection[int]) -> list[str]:

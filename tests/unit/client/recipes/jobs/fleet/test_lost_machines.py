@@ -8,6 +8,7 @@ from raftkv.client.recipes.jobs.fleet.log_transfer import LogServer
 from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
 from raftkv.client.recipes.jobs.queries.explain import short_reasons
 from raftkv.errors import JobState
+from tests.support.outages import set_full
 from tests.unit.client.recipes.jobs.fleet.machines import GPUS, job, with_machines
 from tests.unit.client.recipes.jobs.fleet.simulated import in_virtual_time, live
 
@@ -80,6 +81,9 @@ async def test_a_machine_that_works_or_stops_its_jobs_is_not_gone(site):
     machine.stop()
     await asyncio.sleep(15)
     with pytest.raises(JobState, match="still answers"):
+        await site.jobs.declare_gone("a")
+    await set_full(site.kv, True)
+    with pytest.raises(JobState, match="too full"):
         await site.jobs.declare_gone("a")
     assert (await site.jobs.show("j")).state == "running"
     logs.cancel()
