@@ -22,13 +22,12 @@ def run(call: Call) -> None:
     rows: list[dict[str, Any]] = []
     failed: list[RaftKVError] = []
     targets: list[tuple[str, StatusRow | None]] = [(endpoint, None) for endpoint in call.settings.endpoints]
-    members = status_rows(call.client) if call.flag("--all") else []
     if call.flag("--all"):
-        targets = [(member["endpoint"], member) for member in members]
+        targets = [(member["endpoint"], member) for member in status_rows(call.client)]
     for endpoint, member in targets:
         row = {"endpoint": endpoint, "before_bytes": None, "after_bytes": None, "seconds": None, "error": ""}
         try:
-            row.update(call.client.defragment(endpoint) if member is None else defragment_member(call, member, members))
+            row.update(call.client.defragment(endpoint) if member is None else defragment_member(call, member))
         except RaftKVError as error:
             failed.append(error)
             row["error"] = f"{error.code}: {error.message}"
@@ -42,13 +41,12 @@ def run(call: Call) -> None:
         raise Failed("; ".join(f"{row['endpoint']}: {row['error']}" for row in rows if row["error"]))
 
 
-def defragment_member(call: Call, member: StatusRow, members: list[StatusRow]) -> Mapping[str, Any]:
+def defragment_member(call: Call, member: StatusRow) -> Mapping[str, Any]:
     """Defragments the member of this status row, and no other that answers at its address. Raises RaftKVError."""
     endpoint = way_to(member)
     if member.get("role") == UNREACHABLE and member.get("id"):
         raise Unreachable(f"this machine cannot reach {member['name']}: {'; '.join(member['errors'])}")
-    # An address that is not this member's alone may be that of a balancer.
-    if member.get("id") and [other for other in members if other["endpoint"] == endpoint] != [member]:
+    if member.get("id") and call.client._kv_engine.cluster_view.must_seek(member["id"], endpoint):
         answer = ask_member(call.client._kv_engine, endpoint, member["id"], [DEFRAGMENT], DEFRAGMENT_TIMEOUT_S)
         return cast(Mapping[str, Any], answer[1])
     return call.client.defragment(endpoint)

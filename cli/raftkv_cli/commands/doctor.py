@@ -108,7 +108,7 @@ def read_usage(call: Call, rows: list[StatusRow]) -> UsageReport:
     error: RaftKVError = Unreachable("; ".join(text for row in rows for text in row["errors"]))
     for row in sorted(answering, key=lambda row: -row.get("db_size_in_use_bytes", 0)):
         try:
-            if sum(way_to(other) == way_to(row) for other in answering) > 1:  # it is a balancer
+            if call.client._kv_engine.cluster_view.must_seek(row["id"], way_to(row)):
                 status = ask_member(call.client._kv_engine, way_to(row), row["id"], [STATUS, WITH_USAGE], None)[1]
                 if "usage" in status:
                     return cast(UsageReport, status["usage"])

@@ -342,7 +342,15 @@ class ClusterView:
 
     def may_be_balancer(self, address: str) -> bool:
         """Whether a new connection may lead to another member, because the address is not that of exactly one."""
-        return sum(peer.address == address for peer in self.members.values()) != 1
+        return len(self._advertisers(address)) != 1
+
+    def must_seek(self, member_id: NodeId, address: str) -> bool:
+        """Whether a call for this member must check whom it reaches, because the address is not that member's alone."""
+        # A client of etcd knows no members, and cannot choose among its connections.
+        return bool(self.members) and self._advertisers(address) != [member_id]
+
+    def _advertisers(self, address: str) -> list[NodeId]:
+        return [peer.id for peer in self.members.values() if peer.address == address]
 
     def is_unreachable(self, address: str, now: float) -> bool:
         route = self._routes.get(address, _UNTRIED)

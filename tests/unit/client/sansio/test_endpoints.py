@@ -111,3 +111,14 @@ def test_a_client_accepts_one_cluster():
     with pytest.raises(ClusterMismatch, match=r"b:1 belongs to cluster 'prod' \(8\).*'prod' \(7\)"):
         cluster_view.on_handshake(B, handshake(2, cluster_id=8))
     assert cluster_view.member_at(B) == 0
+
+
+@pytest.mark.parametrize(
+    ("advertised", "is_sought"),
+    [(["a:1", "b:1"], False), (["b:1", "a:1"], True), (["a:1", "a:1"], True), (["b:1", "c:1"], True), ([], False)],
+    ids=["its own", "another member's", "shared", "not advertised", "etcd"],
+)
+def test_a_member_is_sought_at_an_address_that_is_not_its_alone(advertised, is_sought):
+    cluster_view = ClusterView(["a:1"])
+    cluster_view.on_members([Peer(number, f"n{number}", address) for number, address in enumerate(advertised, 1)])
+    assert cluster_view.must_seek(1, "a:1") is is_sought
