@@ -256,6 +256,8 @@ def plan(processes: Sequence[Process]) -> dict[int, Waiting]:
         else:
             # A handler that does not wait may be a script that needs this helper while it saves.
             is_waiting = any(part in read_file(handler, "wchan") for part in LAUNCHER_WAITS)
+            # `communicate()` waits for the child's output in poll(2).
+            is_waiting |= is_polling(handler) and bool(readers_of([each], [*read_processes([handler])]))
             timing = Timing.SOON if is_waiting or is_spawned_rank(each, handler) else Timing.PASSED_ON
         planned[each.pid] = Waiting(each, handler, timing)
     return planned
@@ -308,8 +310,11 @@ def is_spawned_rank(process: Process, handler: int) -> bool:
     """
     is_spawned = any(part in read_file(process.pid, "cmdline") for part in WORKER_COMMANDS)
     is_loader = process.caught_signals >> (signal.SIGBUS - 1) & 1
-    is_polling = read_file(handler, "wchan").startswith((b"poll_schedule", b"do_poll", b"do_sys_poll"))
-    return is_spawned and process.handles_sigterm and is_polling and not is_loader
+    return is_spawned and process.handles_sigterm and is_polling(handler) and not is_loader
+
+
+def is_polling(pid: int) -> bool:
+    return read_file(pid, "wchan").startswith((b"poll_schedule", b"do_poll", b"do_sys_poll"))
 
 
 def is_held_below(pid: int, ancestor: int) -> bool:

@@ -124,6 +124,7 @@ TREES = {
     # A launcher only waits.
     "wait": Tree(handler("popen().wait()"), SOON),
     "read": Tree(handler("popen(stdout=PIPE).stdout.read()"), SOON),
+    "communicate": Tree(handler("popen(stdout=PIPE, stderr=PIPE).communicate()"), SOON),
     "wait for a session": Tree(handler(f"popen({SESSION}).wait()"), SOON),
     "wait for a shell": Tree(handler(f"subprocess.run({CHILD + '; true'!r}, shell=True)"), SOON),
     "wait under timeout": Tree(["timeout", "600", *handler(f"popen({SESSION}).wait()")], SOON),
@@ -143,7 +144,7 @@ TREES = {
     "helper during a request": Tree(handler("popen(); poll()"), HALFWAY),
     "helper of an event loop": Tree(handler("popen(); event_loop()"), HALFWAY),
     "wait with a timeout": Tree(handler("popen().wait(600)"), HALFWAY),
-    "communicate": Tree(handler("popen(stdout=PIPE, stderr=PIPE).communicate()"), HALFWAY),
+    "piped helper of an event loop": Tree(handler("made = popen(stdout=PIPE); event_loop()"), HALFWAY),
     "wait for a group": Tree(handler("popen(process_group=0).wait()"), HALFWAY),
     # The script needs its workers.
     "forked loader": Tree(handler("process('fork')"), LAST),
