@@ -18,12 +18,16 @@ from raftkv.server.store.store import Store
 from raftkv.wire.commands import (
     COUNT_ONLY,
     DELETE_RANGE,
+    ENTRIES_ONLY,
     KEYS_ONLY,
     LEASE_GRANT,
     PREV_KV,
     PUT,
     RANGE,
+    SORT_DESCEND,
+    SORT_KEY,
     TAKE,
+    TXN,
     Command,
     prefix_range_end,
     unwrap,
@@ -31,8 +35,10 @@ from raftkv.wire.commands import (
 )
 
 _RANGE_KEYS_MAX: Final = 32  # The keys that the first look at a range lists.
-_WIDE_RANGE_KEYS_MAX: Final = 512  # A range with more keys is not measured.
+_WIDE_RANGE_KEYS_MAX: Final = 2_048  # A range with more keys is not measured.
+_LIMITED_RANGE_KEYS_MAX: Final = 512  # The same for a range with a limit, which is cheap to apply.
 _LOOKUPS_MAX: Final = 4_096  # Measuring blocks the event loop, so it stops after this many keys per entry.
+_NEVER_DELETE: Final = frozenset({PUT, RANGE, TXN, LEASE_GRANT})
 
 
 class AnswerLimits(NamedTuple):
@@ -46,7 +52,7 @@ class AnswerLimits(NamedTuple):
 class _Returned:
     """The keys that one operation may return. A `limit` or `bytes_max` of 0 means that there is none."""
 
-    __slots__ = ("bytes_max", "has_values", "is_past", "key", "limit", "range_end")
+    __slots__ = ("bytes_max", "has_values", "is_head", "is_past", "is_take", "key", "limit", "range_end")
 
     def __init__(self, key: bytes, range_end: bytes, limit: int = 0, bytes_max: int = 0) -> None:
         self.key = key
@@ -54,7 +60,9 @@ class _Returned:
         self.limit = max(limit, 0) if range_end else 1
         self.bytes_max = bytes_max
         self.has_values = True
+        self.is_head = False  # Whether the keys are returned in ascending order, without a filter.
         self.is_past = False
+        self.is_take = False
 
 
 def are_plain_puts(groups: Sequence[Group]) -> bool:
@@ -69,7 +77,14 @@ def are_plain_puts(groups: Sequence[Group]) -> bool:
 class EntryWeight:
     """Weighs the writes of one entry, in their order."""
 
-    def __init__(self, store: Store, limits: AnswerLimits, is_readable: bool, pending_bytes: int | None) -> None:
+    def __init__(
+        self,
+        store: Store,
+        limits: AnswerLimits,
+        is_readable: bool,
+        pending_bytes: int | None,
+        has_pending_deletes: bool,
+    ) -> None:
         """`pending_bytes` is the most that unapplied entries can add to any keys, or None if that is not known."""
         self._store = store
         self._limits = limits
@@ -78,10 +93,13 @@ class EntryWeight:
         self._lookups_left = _LOOKUPS_MAX if is_readable else 0
         self._knows_growth = pending_bytes is not None
         self._growth_bytes = pending_bytes or 0
+        self._has_pending_deletes = has_pending_deletes
         self._keys: set[bytes] = set()
+        self._range_bytes: dict[tuple[bytes, bytes, int, bool, bool], int | None] = {}
         self._weight_bytes = 0
         self.is_full = False
         self.moves_keys = False
+        self.may_delete = False
         self.has_met_large = False  # Whether the last `add` stopped at an answer that it measured as large.
 
     def add(self, group: Group, only_small: bool) -> int:
@@ -119,6 +137,8 @@ class EntryWeight:
         found: list[_Returned] = []
         for operation in walk(command):
             kind: int = operation[0]
+            if kind not in _NEVER_DELETE:
+                self.may_delete = True
             if kind == PUT:
                 _, _, key, _, _, flags = operation  # PutCommand
                 if flags & PREV_KV:
@@ -128,24 +148,27 @@ class EntryWeight:
                 if flags & PREV_KV:
                     found.append(_Returned(key, range_end))
             elif kind == RANGE:
-                _, flags, key, range_end, limit, revision, *_ = operation  # RangeCommand
+                _, flags, key, range_end, limit, revision, sort_order, sort_target, *filters = operation  # RangeCommand
                 if not flags & COUNT_ONLY:
                     read = _Returned(key, range_end, limit, self._settings.range_reply_bytes_max)
                     read.has_values, read.is_past = not flags & KEYS_ONLY, revision > 0
+                    is_ascending = sort_order != SORT_DESCEND and sort_target == SORT_KEY
+                    read.is_head = is_ascending and not flags & ENTRIES_ONLY and not any(filters)
                     found.append(read)
             elif kind == TAKE:
                 _, _, _, prefix, limit, new_prefix = operation  # TakeCommand
                 bytes_max = self._settings.session_answer_bytes_max // 4 + limit * len(new_prefix)
                 found.append(_Returned(prefix, prefix_range_end(prefix), limit, bytes_max))
+                found[-1].is_take = True
         return found
 
     def _weight_of(self, returned: _Returned) -> int:
-        # A range with a limit is usually the head of a long queue, which has too many keys to measure.
-        if not self._knows_growth or (returned.range_end and returned.limit):
+        # A take usually empties a long queue, which has too many keys to measure.
+        if not self._knows_growth or returned.is_take or returned.is_past:
             return self._bound_by_limits(returned)
-        size_bytes = self._measure(returned, False)
-        if size_bytes is None and returned.range_end:  # With the bound of the limits, it would fill an entry alone.
-            size_bytes = self._measure(returned, False, _WIDE_RANGE_KEYS_MAX)
+        if returned.range_end and returned.limit:
+            return self._weight_of_limited(returned)
+        size_bytes = self._measure_range(returned) if returned.range_end else self._measure(returned, False)
         if size_bytes is None:
             return self._bound_by_limits(returned)
         if not returned.range_end and returned.key not in self._keys:
@@ -153,6 +176,26 @@ class EntryWeight:
             self._keys.add(returned.key)
             return size_bytes
         return max(size_bytes, ITEM_BYTES, min(size_bytes + self._growth_bytes, self._bound_by_limits(returned)))
+
+    def _weight_of_limited(self, returned: _Returned) -> int:
+        bound_bytes = self._bound_by_limits(returned)
+        if self._weight_bytes + bound_bytes <= self._limits.entry_bytes_max // 4:
+            return bound_bytes  # Measuring pays only in a burst.
+        size_bytes = self._measure_range(returned)
+        return bound_bytes if size_bytes is None else min(bound_bytes, size_bytes + self._growth_bytes)
+
+    def _measure_range(self, returned: _Returned) -> int | None:
+        """Like `_measure`, for all keys that a range may return. Equal ranges of an entry are measured once."""
+        # After a deletion, any later key may be among the first ones.
+        is_head = returned.is_head and returned.limit > 0 and not (self.may_delete or self._has_pending_deletes)
+        name = (returned.key, returned.range_end, returned.limit, returned.has_values, is_head)
+        if name not in self._range_bytes:
+            size_bytes = self._measure(returned, False, _RANGE_KEYS_MAX, is_head)
+            if size_bytes is None:
+                keys_max = _LIMITED_RANGE_KEYS_MAX if returned.limit else _WIDE_RANGE_KEYS_MAX
+                size_bytes = self._measure(returned, False, keys_max, is_head)
+            self._range_bytes[name] = size_bytes
+        return self._range_bytes[name]
 
     def _bound_by_limits(self, returned: _Returned) -> int:
         settings = self._settings
@@ -175,7 +218,9 @@ class EntryWeight:
                 return False
         return True
 
-    def _measure(self, returned: _Returned, is_sample_enough: bool, keys_max: int = _RANGE_KEYS_MAX) -> int | None:
+    def _measure(
+        self, returned: _Returned, is_sample_enough: bool, keys_max: int = _RANGE_KEYS_MAX, is_head: bool = False
+    ) -> int | None:
         """The size of the keys in the applied state, or None if they cannot be measured cheaply."""
         if self._lookups_left <= 0 or returned.is_past:
             return None
@@ -186,9 +231,10 @@ class EntryWeight:
                 end = range_bound(returned.key, returned.range_end)
                 listed, resume = self._store.list_keys(returned.key, keys_max, end)
                 self._lookups_left -= max(min(len(listed), keys_max) - _RANGE_KEYS_MAX, 0)
-                if resume is not None and not is_sample_enough:
+                are_first_enough = is_sample_enough or (is_head and len(listed) >= returned.limit)
+                if resume is not None and not are_first_enough:
                     return None
-                keys = sorted(listed)[: returned.limit] if is_sample_enough else list(listed)
+                keys = sorted(listed)[: returned.limit] if are_first_enough else list(listed)
             for key in keys:
                 size_bytes += ITEM_BYTES + len(key) + (self._store.value_bytes(key) if returned.has_values else 0)
         except RaftKVError:

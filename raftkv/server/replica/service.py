@@ -154,6 +154,7 @@ class Service:
         self._has_memory_for_answers: Callable[[], bool] = lambda: True
         self._prefers_deferred = False  # Entries of deferred writes and of new writes alternate.
         self._moving_index: Index = 0  # The last proposed entry that may move keys.
+        self._deleting_index: Index = 0  # The last one that may delete keys.
         self._forwarding = Forwarding(forwarder, first_read_context, limits, self._answer_limits, state_machine)
         history = AutoCompaction(age_ms_max=limits.history_ms_max, revisions_max=limits.history_revisions_max)
         self.leader_wait = LeaderWait(limits, self.submit)
@@ -690,14 +691,15 @@ class Service:
             groups = queue.pop_within(space.credit_bytes)
             if not groups:
                 return False
-        moves_keys = False
+        weight: EntryWeight | None = None
         if queue.deferred or not are_plain_puts(groups):
-            weight, deferred_bytes = self._new_weight(), queue.deferred_bytes
+            weight = self._new_weight()
+            deferred_bytes = queue.deferred_bytes
             groups = queue.defer_excess(groups, weight, self._has_memory_for_answers())
             space.credit_bytes -= queue.deferred_bytes - deferred_bytes  # They are not throttled a second time.
-            moves_keys, self._prefers_deferred = weight.moves_keys, True
+            self._prefers_deferred = True
         if groups:
-            space.credit_bytes -= self._propose(groups, moves_keys)
+            space.credit_bytes -= self._propose(groups, weight)
         return True
 
     def _propose_deferred(self) -> bool:
@@ -706,7 +708,7 @@ class Service:
         groups = self._write_queue.pop_deferred(weight, self._has_memory_for_answers(), self.now_ms, latency_ms)
         self._prefers_deferred = False
         if groups:
-            self._propose(groups, weight.moves_keys)
+            self._propose(groups, weight)
         return bool(groups)
 
     def _new_weight(self) -> EntryWeight:
@@ -715,16 +717,19 @@ class Service:
         # Unapplied entries of an earlier leader, and those that move keys, can make any key large.
         is_known = self._clock_base_ms is not None and store.applied_index >= self._moving_index
         pending_bytes = self._proposed_writes.pending_bytes if is_known else None
-        return EntryWeight(store, self._answer_limits, is_readable, pending_bytes)
+        has_pending_deletes = store.applied_index < self._deleting_index
+        return EntryWeight(store, self._answer_limits, is_readable, pending_bytes, has_pending_deletes)
 
-    def _propose(self, groups: list[Group], moves_keys: bool) -> int:
+    def _propose(self, groups: list[Group], weight: EntryWeight | None) -> int:
         """Propose one entry, and return its size."""
         data = encode_batch(self._clock_ms(), list(map(Group.items, groups)))
         index, term = self._raft.propose(ENTRY_COMMANDS, data)
         self._proposed_writes.add(index, term, groups, self.now_ms)
         self.space.written_bytes += len(data)
-        if moves_keys:
+        if weight is not None and weight.moves_keys:
             self._moving_index = index
+        if weight is not None and weight.may_delete:
+            self._deleting_index = index
         return len(data)
 
     def _clock_ms(self) -> Milliseconds:

@@ -9,7 +9,7 @@ from raftkv.server.replica.answer_weights import AnswerLimits
 from raftkv.server.replica.groups import SINK_READY, SINK_STALLED, Group
 from raftkv.server.store import answer_size
 from raftkv.wire.builders import append, delete, lease_grant, put, range_, take, txn
-from raftkv.wire.commands import IGNORE_VALUE, OK, PREV_KV, command_bytes
+from raftkv.wire.commands import IGNORE_VALUE, OK, PREV_KV, SORT_DESCEND, command_bytes
 from tests.unit.server.replica.teams import Teams
 
 pytestmark = pytest.mark.plain_build
@@ -156,3 +156,19 @@ def test_writes_that_read_many_small_keys_share_an_entry():
     client = Client(leader).send(*[txn([], [put(b"mark", b""), range_(b"r/", b"r0")])] * 4)
     cluster.settle()
     assert client.codes == ["ok"] * 4 and leader.storage.store.applied_index == before + 1
+
+
+@pytest.mark.parametrize("cause", ["delete", "delete in the entry before", "order"])
+def test_small_first_keys_do_not_hide_the_large_ones_that_a_limit_returns(cause, monkeypatch):
+    monkeypatch.setattr(answer_size, "ENTRY_ANSWERS_BYTES_MAX", 160_000)
+    cluster, leader, _ = start()
+    Client(leader).send(put(b"k/", b""))
+    cluster.settle()
+    first = range_(b"k/", b"k0", limit=1, sort_order=SORT_DESCEND if cause == "order" else 0)
+    client, reads = Client(leader), [txn([], [put(b"mark", b""), *[first] * 4])] * 2
+    if cause == "delete in the entry before":
+        client.send(delete(b"k/"))
+        leader.service.step(leader.service.now_ms)
+    client.send(*([delete(b"k/")] if cause == "delete" else []), *reads)
+    cluster.settle()
+    assert set(client.codes) == {"ok"}
