@@ -174,6 +174,29 @@ def test_a_run_of_a_recurring_job_can_have_sigterm_sent_only_to_its_command(site
     assert site.pid("code") == 128 + signal.SIGKILL
 
 
+def test_the_child_of_a_launcher_that_captures_its_output_has_the_whole_grace_period(site):
+    """Half of the grace period is longer than this test waits. The child fills the pipe, so the launcher is reading."""
+    (site.folder / "train.py").write_text(
+        "import pathlib, signal, sys, time\n"
+        "signal.signal(signal.SIGTERM, lambda number, _: sys.exit(pathlib.Path('signal').write_text(str(number))))\n"
+        "print('x' * 100_000, flush=True)\n"
+        "pathlib.Path('ready').write_text('1')\n"
+        "time.sleep(600)\n"
+    )
+    (site.folder / "launch.py").write_text(
+        "import os, pathlib, signal, subprocess, sys\n"
+        "signal.signal(signal.SIGTERM, lambda *_: None)\n"
+        "pathlib.Path('launcher').write_text(str(os.getpid()))\n"
+        "subprocess.run([sys.executable, 'train.py'], capture_output=True)\n"
+    )
+    job_id = site.submit(f"{sys.executable} launch.py")
+    site.worker(grace=150)
+    site.pid("ready")
+    wait_until(lambda: state_of(site.pid("launcher")) == "S", "the launcher to wait for more output")
+    site.jobs.cancel(job_id)
+    assert site.pid("signal") == signal.SIGTERM
+
+
 def test_a_stopped_worker_gives_back_a_job_that_exits_with_0(site):
     job_id, worker = site.submit(WITH_DAEMON), site.worker(is_forked=False)
     daemon, _ = site.pid("daemon"), site.pid("supervisor")
