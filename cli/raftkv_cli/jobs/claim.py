@@ -4,6 +4,7 @@ Workers in any language can use them: `claim` prints the id and the token of a j
 """
 
 import os
+import shutil
 import sys
 import tempfile
 from dataclasses import asdict
@@ -68,7 +69,12 @@ def claim(call: Call) -> int:
         return check_runnable(call.rest) or work(call)
     call.opened.enter_context(warnings_on_stderr(call.verb))
     with jobs_of(call) as jobs:
-        held = claim_of(call, jobs, call.options.get("--wait"))
+        try:
+            held = claim_of(call, jobs, call.options.get("--wait"))
+        except JobNotFound as error:
+            if not shutil.which(call.arguments.get("ID", "")):
+                raise
+            raise JobNotFound(f"{error.message} (write -- before a command)", details=error.details) from None
         if "ID" in call.arguments:
             held.detach(call.seconds("--ttl", TTL_SECONDS))
         else:

@@ -317,6 +317,8 @@ def test_the_command_line_claims_by_id_and_takes_a_claim_over(healthy):
     assert code == 75 and mentions(error, "running", "dispatcher")
     assert job("claim", "--token", token)[0] == job("claim", "")[0] == 2
     assert job("claim", "missing")[0] == 3
+    code, _, error = job("claim", "true")
+    assert code == 3 and " -- " in error, "a command without -- is taken for an id"
     for job_id, held in (("b", token), job("claim", "--ttl", "600")[1].split()[:2]):
         assert job("claim", job_id, "--token", held, "--", "sh", "-c", "echo $RAFTKV_JOB_ATTEMPT")[:2] == (0, "1\n")
         assert job("claim", job_id, "--token", held, "--", "echo", "twice")[:2] == (1, "")
