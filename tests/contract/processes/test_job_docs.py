@@ -87,10 +87,13 @@ def test_teams(make_cluster, shell):
             assert [request.tenant for request in kv.pool("gpus").queue()] == ["speech"]
 
 
-async def test_job_state(healthy, kv, start):
+async def test_job_state(healthy, kv, start, monkeypatch):
     """tests/slurm runs the page's commands for Slurm."""
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", healthy.endpoints)
+    names = {}
     for code in snippets("docs/job-state.md"):
-        await run(code, {"kv": kv})
+        await run(code, names)
+    names["kv"].close()
     watch = start(*RAFTKV, "job", "watch", "--queue", "pods", "--existing")
     watch.wait_logged("a succeeded\n")
     kv.jobs("pods").remove("a")
