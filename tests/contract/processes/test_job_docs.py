@@ -90,10 +90,7 @@ def test_teams(make_cluster, shell):
 async def test_job_state(healthy, kv, start, monkeypatch):
     """tests/slurm runs the page's commands for Slurm."""
     monkeypatch.setenv("RAFTKV_ENDPOINTS", healthy.endpoints)
-    names = {}
-    for code in snippets("docs/job-state.md"):
-        await run(code, names)
-    names["kv"].close()
+    await run("\n".join([*snippets("docs/job-state.md"), "kv.close()"]), {})
     watch = start(*RAFTKV, "job", "watch", "--queue", "pods", "--existing")
     watch.wait_logged("a succeeded\n")
     kv.jobs("pods").remove("a")
