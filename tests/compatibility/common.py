@@ -45,6 +45,10 @@ VISION, SUSPECTS = "vision/jobs", "suspects"
 """The job queues with what version 0.6 has added."""
 EXPIRING = "expiring/"
 """The prefix of the keys that were written with `ttl=`."""
+PODS, STOPS = "pods", "stops"
+"""The job queues with what version 0.7 has added."""
+LEASED = "leased/"
+"""The prefix of the keys whose write has also granted their lease."""
 
 
 def text(data: bytes) -> str:

@@ -8,6 +8,7 @@ import json
 import subprocess
 import sys
 import time
+from contextlib import chdir
 from pathlib import Path
 from typing import Any
 
@@ -118,7 +119,8 @@ def use_imported(endpoint: str, directory: Path) -> None:
         login = ("--endpoints", endpoint, "--user", "root", "--password", USERS["root"])
         folders = ("--logs", str(directory / "logs"), "--state-dir", str(directory / "state"))
         machine = ("--name", "gpu-3", "--address", "127.0.0.1", "--idle-timeout", "2")
-        run("job", "work", "--queue", CALENDAR, *machine, *folders, *login)
+        with chdir(directory):  # The job stores the directory of its worker, which must not be the checkout.
+            run("job", "work", "--queue", CALENDAR, *machine, *folders, *login)
         assert work.show("has-a-log").logs
 
         def has_sums() -> bool:

@@ -10,6 +10,7 @@ from typing import Any, Mapping, Sequence
 import msgpack
 
 from .common import (
+    HOLD_SECONDS,
     USERS,
     text,
     wait_until,
@@ -94,7 +95,7 @@ class Browser:
 
 PREFACE = b"RKV1"
 HELLO, ACK, AUTHENTICATE = 96, 97, 125
-PUT, TXN, INCREMENT = 1, 3, 4
+PUT, TXN, INCREMENT, LEASED_TXN, RANGE = 1, 3, 4, 42, 65
 
 
 class Connection:
@@ -143,11 +144,24 @@ SESSION_WRITES: Sequence[Sequence[Any]] = (
 )
 """Position 1 of each is its sequence number in the session. The fifth fails: the value is not a number."""
 
+READ_ONE_MIB = [RANGE, 0, b"large", b"", 0, 0, 0, 0, 0, 0, 0, 0]
+SESSION_WRITES_OF_0_7: Sequence[Sequence[Any]] = (
+    [TXN, 1, [], [[PUT, 0, b"session/not-kept", b"once", 0, 0], *[READ_ONE_MIB] * 2], []],
+    [TXN, 2, [], [[PUT, 0, b"session/not-built", b"once", 0, 0], *[READ_ONE_MIB] * 41], []],
+    [LEASED_TXN, 3, int(HOLD_SECONDS * 1000), [TXN, 0, [], [[PUT, 0, b"session/leased", b"once", 700_700, 0]], []]],
+)
+"""The first answer is too large for the session, and the second for any reply. The third write grants its lease."""
+
 
 def write_in_session(
-    endpoints: Sequence[str], session: bytes, login: tuple[str, str] | None, *, register: bool
+    endpoints: Sequence[str],
+    session: bytes,
+    login: tuple[str, str] | None,
+    *,
+    register: bool,
+    writes: Sequence[Sequence[Any]] = SESSION_WRITES,
 ) -> list[Any]:
-    """The leader's answers to SESSION_WRITES. Of a failure, only the code and `may_have_happened`: its text may change.
+    """The leader's answers to `writes`. Of a failure, only the code and `may_have_happened`: its text may change.
 
     When the leader changes, all are sent again. The session prevents that any is applied twice.
     """
@@ -157,7 +171,7 @@ def write_in_session(
             connection = Connection(endpoint, session, login)
             try:
                 connection.acknowledge(1, register=register)
-                answers = [connection.call(command) for command in SESSION_WRITES]
+                answers = [connection.call(command) for command in writes]
             finally:
                 connection.close()
             if not any(answer[:2] == [1, "not_leader"] for answer in answers):

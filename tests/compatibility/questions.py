@@ -10,7 +10,22 @@ from typing import Any, Callable, Iterable, Mapping, Sequence
 import raftkv
 from raftkv import Put, RaftKVError, missing
 
-from .common import CALENDAR, EXPIRING, FLEET, LAB, NIGHTLY, SUSPECTS, USERS, VISION, outcome, run, text
+from .common import (
+    CALENDAR,
+    EXPIRING,
+    FLEET,
+    LAB,
+    LEASED,
+    NIGHTLY,
+    PODS,
+    STOPS,
+    SUSPECTS,
+    USERS,
+    VISION,
+    outcome,
+    run,
+    text,
+)
 from .protocols import content_hash
 
 
@@ -250,12 +265,36 @@ def suspects(kv: raftkv.Client) -> Any:
     }
 
 
+def pods(kv: raftkv.Client) -> Any:
+    """Jobs that were claimed by their ids, and the holders of these claims. Most claims are detached."""
+    work = kv.jobs(PODS)
+    return {
+        "jobs": [fields(job, JOB_FIELDS) for job in work.list()],
+        "workers": [[one.name, one.jobs] for one in work.workers()],
+    }
+
+
+def stops(kv: raftkv.Client) -> Any:
+    """Jobs with `sigterm`, and a job whose machine was declared gone."""
+    return [fields(job, (*JOB_FIELDS, "sigterm", "resources", "failed_on")) for job in kv.jobs(STOPS).list()]
+
+
+def leased(kv: raftkv.Client) -> Any:
+    """A lock and keys whose writes have also granted their leases."""
+    return {
+        "keys": [[text(one.key), one.lease, kv.lease_ttl(one.lease).ttl] for one in kv.get_prefix(LEASED)],
+        "lock": [[one.token, text(one.owner), one.holds] for one in kv.lock(f"{LEASED}lock").queue()],
+    }
+
+
 QUESTIONS_OF_0_1 = (keys, compaction, past, events, leases, queue, jobs, pool, recipes, access, members)
 QUESTIONS_OF_0_3 = (fleet, machines, letters)
 QUESTIONS_OF_0_4 = (limits, tenants, sweeps)
 QUESTIONS_OF_0_6 = (expiring, teams, suspects)
+QUESTIONS_OF_0_7 = (pods, stops, leased)
 QUESTIONS: Mapping[str, Callable[[raftkv.Client], Any]] = {
-    each.__name__: each for each in (*QUESTIONS_OF_0_1, *QUESTIONS_OF_0_3, *QUESTIONS_OF_0_4, *QUESTIONS_OF_0_6)
+    each.__name__: each
+    for each in (*QUESTIONS_OF_0_1, *QUESTIONS_OF_0_3, *QUESTIONS_OF_0_4, *QUESTIONS_OF_0_6, *QUESTIONS_OF_0_7)
 }
 
 
@@ -274,9 +313,15 @@ def has_0_6(release: str) -> bool:
     return [int(number) for number in release.split(".")[:2]] >= [0, 6]
 
 
+def has_0_7(release: str) -> bool:
+    """Whether a release has claims by id, detached claims, `sigterm`, `declare_gone` and `set_ttl`."""
+    return [int(number) for number in release.split(".")[:2]] >= [0, 7]
+
+
 def questions_of(release: str) -> list[str]:
     known = QUESTIONS_OF_0_1 + QUESTIONS_OF_0_3 * has_0_3(release) + QUESTIONS_OF_0_4 * has_0_4(release)
-    return [each.__name__ for each in known + QUESTIONS_OF_0_6 * has_0_6(release)]
+    known += QUESTIONS_OF_0_6 * has_0_6(release) + QUESTIONS_OF_0_7 * has_0_7(release)
+    return [each.__name__ for each in known]
 
 
 def logins(endpoints: str) -> dict[str, Any]:

@@ -7,7 +7,7 @@ internal module, so the source can be reorganised.
 
 To record release X.Y, at its commit:
 
-    python tests/compatibility/record_surface.py tests/compatibility/surface-0.6.json >
+    python tests/compatibility/record_surface.py tests/compatibility/surface-0.7.json >
     tests/compatibility/surface-X.Y.json
 
 The argument is the newest earlier recording. Its keys are what is tried: command lines, calls, HTTP paths, gRPC
@@ -586,6 +586,8 @@ class StandIn:
 
     def __init__(self, answers, members):
         self._answers, self._members, self._async = answers, members, Internals()
+        # `defrag --all` asks whether a member's address may be that of a balancer.
+        self._kv_engine = types.SimpleNamespace(cluster_view=types.SimpleNamespace(must_seek=lambda *_: False))
 
     def __getattr__(self, name):
         if name.startswith("_"):
@@ -890,12 +892,16 @@ def chart_values():
 
 # What a client asks of a member.
 
+LEASED_TXN = 42
+"""Members before 0.7 lack this operation. `requests` has what they get instead, and `leased_requests` has its form."""
+
 
 class Member:
     """Listens on loopback, greets as release 0.1.0 does, keeps the requests that it gets, and refuses them."""
 
-    def __init__(self):
+    def __init__(self, lacks):
         self.requests = []
+        self._lacks = lacks
         self._server = socket.create_server(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{self._server.getsockname()[1]}"
         threading.Thread(target=self._accept, daemon=True).start()
@@ -918,15 +924,18 @@ class Member:
                 self.requests.append(command)
                 is_greeting = isinstance(command[-1], dict) and "protocol" in command[-1]
                 answer = [0, greeting] if is_greeting else [1, "invalid_request", False, "refused", {}]
-                if command[0] == 42:  # LEASED_TXN: an old member lacks it, and must get the recorded requests instead
+                if command[0] in self._lacks:
                     answer[1] = "unsupported"
                 if number:  # 0: a notice, which has no answer
                     connection.sendall(msgpack.packb([number, answer]))
 
 
-def requests(like):
-    """The preface and the greeting of a connection, and the command behind each call."""
-    raftkv, member = importlib.import_module("raftkv"), Member()
+def requests(like, lacks=()):
+    """The preface and the greeting of a connection, and the command behind each call.
+
+    The member answers the operations in `lacks` with `unsupported`.
+    """
+    raftkv, member = importlib.import_module("raftkv"), Member(lacks)
     found = {}
     # Long deadlines: a client that has waited for a second sends a PING, which would be recorded.
     with raftkv.Client(member.address, session=False, client_name="c", timeout=60, attempt_timeout=20) as kv:
@@ -1084,7 +1093,7 @@ def state_of(kv, pair):
 
 SHARED_KEYS = re.compile(
     r"(train|fleet|teams|merges|letters|celery|lab/jobs)/(?!idle/|lookout|tended|raftkv\.usage/day/)"
-    r"|vision/jobs/(j|raftkv\.usage/new)/|suspects/(f|counted)/"
+    r"|vision/jobs/(j|raftkv\.usage/new)/|suspects/(f|counted)/|(pods|stops)/[jcu]/"
 )
 """Those of the queues that write_data.py fills. Whether the four others are written depends on timing or on chance."""
 
@@ -1175,7 +1184,8 @@ def surface(like, only_library=False):
                 "variables": line.variables(),
             },
             "settings": line.settings(like["settings"]),
-            "requests": requests(like["requests"]),
+            "requests": requests(like["requests"], lacks=[LEASED_TXN]),
+            "leased_requests": requests(like.get("leased_requests", ())),
         }
 
 

@@ -78,6 +78,8 @@ def values_of_jobs(kv):
             "Worker": worker,
             "DrainedMachine": jobs.drained()[0]._replace(who="a"),  # the recording must not name this machine
             "Usage": jobs.usage()[0],
+            "NewJob, with sigterm": raftkv.NewJob("x", sigterm="all"),
+            "Job, with sigterm": jobs.submit("x", job_id="b", sigterm="command"),
         }
 
 

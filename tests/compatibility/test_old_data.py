@@ -17,7 +17,7 @@ from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment, run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
 
-from . import common, contents, contents_0_4, contents_0_6, protocols, questions
+from . import common, contents, contents_0_4, contents_0_6, contents_0_7, protocols, questions
 from .states import wait_equal
 from .stored import ALONE, FORMATS, Opened, unpack
 
@@ -56,7 +56,7 @@ def as_json(value: Any) -> Any:
 
 
 # These tests share one cluster, in the order of this file. The lease and the session of the first two run out after
-# about 100 s. Only the last four tests change data.
+# about 100 s. Only the last five tests change data.
 
 
 @pytest.mark.slow
@@ -75,6 +75,10 @@ def test_a_repeated_write_gets_its_first_answer(opened: Opened) -> None:
     for name in ("session", "ended session"):
         found = protocols.write_in_session(endpoints, bytes.fromhex(expected[name]), ROOT, register=False)
         assert found == expected[f"{name} answers"]
+    if session := expected.get("session of 0.7"):
+        writes = protocols.SESSION_WRITES_OF_0_7
+        found = protocols.write_in_session(endpoints, bytes.fromhex(session["id"]), ROOT, register=False, writes=writes)
+        assert found == session["answers"]
 
 
 @partly_quick
@@ -158,6 +162,14 @@ def test_ttls_team_usage_suspect_machines_and_the_records_of_beat_hold(opened: O
         pytest.skip("versions up to 0.5.0 had none of these")
     contents_0_6.finish_suspect(root)
     contents_0_6.finish_0_6(opened.cluster.endpoints)
+    wait_equal(opened.cluster)
+
+
+@pytest.mark.slow
+def test_detached_claims_freed_jobs_and_the_leases_of_writes_hold(opened: Opened) -> None:
+    if "pods" not in opened.expected:
+        pytest.skip("versions up to 0.6.1 had none of these")
+    contents_0_7.finish_0_7(opened.cluster.endpoints)
     wait_equal(opened.cluster)
 
 

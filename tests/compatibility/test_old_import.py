@@ -3,14 +3,16 @@
 The header of write_data.py describes `imported`.
 """
 
+import asyncio
 import json
 
 import pytest
 
 from .common import USERS
-from .contents_0_4 import finish_imported
+from .contents_0_4 import connect, finish_imported
 from .questions import ask_imported
 from .stored import ALONE, FORMATS, stored_cluster
+from .torchrun_program import LEFT_EARLY, finish_early_exit, finish_stores
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -29,3 +31,7 @@ def test_the_answers_are_those_of_the_release_and_the_work_goes_on(data, address
         found = json.loads(json.dumps(ask_imported(node.client_endpoint)))
         assert found == json.loads((data / "imported.json").read_text())
         finish_imported(node.client_endpoint)
+        if any(run[0] == LEFT_EARLY for run in found["runs"]):  # Versions up to 0.6.1 stored neither of these.
+            asyncio.run(finish_early_exit(node.client_endpoint, *node.login))
+            with connect(node.client_endpoint) as kv:
+                finish_stores(kv)

@@ -1,9 +1,11 @@
-"""Leaves the records of four runs of torchrun in a cluster: one is in its second generation, and three have ended.
+"""Leaves the records of five runs of torchrun in a cluster, and a store of the init method.
 
     python torchrun_program.py ENDPOINT USER PASSWORD
 
-It drives the agents without torch, which is a gigabyte. `Agent` is not public, so only the release that writes the data
-runs this file. Later versions read the records with `raftkv rendezvous`.
+One run is in its second generation, one has a node that has exited early, and three have ended.
+
+This file works without torch, which is a gigabyte. So it uses internals, and has to follow when they move. Later
+versions read the records with `raftkv rendezvous`, and act on them in the two `finish` functions.
 """
 
 import asyncio
@@ -11,13 +13,15 @@ import os
 import sys
 
 import raftkv
-from raftkv.client.recipes.rendezvous.torchrun.agent import Agent
+from raftkv.client.recipes.rendezvous.torchrun.agent import Agent, RunEnded
 from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
 from raftkv.client.recipes.rendezvous.torchrun.view import close_torchrun
+from raftkv.torch.retention import begin_lasting_store
 
 LASTING_S = 7200.0
 """Of all leases, so that none ends during a test."""
 WAIT_S = 30.0
+LEFT_EARLY = "left-early"
 
 
 async def begin(kv, run_id):
@@ -33,6 +37,33 @@ async def leave(agents):
         await agent.leave()
 
 
+def begin_store(kv, name, idle_s):
+    begin_lasting_store(kv, "init", f"init.{name}", 0, series="first", timeout_s=LASTING_S, idle_s=idle_s)
+
+
+def finish_stores(kv):
+    """A new start finds the recorded store, and deletes it only if it counts as idle."""
+    begin_store(kv, "second", idle_s=LASTING_S)
+    assert kv.count("rdzv/init.recorded/")
+    begin_store(kv, "third", idle_s=-1.0)
+    assert not kv.count("rdzv/init.recorded/")
+
+
+async def finish_early_exit(endpoint, user, password):
+    """The next torchrun of the node that has exited stays out of the unfinished run."""
+    async with raftkv.connect(endpoint, user=user, password=password, timeout=WAIT_S) as kv:
+        lines = asyncio.Queue()
+        agent = Agent(kv, Settings(LEFT_EARLY, 2, 2, "10.0.0.8"), lines.put_nowait)
+        joining = asyncio.create_task(agent.join())
+        async with asyncio.timeout(WAIT_S):
+            while "waits for the next run" not in await lines.get():
+                pass
+            await close_torchrun(kv, LEFT_EARLY, "closed by root")
+            (error,) = await asyncio.gather(joining, return_exceptions=True)
+        assert isinstance(error, RunEnded), error
+        await agent.leave()
+
+
 async def main(endpoint, user, password):
     async with raftkv.connect(endpoint, user=user, password=password, timeout=WAIT_S) as kv:
         for run_id in ("has-ended", "runs"):
@@ -45,9 +76,14 @@ async def main(endpoint, user, password):
         agents = await begin(kv, "is-closed")
         await close_torchrun(kv, "is-closed", "closed by root: host 8 is down")
         await leave(agents)
+        agents = await begin(kv, LEFT_EARLY)
+        assert await agents[1].finish(0.1)
+        await agents[1].leave()
         await begin(kv, "runs")
         os._exit(0)  # an orderly exit would take the nodes out of the run
 
 
 if __name__ == "__main__":
+    with raftkv.Client(sys.argv[1], user=sys.argv[2], password=sys.argv[3], timeout=WAIT_S) as client:
+        begin_store(client, "recorded", idle_s=WAIT_S)
     asyncio.run(main(*sys.argv[1:]))

@@ -1,11 +1,12 @@
 """Writes the data of one release for the tests: data directories, backups, and what that release answers about them.
 
-    .venv/bin/python tests/compatibility/write_data.py tests/compatibility/format-3-v0.6
+    .venv/bin/python tests/compatibility/write_data.py tests/compatibility/format-3-v0.7
 
 This takes three minutes and writes cluster, repaired, imported, dev and backup, each as .tar.xz with the data and as
 .json with the answers. The member `restored` has the answers of its backup. A folder is named after the newest store
 format in it. format-1 was written by commit 25f5eab, which repaired no logs, format-1-v0.3 by commit 4482de43,
-format-3-v0.4 by commit 0017c931d, format-3-v0.5 by release 0.5.0, and format-3-v0.6 by release 0.6.0.
+format-3-v0.4 by commit 0017c931d, and each later folder by the release in its name. certificates.json has the folder of
+`raftkv cert`, without its private keys.
 
 To add the data of a later release, put what it newly stores into a file like contents_0_4.py, and add to QUESTIONS in
 questions.py. Check that release out elsewhere, run `make setup` there, and run this file with the interpreter of that
@@ -80,8 +81,9 @@ from tests.compatibility.contents import (
 )
 from tests.compatibility.contents_0_4 import finish_0_4, use_0_4, use_imported
 from tests.compatibility.contents_0_6 import console_cookies, finish_0_6, use_0_6
+from tests.compatibility.contents_0_7 import certificate_files, finish_0_7, use_0_7
 from tests.compatibility.etcd_file import etcd_snapshot
-from tests.compatibility.protocols import http_status, root_token, snapshot_of, write_in_session
+from tests.compatibility.protocols import SESSION_WRITES_OF_0_7, http_status, root_token, snapshot_of, write_in_session
 from tests.compatibility.questions import (
     NOT_RESTORED,
     QUESTIONS,
@@ -90,6 +92,7 @@ from tests.compatibility.questions import (
     has_0_3,
     has_0_4,
     has_0_6,
+    has_0_7,
     keys,
     questions_of,
 )
@@ -204,6 +207,7 @@ def write_cluster(target: Path, directory: Path, members: Members) -> None:
     use_0_3(root, ",".join(everybody))
     use_0_4(root, ",".join(everybody))
     use_0_6(root, ",".join(everybody))
+    use_0_7(root)
     expected["cookies"] = console_cookies(second)
     wait_until(lambda: time.monotonic() > granted_s + FADING_SECONDS / 2 + 2, "half of the lease", FADING_SECONDS)
     session = os.urandom(16)
@@ -212,6 +216,7 @@ def write_cluster(target: Path, directory: Path, members: Members) -> None:
     expected["ended session"] = ended.hex()
     expected["session answers"] = write_in_session(everybody, session, login, register=True)
     expected["ended session answers"] = write_in_session(everybody, ended, login, register=False)
+    expected["session of 0.7"] = write_session_of_0_7(everybody, login)
     write_backups(target, directory, second)
 
     # n1 is killed during writes, so the others have entries that n1 lacks.
@@ -223,7 +228,12 @@ def write_cluster(target: Path, directory: Path, members: Members) -> None:
     writing.terminate()
     writing.communicate()
 
-    expected |= ask(f"{second},{third}")
+    def answers_of_one_revision() -> dict[str, Any] | None:
+        """The last write of the terminated process can be committed between two questions."""
+        found = ask(f"{second},{third}")
+        return found if found["keys"]["revision"] == root.range("a").revision else None
+
+    expected |= wait_until(answers_of_one_revision, "the last write to be committed")
     expected["cluster id"] = root.status()[1]["cluster_id"]
     expected["fading lease"] = {
         "id": fading.id,
@@ -234,6 +244,15 @@ def write_cluster(target: Path, directory: Path, members: Members) -> None:
     members.stop("n2", signal.SIGTERM)
     pack(members.directory, target / "cluster.tar.xz")
     save_json(target / "cluster.json", expected)
+
+
+def write_session_of_0_7(endpoints: list[str], login: tuple[str, str]) -> dict[str, Any]:
+    """A new session, and the answers that it gives to repeated writes."""
+    session = os.urandom(16)
+    write_in_session(endpoints, session, login, register=True, writes=SESSION_WRITES_OF_0_7)
+    answers = write_in_session(endpoints, session, login, register=False, writes=SESSION_WRITES_OF_0_7)
+    assert [answer[1] if answer[0] else "done" for answer in answers] == [*["answer_dropped"] * 2, "done"], answers
+    return {"id": session.hex(), "answers": answers}
 
 
 def keep_writing(endpoints: str) -> None:
@@ -374,6 +393,7 @@ def main(target: Path) -> None:
     with ExitStack() as stack:
         directory = Path(tempfile.mkdtemp(prefix="raftkv-data-"))
         stack.callback(shutil.rmtree, directory, ignore_errors=True)
+        save_json(target / "certificates.json", certificate_files(directory / "tls"))
         write_dev(target, directory)
         write_imported(target, directory)
         (directory / "repaired").mkdir()
@@ -402,6 +422,8 @@ def fill_member(endpoint: str, release: str) -> None:
         use_0_4(root, endpoint)
     if has_0_6(release):
         use_0_6(root, endpoint)
+    if has_0_7(release):
+        use_0_7(root)
 
 
 def end() -> NoReturn:
@@ -426,5 +448,7 @@ if __name__ == "__main__":
                 finish_0_4(endpoints)
             if has_0_6(release):
                 finish_0_6(endpoints)
+            if has_0_7(release):
+                finish_0_7(endpoints)
         case [target]:
             main(Path(target))
