@@ -62,6 +62,8 @@ class Report(NamedTuple):
     last_sync_ms: Milliseconds = 0
     backlog_bytes: int = 0  # If not 0, this many bytes have recently queued up on its link while it led.
     slow: str = ""  # CPU, DISK or LINK if it is slow.
+    # Like `cpu_ms`, but it counts as early and for as long as the delay of a link, from which it is subtracted.
+    loop_ms: Milliseconds = 0
 
     def delay_ms(self, resource: str) -> Milliseconds:
         return {CPU: self.cpu_ms, DISK: self.disk_ms, LINK: self.link_ms}.get(resource, 0)
@@ -110,6 +112,7 @@ class Slowness:
         self.report = Report()
         self._peers: dict[NodeId, Peer] = {}
         self._late, self._starved, self._disk = Delay(), Delay(), Delay()
+        self._loop = Delay(LINK_PERIODS_KEPT, LINK_PERIODS_REACHED)
         self._now_ms = self._cpu_ms = self._ping_at_ms = self._period_ends_ms = 0
         self._saved_id = 0
         self._in_flight_bytes = self._backlog_bytes = self._backlog_until_ms = 0
@@ -148,6 +151,7 @@ class Slowness:
             gap_ms = now_ms - self._now_ms
             waits_ms = max(0, gap_ms - raft.config.tick_ms) ** 2 // 2
             self._late.add(waits_ms, gap_ms)
+            self._loop.add(waits_ms, gap_ms)
             self._starved.add(waits_ms if (cpu_ms - self._cpu_ms) * STARVED_SHARE < gap_ms else 0, gap_ms)
         self._now_ms, self._cpu_ms = now_ms, cpu_ms
         if raft.saved_id != self._saved_id:
@@ -228,14 +232,15 @@ class Slowness:
     def _end_period(self) -> None:
         members, backlog_bytes = self._raft.configuration.members(), self._backlog_to_try_bytes()
         self._peers = {peer_id: peer for peer_id, peer in self._peers.items() if peer_id in members}
-        for delay in (self._late, self._starved, self._disk, *(peer.link for peer in self._peers.values())):
+        for delay in (self._late, self._loop, self._starved, self._disk, *(peer.link for peer in self._peers.values())):
             delay.end_period()
         measured, own, estimated = {}, {}, {}
         for peer_id, peer in self._present().items():
             if not backlog_bytes:
                 peer.padded_ms.clear()
             measured[peer_id] = peer.link.ms
-            own[peer_id] = peer.link.ms - 2 * (self._late.ms + peer.report.cpu_ms)  # A ping also waits for both loops.
+            # A ping also waits for both loops. A member of 0.6.1 reports only `cpu_ms`.
+            own[peer_id] = peer.link.ms - 2 * (self._loop.ms + (peer.report.loop_ms or peer.report.cpu_ms))
             estimated[peer_id] = min(peer.padded_ms, default=0) * backlog_bytes // PADDING_BYTES
         link_ms, estimate_ms = self._of_quorum(own), self._of_quorum(estimated)
         if self._backlog_bytes and not self._raft.is_leader:
@@ -247,7 +252,7 @@ class Slowness:
         # In doubt nothing changes: this member is judged by its smallest figures, and the others get its largest.
         slow = self._judge(Report(self._starved.ms, self._disk.ms, link_ms))
         reported_ms = max(self._of_quorum(measured), estimate_ms, link_ms if slow == LINK else 0)
-        self.report = Report(self._late.ms, self._disk.ms, reported_ms, slow=slow)
+        self.report = Report(self._late.ms, self._disk.ms, reported_ms, slow=slow, loop_ms=self._loop.ms)
 
     # Comparing.
 

@@ -76,6 +76,7 @@ class Scenario:
         self._calls = []  # when each began, and how long it took
         self._terms = set()  # those that had a leader
         self._victims = []
+        self._has_recovered = False
         self._writes = []  # the same for the other writer
 
     def __str__(self):
@@ -140,6 +141,10 @@ class Scenario:
         require(all(map(int.__le__, applied, durable)), f"commit: {applied} was applied, and {durable} is committed")
         if self.fault in ("disk", "late"):
             await self._check_election(kv)
+        elif self.fault in ("starved", "busy"):
+            # Pings have waited for the member's loop. They must not count against a link once that loop is on time.
+            self._has_recovered = True
+            await asyncio.sleep(RECOVERY_S)
 
     def _changes_max(self):
         if (self.fault, self.whom) == ("thin", "all"):
@@ -221,6 +226,8 @@ class Scenario:
                 world.after(self._random.randrange(min(strength_us, 500_000)), self._pause_again, (machine,))
 
     def _pause_again(self, machine):
+        if self._has_recovered:
+            return
         pause_us = int(self.strength_s * self._random.uniform(0.8e6, 1e6))
         if self.whom != "any leader" or machine.process.raft.is_leader:
             machine.pause(pause_us, is_busy=self.fault == "busy")

@@ -34,6 +34,11 @@ def test_the_promises_hold(fault, whom, strength_s):
     Scenario(CASES.index((fault, whom)), strength_s=strength_s).run()
 
 
+@pytest.mark.slow
+def test_a_follower_does_not_blame_its_link_before_a_starved_leader_has_measured_itself():
+    Scenario(144876240).run()
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(4 * len(CASES)))
 def test_the_promises_hold_over_the_range_of_strengths(seed):
