@@ -332,4 +332,10 @@ def test_a_printed_claim_can_be_awaited_for_longer_than_its_ttl_and_then_expires
         wait_until(jobs.workers, "the worker waits")
         jobs.submit("x", job_id="a", delay=4, attempts=1)
         assert claimed.result().returncode == 0
-    wait_until(lambda: jobs.show("a").state == "failed", "the claim has expired")
+
+    def has_failed():
+        if healthy.endpoints.startswith("etcd://"):  # only raftkv's leader notices an expired claim without a worker
+            jobs.reap()
+        return jobs.show("a").state == "failed"
+
+    wait_until(has_failed, "the claim has expired")
