@@ -7,6 +7,8 @@ import pytest
 from raftkv.server.replica import lessor as module
 from raftkv.server.store.leases.leases import Leases
 
+pytestmark = pytest.mark.plain_build  # Compiled code accepts neither stand-ins nor patches.
+
 
 @pytest.fixture
 def lessor():
