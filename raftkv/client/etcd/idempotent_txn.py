@@ -109,6 +109,9 @@ def attempt(session: EtcdSession | None, idempotency_key: IdempotencyKey | None,
             # A copy of this process has put the key. After several puts, an earlier attempt may be one of them.
             if puts > 0:
                 raise _session_gone(again and puts > 1)
+            if puts < 0 and session is not None:
+                session.gone = True  # Its other keys may have lost puts, too.
+                raise _contradiction()
             # The key existed before, so it has been deleted with the session's lease.
             if idempotency_key.version and not found:
                 raise _session_gone(again)
@@ -230,7 +233,8 @@ def _refused(request: Request, responses: Sequence[Any]) -> Changed:
                 + (f"the key is of revision {actual} now" if actual else "the key is gone"),
                 details={"key": key, "create_revision": wanted, "actual": actual},
             )
-    assert request.unchanged is not None, "there is no other condition"
+    if request.unchanged is None:
+        raise _contradiction()
     kvs = responses[-1].response_range.kvs
     return Changed(kv_items(kvs[0]) if kvs else None)
 
@@ -246,6 +250,14 @@ def _session_gone(again: bool) -> Exception:
     if again:
         return SessionExpired("the session ended while the write was repeated: it may have happened")
     return SessionGone()
+
+
+def _contradiction() -> SessionExpired:
+    """The write must not be repeated: if only the answering member has lost data, the others have applied it."""
+    return SessionExpired(
+        "etcd's answer contradicts an earlier one, so the write may or may not have happened: "
+        "unless etcd was restored from a backup, compare its members with `etcdctl endpoint hashkv --cluster`"
+    )
 
 
 def _denied(error: PermissionDenied, again: bool) -> PermissionDenied:

@@ -400,3 +400,18 @@ def test_a_restored_snapshot_takes_no_write_of_the_original_for_its_own(writes_o
     else:
         assert call.outcome[0] == OK
     assert value_of(original.etcd, b"b") == b"2"
+
+
+@pytest.mark.parametrize("command", [requests.delete(b"n"), requests.increment(b"n", 1)], ids=["delete", "increment"])
+def test_a_member_that_has_lost_a_write_makes_the_next_outcome_unknown(command) -> None:
+    """The client counts one put more than the member, as after a restore or a skipped entry (etcd#13766)."""
+    client = quiet()
+    client.run(requests.increment(b"n", 1))
+    session = client.sessions.current
+    session._free[0].version += 1
+    with pytest.raises(SessionExpired, match="hashkv") as raised:
+        client.run(command, timeout_s=5)
+    assert raised.value.may_have_happened
+    assert value_of(client.etcd, b"n") == b"1", "it was not repeated"
+    assert client.run(command)[0] == OK
+    assert client.sessions.current is not session
