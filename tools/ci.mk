@@ -78,7 +78,7 @@ test-other:
 
 # The paths are those of the last release.
 RELEASED_PART := $(addprefix tests/contract/,cli client recipes) --ignore tests/contract/recipes/test_testing.py \
-	$(patsubst %,tests/contract/processes/test_%.py,first_pages job_command job_work lock_command)
+	$(patsubst %,tests/contract/processes/test_%.py,first_pages job_command job_work large_requests lock_command)
 test-released-part: $(DEV)
 	$(BIN)/python -m tests.released $(PYTEST_OPTIONS) $(CI_TIERS) -n 2 --dist loadfile --only-changed $(RELEASED_PART)
 

@@ -7,9 +7,6 @@ hide a change of public behaviour here.
 
 from pathlib import Path
 
-import pytest
-
-import raftkv
 import raftkv_cli
 from raftkv_cli.job_work.attempt import SUPERVISOR
 from raftkv_cli.main import main
@@ -37,25 +34,6 @@ from tests.support.waiting import until
 
 MIB = 1024 * 1024
 WATCHDOG_OF_0_6 = Path(raftkv_cli.__file__).parent / "supervision" / "supervisor.py"  # this path cannot change
-
-
-def fixtures_of(folder):
-    """The fixtures `cluster` and `kv` of a folder. Only the tests of 0.6.0 call this."""
-
-    def real_kv(healthy):
-        with raftkv.Client(healthy.endpoints, timeout=20) as client:
-            yield client
-
-    functions = {
-        "cli": {"cluster": lambda recording_cluster: recording_cluster},
-        "client": {
-            "cluster": lambda fake_cluster: fake_cluster,
-            "kv": lambda cluster, open_client: open_client(cluster.endpoints, timeout=3.0),
-        },
-        "recipes": {"cluster": lambda memory_cluster: memory_cluster, "kv": lambda cluster: cluster.connect()},
-        "processes": {"cluster": lambda real_cluster: real_cluster, "kv": real_kv},
-    }
-    return {name: pytest.fixture(function, name=name) for name, function in functions[folder].items()}
 
 
 def client_of(recipe):

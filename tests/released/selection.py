@@ -10,19 +10,13 @@ from pathlib import Path
 
 CHECKOUT_VARIABLE = "RELEASED_BESIDE_CHECKOUT"
 SUPPORT = "tests.contract.support"
-# What the last release's tests have in place of today's names.
-OLD_MARKERS = ("quick", "merges")
-OLD_NAMES = dict.fromkeys(("fake_cluster", "memory_cluster", "real_cluster", "recording_cluster"), "cluster")
-IN_CI_EITHER_WAY = ("pytest.mark.quick", "pytest.mark.slow")
+OLD_NAMES = {}
+"""For each fixture that was renamed since the last release, today's name and the one in that release's tests."""
+IN_CI_EITHER_WAY = ("pytest.mark.slow",)
 
 
 def pytest_addoption(parser):
     parser.addoption("--only-changed", action="store_true", help="leave out the tests that today's tree has unchanged")
-
-
-def pytest_configure(config):
-    for name in OLD_MARKERS:
-        config.addinivalue_line("markers", f"{name}: a marker of the last release")
 
 
 def pytest_collection_modifyitems(config, items):

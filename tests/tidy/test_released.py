@@ -7,7 +7,7 @@ import pytest
 
 from tests.released import tree
 from tests.released.judgement import DIFFERENCES, problems, read_outcomes
-from tests.released.selection import definition
+from tests.released.selection import OLD_NAMES, definition
 from tests.upgrade import old_version
 
 TESTS = {"a.py::test_a", "a.py::test_ab", "b.py::test_b[1]", "b.py::test_b[2]"}
@@ -78,7 +78,8 @@ def test_b(): pass
         ("test_a", "test_c", True),
     ],
 )
-def test_a_released_test_is_left_out_only_if_today_has_the_same(tmp_path, old, new, is_changed):
+def test_a_released_test_is_left_out_only_if_today_has_the_same(tmp_path, monkeypatch, old, new, is_changed):
+    monkeypatch.setitem(OLD_NAMES, "memory_cluster", "cluster")
     found = []
     for root, text in ((tmp_path / "released", old), (tmp_path / "today", new)):
         (root / "tests/contract").mkdir(parents=True)

@@ -5,10 +5,18 @@ import pytest
 import raftkv
 from tests.compatibility.states import wait_equal
 
+from .installation import installed
 from .leadership import move_leader
+from .old_version import RELEASE_0_6_0
 from .version import DEADLINE_S
 
 pytestmark = pytest.mark.integration
+
+
+@pytest.fixture(scope="module")
+def old():
+    """A release whose members cannot grant a lease with a write."""
+    return installed(RELEASE_0_6_0)
 
 
 def test_a_whole_cluster_is_rolled_back_under_a_client_with_locks_and_expiring_keys(make_cluster, old, new):
