@@ -112,14 +112,14 @@ class SimStorage:
     @property
     def wants_commit(self) -> bool:
         store = self.store
-        return self._job is None and (store.is_commit_requested or store.overlay_bytes >= self._limits.commit_bytes)
+        return self._job is None and (store.is_commit_requested or store.overlay_wants_commit)
 
     def commit_if_due(self, journal_durable_index: Index) -> None:
         """Request a commit when it is time. The store decides when the log allows it to start."""
         if self._job is not None or self._replacing:
             return
         now_us = self._world.now_us
-        is_due = now_us >= self._next_commit_us or self.store.overlay_bytes >= self._limits.commit_bytes
+        is_due = now_us >= self._next_commit_us or self.store.overlay_wants_commit
         if is_due and not self.store.is_commit_requested:
             for _ in range(COMPACTION_STEPS):
                 self.store.compaction.step()

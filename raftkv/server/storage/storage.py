@@ -141,7 +141,7 @@ class StoreDriver:
         if self._committing is not None or self._replacing or self.commits_paused:
             return
         now = self._loop.time()
-        is_due = now >= self._next_commit_at or self.store.overlay_bytes >= self._limits.commit_bytes
+        is_due = now >= self._next_commit_at or self.store.overlay_wants_commit
         if is_due or (self.store.compaction_wants_commit and now >= self._next_compaction_commit_at):
             self.store.request_commit()
         job = self.store.start_requested_commit(journal_durable_index)

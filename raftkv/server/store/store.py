@@ -660,6 +660,11 @@ class Store:
         return self._compaction
 
     @property
+    def overlay_wants_commit(self) -> bool:
+        """Whether the uncommitted changes are large, or have reached a limit that is set below `commit_bytes`."""
+        return self.overlay_bytes >= self._limits.commit_bytes or not self.has_room
+
+    @property
     def compaction_wants_commit(self) -> bool:
         """Whether compaction needs a commit, to write either its deletions or a new compacted revision to disk."""
         return self._compaction.wants_commit or self._mvcc.compact_revision > self._freezing_compact_revision
