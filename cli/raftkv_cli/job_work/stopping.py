@@ -256,8 +256,8 @@ def plan(processes: Sequence[Process]) -> dict[int, Waiting]:
         else:
             # A handler that does not wait may be a script that needs this helper while it saves.
             is_waiting = any(part in read_file(handler, "wchan") for part in LAUNCHER_WAITS)
-            # `communicate()` waits for the child's output in poll(2).
-            is_waiting |= is_polling(handler) and bool(readers_of([each], [*read_processes([handler])]))
+            # `communicate()` waits for the child's output in poll(2). That output may pass through `tee`.
+            is_waiting |= is_polling(handler) and any(reader.pid == handler for reader in readers_of([each], processes))
             timing = Timing.SOON if is_waiting or is_spawned_rank(each, handler) else Timing.PASSED_ON
         planned[each.pid] = Waiting(each, handler, timing)
     return planned

@@ -174,12 +174,17 @@ def test_a_run_of_a_recurring_job_can_have_sigterm_sent_only_to_its_command(site
     assert site.pid("code") == 128 + signal.SIGKILL
 
 
-def test_the_child_of_a_launcher_that_captures_its_output_has_the_whole_grace_period(site):
+@pytest.mark.parametrize(
+    "arguments",
+    ["[sys.executable, 'train.py']", "f'{sys.executable} train.py 2>&1 | tee log', shell=True"],
+    ids=["directly", "through tee"],
+)
+def test_the_child_of_a_launcher_that_captures_its_output_has_the_whole_grace_period(site, arguments):
     """Half of the grace period is longer than this test waits. The child fills the pipe, so the launcher is reading."""
     (site.folder / "train.py").write_text(
         "import pathlib, signal, sys, time\n"
         "signal.signal(signal.SIGTERM, lambda number, _: sys.exit(pathlib.Path('signal').write_text(str(number))))\n"
-        "print('x' * 100_000, flush=True)\n"
+        "print('x' * 300_000, flush=True)\n"
         "pathlib.Path('ready').write_text('1')\n"
         "time.sleep(600)\n"
     )
@@ -187,7 +192,7 @@ def test_the_child_of_a_launcher_that_captures_its_output_has_the_whole_grace_pe
         "import os, pathlib, signal, subprocess, sys\n"
         "signal.signal(signal.SIGTERM, lambda *_: None)\n"
         "pathlib.Path('launcher').write_text(str(os.getpid()))\n"
-        "subprocess.run([sys.executable, 'train.py'], capture_output=True)\n"
+        f"subprocess.run({arguments}, capture_output=True)\n"
     )
     job_id = site.submit(f"{sys.executable} launch.py")
     site.worker(grace=150)

@@ -94,6 +94,10 @@ def forwarder(send, options, wait):
     return python(f"handle(lambda: os.{send}(made.pid, 15)); made = popen({options}); {wait}")
 
 
+def capturer(line):
+    return handler(f"subprocess.run({line!r}, shell=True, capture_output=True)")
+
+
 def shell(line):
     return ["bash", "-c", f"{line}; touch next"]
 
@@ -125,6 +129,8 @@ TREES = {
     "wait": Tree(handler("popen().wait()"), SOON),
     "read": Tree(handler("popen(stdout=PIPE).stdout.read()"), SOON),
     "communicate": Tree(handler("popen(stdout=PIPE, stderr=PIPE).communicate()"), SOON),
+    "communicate through tee": Tree(capturer(f"{CHILD} 2>&1 | tee log"), SOON),
+    "communicate with a shell": Tree(capturer(f"{CHILD}; true"), SOON),
     "wait for a session": Tree(handler(f"popen({SESSION}).wait()"), SOON),
     "wait for a shell": Tree(handler(f"subprocess.run({CHILD + '; true'!r}, shell=True)"), SOON),
     "wait under timeout": Tree(["timeout", "600", *handler(f"popen({SESSION}).wait()")], SOON),
@@ -142,6 +148,9 @@ TREES = {
     "helper": Tree(handler("popen()"), HALFWAY),
     "helper in a session": Tree(handler(f"popen({SESSION})"), HALFWAY),
     "helper during a request": Tree(handler("popen(); poll()"), HALFWAY),
+    "helper with tee during a request": Tree(
+        handler(f"subprocess.Popen({CHILD + ' | tee log'!r}, shell=True); poll()"), {2: 0, 49: 0, 50: 1, 97: 1}
+    ),
     "helper of an event loop": Tree(handler("popen(); event_loop()"), HALFWAY),
     "wait with a timeout": Tree(handler("popen().wait(600)"), HALFWAY),
     "piped helper of an event loop": Tree(handler("made = popen(stdout=PIPE); event_loop()"), HALFWAY),
