@@ -121,6 +121,16 @@ async def room_for_all_and_quota_for_one(world):
     await world.reinstate(world.hosts["a"])
 
 
+async def urgent_sweep_at_the_quota(world):
+    await world.create_pool(8, classes={}, quotas={"vision": {"gpu": 1}})
+    await boot(world, "a", model="a100")
+    await boot(world, "t", model="t4")
+    for number in range(4):
+        await world.submit(Spec(f"sweep-{number}", HOUR_S, {"gpu": 1}, priority=10))
+    await world.loop.sleep(10)
+    await world.submit(Spec("later", HOUR_S, {"gpu": 1}, "t4"))
+
+
 async def broken_machine(world):
     await boot(world, "a", "b")
     world.set_broken(world.hosts["a"], True)
@@ -209,6 +219,10 @@ def a_turn_stays_with_its_job(patch):
     patch(PoolOrder, "_outranking", lambda *_: iter(()))
 
 
+def all_lines_wait_for_the_quota(patch):
+    patch(PoolOrder, "_waiting_above", lambda *_: None)
+
+
 def all_priorities_ask_together(patch):
     patch(PoolOrder, "_ask_by_priority", lambda *_: None)
 
@@ -275,6 +289,7 @@ PLANTED = [
     (PRIORITY, two_priorities({}, {"priority": 100, "model": "a100"}, **WEIGHT), a_turn_stays_with_its_job),
     (PRIORITY, two_priorities({"model": "a100"}, {"priority": 100}, **WEIGHT), only_quotas_make_teams),
     (PRIORITY, room_for_all_and_quota_for_one, all_priorities_ask_together),
+    (PRIORITY, urgent_sweep_at_the_quota, all_lines_wait_for_the_quota),
     (PROGRESS, gone_machine, a_gone_machine_keeps_its_grants),
     (ROOM, two_models, jobs_ask_the_pool_without_room),
     (PROGRESS, two_models, jobs_ask_the_pool_without_room),

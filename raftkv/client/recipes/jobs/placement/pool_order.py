@@ -20,7 +20,8 @@ compete for room in the order in which the pool would grant them:
    its tenant and class that has a higher priority and needs its machines. Within a line, that job takes it over.
    If both have room, the one with the higher priority asks first, because the pool may grant only one of them.
 5. While the pool lets a job wait, the later jobs of its line get no offer. A job that a quota stops, or that the pool
-   passes over for another reason, takes no room either, unless it keeps its precedence.
+   passes over for another reason, takes no room either, unless it keeps its precedence. While it waits for the quota,
+   a job of another line that it outranks by rule 4 asks only if the quota has room for that job.
 """
 
 import math
@@ -249,6 +250,8 @@ class PoolOrder(JobOrder):
         if self._asks_at_once(kind):
             self.asking_without_room.add(kind)
             return False
+        if line not in self._closed and self._is_over_quota(kind) and (rival := self._waiting_above(kind, job)):
+            self._closed[line] = rival
         if (first := self._closed.get(line)) is not None:
             # reason.py finds the earlier jobs of the same owner, but cannot know which users are one tenant.
             if first.owner != kind.owner and (self._answers[first].waits or first.id in self.notes):
@@ -272,6 +275,15 @@ class PoolOrder(JobOrder):
                 takes_room = False
         self._closed[line] = kind
         return takes_room
+
+    def _waiting_above(self, kind: Kind, job: Candidate) -> Kind | None:
+        """A kind that outranks this job, and waits for the same quota. The pool would serve the older request."""
+        resources = self._line_of(kind).resources
+        for other, _ in self._outranking(kind, job.precedence):
+            is_stopped = self._answers[other].state is AnswerState.PASSED_OVER and self._is_over_quota(other)
+            if is_stopped and self._line_of(other).resources == resources:
+                return other
+        return None
 
     def _asks_at_once(self, kind: Kind) -> bool:
         """Whether the pool may refuse this kind. It then asks before it takes room, and its owner learns why."""
