@@ -277,11 +277,11 @@ class PoolOrder(JobOrder):
         return takes_room
 
     def _waiting_above(self, kind: Kind, job: Candidate) -> Kind | None:
-        """A kind that outranks this job, and waits for the same quota. The pool would serve the older request."""
-        resources = self._line_of(kind).resources
+        """A kind of another line that outranks this job and waits for the same quota, which the pool grants by age."""
+        line = self._line_of(kind)
         for other, _ in self._outranking(kind, job.precedence):
             is_stopped = self._answers[other].state is AnswerState.PASSED_OVER and self._is_over_quota(other)
-            if is_stopped and self._line_of(other).resources == resources:
+            if is_stopped and self._line_of(other) != line and self._line_of(other).resources == line.resources:
                 return other
         return None
 
