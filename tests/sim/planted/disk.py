@@ -127,7 +127,7 @@ def torn_tail_accepted() -> Iterator[None]:
     "recovery does not sync what it read, which after a crash of the process may only be cached",
     "what was acknowledged survives a power loss (3.8)",
     knobs={**CRASHES, "disasters": ("kill", "power_loss"), "sync_us": (500, 40_000)},
-    seed=3,
+    seed=62,
 )
 def page_cache_taken_for_the_disk() -> Iterator[None]:
     def settle(disk: Disk, directory: str, file: File, end: SegmentEnd) -> None:
