@@ -11,10 +11,12 @@ import raftkv.client.process.at_exit  # noqa: F401  # registers its exit handler
 from raftkv.client.engine_choice import Factory, remember
 from raftkv.client.options import Options
 from raftkv.client.process.pickling import PickledByArguments, check_login
-from raftkv.client.sansio.requests import Bytes, LiveLease
+from raftkv.client.sansio.requests import Bytes, LiveLease, as_seconds
 from raftkv.client.verbs.combined import AsyncVerbs
 
 if TYPE_CHECKING:
+    from datetime import timedelta
+
     from raftkv.client.recipes.barrier import AsyncBarrier, AsyncDoubleBarrier
     from raftkv.client.recipes.counter import AsyncCounter
     from raftkv.client.recipes.election import AsyncElection
@@ -35,7 +37,7 @@ class AsyncRecipes(AsyncVerbs):
         self,
         name: Bytes,
         *,
-        ttl: float = 10.0,
+        ttl: "float | timedelta" = 10.0,
         timeout: float | None = None,
         lease: LiveLease | None = None,
         shared: bool = False,
@@ -73,7 +75,14 @@ class AsyncRecipes(AsyncVerbs):
         from raftkv.client.recipes.lock import AsyncLock
 
         return AsyncLock(
-            self, name, ttl=ttl, timeout=timeout, lease=lease, shared=shared, reentrant=reentrant, owner=owner
+            self,
+            name,
+            ttl=as_seconds(ttl),
+            timeout=timeout,
+            lease=lease,
+            shared=shared,
+            reentrant=reentrant,
+            owner=owner,
         )
 
     def semaphore(
@@ -83,7 +92,7 @@ class AsyncRecipes(AsyncVerbs):
         *,
         weight: int = 1,
         priority: int = 0,
-        ttl: float = 10.0,
+        ttl: "float | timedelta" = 10.0,
         timeout: float | None = None,
         lease: LiveLease | None = None,
         owner: str = "",
@@ -126,13 +135,15 @@ class AsyncRecipes(AsyncVerbs):
             capacity,
             weight=weight,
             priority=priority,
-            ttl=ttl,
+            ttl=as_seconds(ttl),
             timeout=timeout,
             lease=lease,
             owner=owner,
         )
 
-    def election(self, name: Bytes, *, ttl: float = 10.0, lease: LiveLease | None = None) -> "AsyncElection":
+    def election(
+        self, name: Bytes, *, ttl: "float | timedelta" = 10.0, lease: LiveLease | None = None
+    ) -> "AsyncElection":
         """Create an election, in which clients choose one leader among themselves.
 
         Candidates lead in the order in which they began to campaign. Any client can observe the leader without being a
@@ -159,7 +170,7 @@ class AsyncRecipes(AsyncVerbs):
         """
         from raftkv.client.recipes.election import AsyncElection
 
-        return AsyncElection(self, name, ttl=ttl, lease=lease)
+        return AsyncElection(self, name, ttl=as_seconds(ttl), lease=lease)
 
     def barrier(self, name: Bytes) -> "AsyncBarrier":
         """Create a barrier that any client can close and open. Clients wait at it while it is closed.
@@ -190,7 +201,7 @@ class AsyncRecipes(AsyncVerbs):
         name: Bytes,
         count: int,
         *,
-        ttl: float = 10.0,
+        ttl: "float | timedelta" = 10.0,
         timeout: float | None = None,
         lease: LiveLease | None = None,
     ) -> "AsyncDoubleBarrier":
@@ -221,10 +232,10 @@ class AsyncRecipes(AsyncVerbs):
         """
         from raftkv.client.recipes.barrier import AsyncDoubleBarrier
 
-        return AsyncDoubleBarrier(self, name, count, ttl=ttl, timeout=timeout, lease=lease)
+        return AsyncDoubleBarrier(self, name, count, ttl=as_seconds(ttl), timeout=timeout, lease=lease)
 
     def queue(
-        self, name: Bytes, *, ttl: float = 10.0, lease: LiveLease | None = None, attempts: int = 0
+        self, name: Bytes, *, ttl: "float | timedelta" = 10.0, lease: LiveLease | None = None, attempts: int = 0
     ) -> "AsyncQueue":
         """Open a durable queue of items for workers, ordered by priority and then first in, first out.
 
@@ -254,7 +265,7 @@ class AsyncRecipes(AsyncVerbs):
         """
         from raftkv.client.recipes.queue import AsyncQueue
 
-        return AsyncQueue(self, name, ttl=ttl, lease=lease, attempts=attempts)
+        return AsyncQueue(self, name, ttl=as_seconds(ttl), lease=lease, attempts=attempts)
 
     def counter(self, name: Bytes) -> "AsyncCounter":
         """Open a counter: an integer that many clients can change at the same time.
@@ -279,7 +290,7 @@ class AsyncRecipes(AsyncVerbs):
 
         return AsyncCounter(self, name)
 
-    def group(self, name: Bytes, *, ttl: float = 10.0, lease: LiveLease | None = None) -> "AsyncGroup":
+    def group(self, name: Bytes, *, ttl: "float | timedelta" = 10.0, lease: LiveLease | None = None) -> "AsyncGroup":
         """Open a group: a list of the processes that have joined it and are still alive.
 
         Each member needs a group object of its own. A client can list and observe the members without joining.
@@ -306,7 +317,7 @@ class AsyncRecipes(AsyncVerbs):
         """
         from raftkv.client.recipes.group import AsyncGroup
 
-        return AsyncGroup(self, name, ttl=ttl, lease=lease)
+        return AsyncGroup(self, name, ttl=as_seconds(ttl), lease=lease)
 
     def follow(self, prefix: Bytes) -> "AsyncFollow":
         """Keep a local copy of the keys with a prefix, as a read-only mapping that stays current.
@@ -361,7 +372,7 @@ class AsyncRecipes(AsyncVerbs):
         self,
         name: Bytes,
         *,
-        ttl: float = 10.0,
+        ttl: "float | timedelta" = 10.0,
         lease: LiveLease | None = None,
         worker: str = "",
         resources: Mapping[str, object] | None = None,
@@ -393,9 +404,11 @@ class AsyncRecipes(AsyncVerbs):
         """
         from raftkv.client.recipes.jobs.jobs import AsyncJobs
 
-        return AsyncJobs(self, name, ttl=ttl, lease=lease, worker=worker, resources=resources)
+        return AsyncJobs(self, name, ttl=as_seconds(ttl), lease=lease, worker=worker, resources=resources)
 
-    def rendezvous(self, run_id: str, round_: int = 0, *, ttl: float = 30.0, timeout: float = 300.0) -> "AsyncStore":
+    def rendezvous(
+        self, run_id: str, round_: int = 0, *, ttl: "float | timedelta" = 30.0, timeout: float = 300.0
+    ) -> "AsyncStore":
         """Open the store in which the ranks of a distributed run find each other.
 
         The store has the semantics of PyTorch's TCPStore. Each round of a run has its own keys.
@@ -421,7 +434,7 @@ class AsyncRecipes(AsyncVerbs):
         """
         from raftkv.client.recipes.rendezvous.store import AsyncStore
 
-        return AsyncStore._open(self, run_id, round_, ttl, timeout)
+        return AsyncStore._open(self, run_id, round_, as_seconds(ttl), timeout)
 
 
 class AsyncBaseClient(PickledByArguments, AsyncRecipes):

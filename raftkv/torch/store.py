@@ -73,7 +73,7 @@ class RaftKVStore(dist.Store):
         run_id: str,
         round_: int = 0,
         *,
-        ttl: float = 30.0,
+        ttl: float | timedelta = 30.0,
         store: Store | None = None,
         **client: Any,
     ) -> None:

@@ -7,9 +7,11 @@ from raftkv.client.blocking.verbs_combined import Verbs
 from raftkv.client.engine_choice import Factory, remember
 from raftkv.client.options import Options
 from raftkv.client.process.pickling import PickledByArguments, check_login
-from raftkv.client.sansio.requests import Bytes, LiveLease
+from raftkv.client.sansio.requests import Bytes, LiveLease, as_seconds
 
 if TYPE_CHECKING:
+    from datetime import timedelta
+
     from raftkv.client.blocking.barrier import Barrier, DoubleBarrier
     from raftkv.client.blocking.counter import Counter
     from raftkv.client.blocking.election import Election
@@ -30,7 +32,7 @@ class Recipes(Verbs):
         self,
         name: Bytes,
         *,
-        ttl: float = 10.0,
+        ttl: "float | timedelta" = 10.0,
         timeout: float | None = None,
         lease: LiveLease | None = None,
         shared: bool = False,
@@ -67,7 +69,16 @@ class Recipes(Verbs):
         """
         from raftkv.client.blocking.lock import Lock
 
-        return Lock(self, name, ttl=ttl, timeout=timeout, lease=lease, shared=shared, reentrant=reentrant, owner=owner)
+        return Lock(
+            self,
+            name,
+            ttl=as_seconds(ttl),
+            timeout=timeout,
+            lease=lease,
+            shared=shared,
+            reentrant=reentrant,
+            owner=owner,
+        )
 
     def semaphore(
         self,
@@ -76,7 +87,7 @@ class Recipes(Verbs):
         *,
         weight: int = 1,
         priority: int = 0,
-        ttl: float = 10.0,
+        ttl: "float | timedelta" = 10.0,
         timeout: float | None = None,
         lease: LiveLease | None = None,
         owner: str = "",
@@ -119,13 +130,13 @@ class Recipes(Verbs):
             capacity,
             weight=weight,
             priority=priority,
-            ttl=ttl,
+            ttl=as_seconds(ttl),
             timeout=timeout,
             lease=lease,
             owner=owner,
         )
 
-    def election(self, name: Bytes, *, ttl: float = 10.0, lease: LiveLease | None = None) -> "Election":
+    def election(self, name: Bytes, *, ttl: "float | timedelta" = 10.0, lease: LiveLease | None = None) -> "Election":
         """Create an election, in which clients choose one leader among themselves.
 
         Candidates lead in the order in which they began to campaign. Any client can observe the leader without being a
@@ -152,7 +163,7 @@ class Recipes(Verbs):
         """
         from raftkv.client.blocking.election import Election
 
-        return Election(self, name, ttl=ttl, lease=lease)
+        return Election(self, name, ttl=as_seconds(ttl), lease=lease)
 
     def barrier(self, name: Bytes) -> "Barrier":
         """Create a barrier that any client can close and open. Clients wait at it while it is closed.
@@ -183,7 +194,7 @@ class Recipes(Verbs):
         name: Bytes,
         count: int,
         *,
-        ttl: float = 10.0,
+        ttl: "float | timedelta" = 10.0,
         timeout: float | None = None,
         lease: LiveLease | None = None,
     ) -> "DoubleBarrier":
@@ -214,9 +225,11 @@ class Recipes(Verbs):
         """
         from raftkv.client.blocking.barrier import DoubleBarrier
 
-        return DoubleBarrier(self, name, count, ttl=ttl, timeout=timeout, lease=lease)
+        return DoubleBarrier(self, name, count, ttl=as_seconds(ttl), timeout=timeout, lease=lease)
 
-    def queue(self, name: Bytes, *, ttl: float = 10.0, lease: LiveLease | None = None, attempts: int = 0) -> "Queue":
+    def queue(
+        self, name: Bytes, *, ttl: "float | timedelta" = 10.0, lease: LiveLease | None = None, attempts: int = 0
+    ) -> "Queue":
         """Open a durable queue of items for workers, ordered by priority and then first in, first out.
 
         One worker at a time claims an item. If that worker fails, another one gets the item, so an item can be
@@ -245,7 +258,7 @@ class Recipes(Verbs):
         """
         from raftkv.client.blocking.queue import Queue
 
-        return Queue(self, name, ttl=ttl, lease=lease, attempts=attempts)
+        return Queue(self, name, ttl=as_seconds(ttl), lease=lease, attempts=attempts)
 
     def counter(self, name: Bytes) -> "Counter":
         """Open a counter: an integer that many clients can change at the same time.
@@ -270,7 +283,7 @@ class Recipes(Verbs):
 
         return Counter(self, name)
 
-    def group(self, name: Bytes, *, ttl: float = 10.0, lease: LiveLease | None = None) -> "Group":
+    def group(self, name: Bytes, *, ttl: "float | timedelta" = 10.0, lease: LiveLease | None = None) -> "Group":
         """Open a group: a list of the processes that have joined it and are still alive.
 
         Each member needs a group object of its own. A client can list and observe the members without joining.
@@ -297,7 +310,7 @@ class Recipes(Verbs):
         """
         from raftkv.client.blocking.group import Group
 
-        return Group(self, name, ttl=ttl, lease=lease)
+        return Group(self, name, ttl=as_seconds(ttl), lease=lease)
 
     def follow(self, prefix: Bytes) -> "Follow":
         """Keep a local copy of the keys with a prefix, as a read-only mapping that stays current.
@@ -352,7 +365,7 @@ class Recipes(Verbs):
         self,
         name: Bytes,
         *,
-        ttl: float = 10.0,
+        ttl: "float | timedelta" = 10.0,
         lease: LiveLease | None = None,
         worker: str = "",
         resources: Mapping[str, object] | None = None,
@@ -384,9 +397,11 @@ class Recipes(Verbs):
         """
         from raftkv.client.blocking.jobs import Jobs
 
-        return Jobs(self, name, ttl=ttl, lease=lease, worker=worker, resources=resources)
+        return Jobs(self, name, ttl=as_seconds(ttl), lease=lease, worker=worker, resources=resources)
 
-    def rendezvous(self, run_id: str, round_: int = 0, *, ttl: float = 30.0, timeout: float = 300.0) -> "Store":
+    def rendezvous(
+        self, run_id: str, round_: int = 0, *, ttl: "float | timedelta" = 30.0, timeout: float = 300.0
+    ) -> "Store":
         """Open the store in which the ranks of a distributed run find each other.
 
         The store has the semantics of PyTorch's TCPStore. Each round of a run has its own keys.
@@ -412,7 +427,7 @@ class Recipes(Verbs):
         """
         from raftkv.client.blocking.rendezvous import Store
 
-        return Store._open(self, run_id, round_, ttl, timeout)
+        return Store._open(self, run_id, round_, as_seconds(ttl), timeout)
 
 
 class BaseClient(PickledByArguments, Recipes):

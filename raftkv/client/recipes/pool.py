@@ -30,7 +30,7 @@ from raftkv.client.recipes.base.reports import is_interrupt
 from raftkv.client.recipes.base.waiting import Deadline, check_duration, check_seconds, wait_keys
 from raftkv.client.sansio import pool_requests
 from raftkv.client.sansio.pool_requests import Demands
-from raftkv.client.sansio.requests import LiveLease, check_list, renamed_argument
+from raftkv.client.sansio.requests import LiveLease, as_seconds, check_list, renamed_argument
 from raftkv.common.units import Revision
 from raftkv.errors import (
     ClientClosed,
@@ -63,6 +63,7 @@ from raftkv.wire.rows import PoolRow, RequestRow
 
 if TYPE_CHECKING:
     import asyncio
+    from datetime import timedelta
 
 
 WITHDRAW_S = LanTimeout(1.0)
@@ -686,7 +687,7 @@ class AsyncPool(PickledByArguments):
         max_wait: float = 0.0,
         max_run: float = 0.0,
         timeout: float | None = None,
-        ttl: float = TTL_S,
+        ttl: "float | timedelta" = TTL_S,
         lease: LiveLease | None = None,
         request_id: str = "",
         klass: str = "",
@@ -745,6 +746,7 @@ class AsyncPool(PickledByArguments):
             ...     print((await pool.info()).used)
             {'gpu': 2}
         """
+        ttl = as_seconds(ttl)
         check_seconds(ttl, "ttl")
         options = {
             "tenant": tenant,

@@ -142,6 +142,11 @@ def as_seconds(duration: "float | timedelta") -> float:
     return seconds
 
 
+def as_key_ttl(ttl: "float | timedelta | None") -> float | None:
+    """Convert the TTL of a key to seconds, or to None if it does not expire. `get_ttl` reports that as infinity."""
+    return None if ttl is None or ttl == float("inf") else as_seconds(ttl)
+
+
 def as_revision(if_revision: int) -> int:
     """Check the argument `if_revision`. Raises TypeError or InvalidRequest."""
     revision = as_integer(if_revision, "if_revision")

@@ -101,7 +101,7 @@ class AsyncWrites:
             lease: A lease or its id. The key is deleted when that lease expires or is revoked. 0 detaches the key from
                 any lease that it had.
             ttl: Seconds after which the key is deleted, also if this program has exited. It excludes `lease`. Each put
-                replaces the key's expiry, and None removes it. The key uses one of the cluster's leases.
+                replaces the key's expiry, and None or `math.inf` removes it. The key uses one of the cluster's leases.
             if_revision: Write only if this is the key's `mod_revision`, or with 0, only if the key does not exist. It
                 needs the right to read the key. None sets no condition.
             prev_kv: Also return the key as it was before the write.
@@ -154,7 +154,7 @@ class AsyncWrites:
 
         Args:
             key: The key.
-            ttl: Seconds from now after which the key is deleted, as for `put`. None removes the expiry.
+            ttl: Seconds from now after which the key is deleted, as for `put`. None or `math.inf` removes the expiry.
             timeout: The deadline of the call in seconds. None uses the client's timeout.
 
         Returns:
@@ -174,7 +174,7 @@ class AsyncWrites:
         """
         from raftkv.client.sansio.key_writes import put_key
 
-        ttl_s = None if ttl is None else requests.as_seconds(ttl)
+        ttl_s = requests.as_key_ttl(ttl)
         return (await put_key(self._submit_within(timeout), as_bytes(key), None, ttl=ttl_s)).succeeded
 
     async def delete(self, key: Bytes, *, if_revision: Revision | None = None, timeout: float | None = None) -> int:
@@ -454,7 +454,7 @@ class AsyncWrites:
     ) -> "KeyWrite":
         from raftkv.client.sansio.key_writes import put_key
 
-        ttl = None if ttl is None else requests.as_seconds(ttl)
+        ttl = requests.as_key_ttl(ttl)
         submit = self._submit_within(timeout)
         return await put_key(submit, as_bytes(key), as_bytes(value), conditions, ttl=ttl, lease=lease, prev_kv=prev_kv)
 

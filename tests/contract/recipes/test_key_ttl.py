@@ -61,6 +61,47 @@ def test_a_timedelta(kv):
         kv.set_ttl("a", timedelta())
 
 
+HOLDS = {
+    "lock": lambda kv, ttl: kv.lock("x", ttl=ttl).acquire(),
+    "semaphore": lambda kv, ttl: kv.semaphore("x", 1, ttl=ttl).acquire(),
+    "election": lambda kv, ttl: kv.election("x", ttl=ttl).campaign(),
+    "double barrier": lambda kv, ttl: kv.double_barrier("x", 1, ttl=ttl).enter(),
+    "group": lambda kv, ttl: kv.group("x", ttl=ttl).join("a"),
+    "queue": lambda kv, ttl: kv.queue("items", ttl=ttl).claim(),
+    "jobs": lambda kv, ttl: kv.jobs("jobs", ttl=ttl).claim(),
+    "detach": lambda kv, ttl: kv.jobs("jobs").claim().detach(ttl),
+    "pool": lambda kv, ttl: kv.pool("pool").acquire({"gpu": 1}, ttl=ttl),
+    "rendezvous": lambda kv, ttl: kv.rendezvous("x", ttl=ttl).set("k", "v"),
+}
+
+
+@pytest.mark.parametrize("hold", HOLDS.values(), ids=HOLDS)
+def test_a_timedelta_as_the_ttl_of_a_recipe(kv, hold):
+    kv.pool("pool").create({"gpu": 1})
+    kv.queue("items").put("p")
+    for _ in range(2):
+        kv.jobs("jobs").submit("p")
+    with pytest.raises(InvalidRequest, match="ttl"):
+        hold(kv, timedelta())
+    _held = hold(kv, timedelta(days=1, seconds=1))
+    assert 86_401 in [kv.lease_ttl(lease).ttl for lease in kv.leases()]
+
+
+def test_the_ttl_of_a_key_that_does_not_expire_can_be_copied(kv):
+    kv.put("lasting", "v")
+    ttl = kv.get_ttl("lasting")
+    for key in "abc":
+        kv.put(key, "v", ttl=300)
+    kv.put("a", "w", ttl=ttl)
+    assert kv.set_ttl("b", ttl)
+    assert kv.compare_and_set("c", "v", "w", ttl=ttl)
+    assert kv.put_if_absent("d", "v", ttl=ttl)
+    assert ([kv.get_ttl(key) for key in "abcd"], kv.leases()) == ([inf] * 4, [])
+    for refused in (lambda: kv.put("a", "v", ttl=-inf), lambda: kv.lock("x", ttl=inf)):
+        with pytest.raises(InvalidRequest, match="ttl"):
+            refused()
+
+
 @pytest.mark.parametrize("ttl", [None, 300])
 def test_if_revision(kv, ttl):
     first = kv.put("k", "1", if_revision=0, ttl=ttl).revision

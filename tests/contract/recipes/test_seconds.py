@@ -13,7 +13,6 @@ from tests.contract.recipes.arguments import MADE
 SECONDS = {"timeout", "ttl", "reconnect_timeout", "patience", "run_limit", "after", "every", "pause", "keep"}
 SECONDS |= {"max_wait", "max_run", "grace", "notice", "delay", "retry_delay"}
 SKIPPED = {"proclaim", "leave", "lead"}  # they raise NotHeld; `lead` is a block, which begins with `campaign`
-TAKE_TIMEDELTA = {"put", "put_if_absent", "compare_and_set", "set_ttl", "lease", "lease_grant"}  # see test_key_ttl.py
 ARGUMENTS = {
     "handler": lambda claim: None,
     "payload": "p",
@@ -75,7 +74,7 @@ def needed(method, given, text):
 @pytest.mark.parametrize(("make", "method", "name"), list(calls()))
 def test_a_call(kv, make, method, name):
     for value in ("3", timedelta(seconds=3), float("nan")):
-        if isinstance(value, timedelta) and name == "ttl" and method in TAKE_TIMEDELTA:
+        if isinstance(value, timedelta) and name == "ttl":  # see test_key_ttl.py
             continue
         call = getattr(make(kv), method)
         with pytest.raises((TypeError, InvalidRequest), match=f"not {re.escape(repr(value))}"):

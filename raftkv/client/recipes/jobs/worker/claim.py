@@ -29,6 +29,7 @@ from raftkv.client.recipes.jobs.worker.handover import detach_claim
 from raftkv.client.recipes.jobs.worker.reporting import Known, Reporter
 from raftkv.client.recipes.jobs.worker.starting import StartedJob
 from raftkv.client.recipes.jobs.worker.work_call import WorkCall
+from raftkv.client.sansio.requests import as_seconds
 from raftkv.common.units import Revision
 from raftkv.errors import (
     FencingTokenStale,
@@ -39,6 +40,7 @@ from raftkv.errors import (
 
 if TYPE_CHECKING:
     import asyncio
+    from datetime import timedelta
 
 
 class AsyncJobClaim(AsyncClaimBase):
@@ -193,7 +195,7 @@ class AsyncJobClaim(AsyncClaimBase):
     give_back = nack
     """The older name of `nack`."""
 
-    async def detach(self, ttl: float) -> Revision:
+    async def detach(self, ttl: "float | timedelta") -> Revision:
         """Move the claim to a lease of its own, so that it outlives this program. The attempt continues.
 
         This object then no longer holds the claim, and the end of its block reports nothing. Any process can continue
@@ -221,6 +223,7 @@ class AsyncJobClaim(AsyncClaimBase):
             >>> job.state
             'succeeded'
         """
+        ttl = as_seconds(ttl)
         check_seconds(ttl, "ttl")
         self._check_not_taken_back()
         self._lease.check_owner()
