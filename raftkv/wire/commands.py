@@ -106,6 +106,8 @@ UNCOUNTED: Final = 16
 # `entry_range` (queue_entries.py) that is sorted by creation. Members may differ in what they omit, so a transaction
 # that writes must not contain the flag. Members before 0.3.2 refuse it.
 ENTRIES_ONLY: Final = 32
+# With this flag, a member may also omit the entries of readers. Members up to 0.7.1 refuse it.
+WITHOUT_READERS: Final = 64
 
 # The operators and targets of compares, and the sort orders and sort targets of RANGE. The numbers are etcd's.
 EQUAL: Final = 0

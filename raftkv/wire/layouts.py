@@ -171,7 +171,7 @@ class RangeCommand(NamedTuple):
     """RANGE. With UNCOUNTED, the keys past the returned ones are not counted."""
 
     op: int
-    flags: int  # SERIALIZABLE, KEYS_ONLY, COUNT_ONLY, UNCOUNTED, ENTRIES_ONLY
+    flags: int  # SERIALIZABLE, KEYS_ONLY, COUNT_ONLY, UNCOUNTED, ENTRIES_ONLY, WITHOUT_READERS
     key: bytes
     range_end: bytes
     limit: int

@@ -6,10 +6,15 @@ After `NAME/`, an entry's key begins with its lease id in hex (client/recipes/ba
 import re
 from typing import Final
 
-OWN_NAME: Final = re.compile(rb"([0-9a-f]{1,16})-[0-9a-f]{8}(?:-[wre])?")
-"""Matches an entry name made by raftkv's clients: the lease id, a random number, and an optional suffix.
+WRITER: Final = b"-w"
+READER: Final = b"-r"
+CANDIDATE: Final = b"-e"
 
-The suffix is -w for a writer, -r for a reader, and -e for a candidate in an election.
+OWN_NAME: Final = re.compile(rb"([0-9a-f]{1,16})-[0-9a-f]{8}(-[wre])?")
+"""Matches an entry name made by raftkv's clients: the lease id, a random number, and an optional mark.
+
+The entries of locks and elections have one of the marks above. Ordinary names match too, such as `20270101-20270107`,
+so a match does not prove that a key is an entry.
 """
 
 
@@ -21,10 +26,12 @@ def entry_range(prefix: bytes) -> tuple[bytes, bytes]:
     return prefix + b"-", prefix + b"g"
 
 
-def may_be_entry(name: bytes, lease: int) -> bool:
-    """Whether a key may be an entry of a lock's queue.
+def names_lease(name: bytes, lease: int) -> bool:
+    """Whether the hex number at the start of a name is the id of this lease, which is 0 for a key without a lease."""
+    number = b"%x" % lease
+    return bool(lease) and name.startswith(number) and not name[len(number) : len(number) + 1].isalnum()
 
-    Its name must begin with its lease id, or match OWN_NAME. The second case covers an entry that a later write has
-    detached from its lease.
-    """
-    return bool(lease and name.startswith(b"%x" % lease)) or OWN_NAME.fullmatch(name) is not None
+
+def may_be_entry(name: bytes, lease: int) -> bool:
+    """Whether a key may be an entry of a lock's queue, or was one until a later write detached it from its lease."""
+    return names_lease(name, lease) or bool((match := OWN_NAME.fullmatch(name)) and match[2])

@@ -60,6 +60,7 @@ from raftkv.wire.commands import (
     TXN_DEPTH_MAX,
     UNCOUNTED,
     WITH_KEYS,
+    WITHOUT_READERS,
     only_reads,
     unwrap,
 )
@@ -345,7 +346,8 @@ def _check_range(command: Sequence[Any], bounds: Limits | Settings, known_flags:
 
 
 def _check_read_txn(command: Sequence[Any], bounds: Limits | Settings) -> int:
-    total = _TxnCheck(bounds, _RANGE_FLAGS | ENTRIES_ONLY).txn_bytes(command, bounds.txn_operations_max, 0)
+    range_flags = _RANGE_FLAGS | ENTRIES_ONLY | WITHOUT_READERS
+    total = _TxnCheck(bounds, range_flags).txn_bytes(command, bounds.txn_operations_max, 0)
     if command[1] & ~SERIALIZABLE:
         raise InvalidRequest("READ_TXN has unknown flags")
     if not only_reads(command):

@@ -16,7 +16,7 @@ from raftkv.client.process import at_exit
 from raftkv.client.recipes.base.adapter import is_blocking, runtime_of
 from raftkv.client.recipes.base.handler_threads import handler_mark, running_threads, wait_for_threads
 from raftkv.client.recipes.base.holding import TTL_S, AsyncFencedRecipe, OwnerPlace
-from raftkv.client.recipes.base.key_queue import CANDIDATE, READER, WRITER, is_entry, oldest_entry
+from raftkv.client.recipes.base.key_queue import is_entry, oldest_entry
 from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary, pause_or_raise
 from raftkv.client.recipes.base.reports import is_interrupt
@@ -26,6 +26,7 @@ from raftkv.client.sansio.debug_log import warn
 from raftkv.client.sansio.requests import Bytes, as_bytes
 from raftkv.common.units import Revision
 from raftkv.errors import ClientClosed, Compacted, FencingTokenStale, LockLost, RaftKVError
+from raftkv.wire.queue_entries import CANDIDATE, READER, WRITER
 
 T = TypeVar("T")
 

@@ -18,15 +18,11 @@ from raftkv.client.recipes.base import owners
 from raftkv.client.recipes.base.adapter import LeaseHandle, new_name_on
 from raftkv.client.recipes.base.holding import TTL_S, AsyncAcquirable, OwnerPlace
 from raftkv.client.recipes.base.key_queue import (
-    CANDIDATE,
-    READER,
-    WRITER,
     all_entries,
     any_other_key,
-    delete_overwritten,
+    delete_if_overwritten,
     entries_before,
     is_entry,
-    is_overwritten,
     mark_of,
     newest_entries,
     oldest_entry,
@@ -42,6 +38,7 @@ from raftkv.client.sansio.txn import CreateRevision, Delete, Put, Txn, missing
 from raftkv.common.units import Revision
 from raftkv.errors import LockLost, NotAcquired, RaftKVError
 from raftkv.wire.commands import Command
+from raftkv.wire.queue_entries import CANDIDATE, READER, WRITER
 
 if TYPE_CHECKING:
     import asyncio
@@ -133,7 +130,8 @@ class LockQueue:
             if done.succeeded:
                 place.token, found = done.revision, done.responses[1]
                 assert isinstance(found, RangeResult), "a put and a range"
-                older = next((entry for entry in found.kvs if entry.key != key and self._is_ahead(entry)), None)
+                before = next((entry for entry in found.kvs if entry.key != key), None)
+                older = before if before is not None and await self._is_ahead(before) else None
                 is_all_read = not found.more
                 has_other_keys = found.more and any_other_key(found, self._prefix)
             elif own := await self._kv.get_kv(key):  # an earlier attempt wrote the key, but its answer was lost
@@ -192,9 +190,7 @@ class LockQueue:
         """
         kv = self._kv
         while ahead is not None:
-            if is_overwritten(ahead, self._prefix):
-                await delete_overwritten(kv, ahead)
-            elif not await wait_keys(
+            if not await wait_keys(
                 kv, [ahead.key], until="differs", after=ahead.mod_revision, deadline=deadline, lease=lease
             ):
                 return False
@@ -205,14 +201,20 @@ class LockQueue:
     async def _entry_ahead(self, key: bytes, created: Revision, has_other_keys: bool = False) -> KeyValue | None:
         """The entry that the entry `key` has to wait for, or None if it holds the lock. Raises LockLost."""
         async for entry in entries_before(self._kv, self._prefix, key, created, has_other_keys=has_other_keys):
-            if self._is_ahead(entry):
+            if await self._is_ahead(entry):
                 return entry
         return None
 
-    def _is_ahead(self, older: KeyValue) -> bool:
-        """Whether an older key blocks this owner, which then has to wait for it, or delete it if it is overwritten."""
-        is_in_queue = is_entry(older, self._prefix) or is_overwritten(older, self._prefix)
-        return is_in_queue and mark_of(older.key) in _WAITS_FOR[self._mark]
+    async def _is_ahead(self, older: KeyValue) -> bool:
+        """Whether this owner has to wait for an older key. An overwritten entry that would block it is deleted."""
+        mark = mark_of(older.key)
+        if mark not in _WAITS_FOR[self._mark]:
+            return False
+        if is_entry(older, self._prefix):
+            return True
+        if mark:  # names without a mark are common in data, and each would cost a request
+            await delete_if_overwritten(self._kv, older, self._prefix)
+        return False
 
 
 class AsyncLock(AsyncAcquirable):

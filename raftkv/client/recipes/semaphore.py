@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from raftkv.client.recipes.base import owners
 from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.holding import TTL_S, AsyncAcquirable, OwnerPlace
-from raftkv.client.recipes.base.key_queue import delete_overwritten, entries_before, is_entry, is_overwritten
+from raftkv.client.recipes.base.key_queue import delete_if_overwritten, entries_before, is_entry
 from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.outages import through_outages
 from raftkv.client.recipes.base.owners import process_name
@@ -84,9 +84,9 @@ def semaphore_status(prefix: bytes, found: RangeResult) -> SemaphoreStatus:
         tail = kv.key[len(prefix) :]
         if tail == b"limit":
             capacity = _capacity(kv)
-        elif tail.startswith(b"h/%x-" % kv.lease):
+        elif kv.lease and tail.startswith(b"h/%x-" % kv.lease):
             held.append(_entry(kv))
-        elif tail.startswith(b"q/%x-" % kv.lease):
+        elif kv.lease and tail.startswith(b"q/%x-" % kv.lease):
             waiting.append(_entry(kv))
     waiting.sort(key=lambda entry: (-entry.priority, entry.created))
     return SemaphoreStatus(found.revision, capacity, held, waiting)
@@ -323,10 +323,9 @@ class AsyncSemaphore(AsyncAcquirable):
                 found = await self._kv.range(prefix=self._prefix)
             # A holder's key that was overwritten is off its lease. Its weight no longer counts, but its guard would
             # still hold, so the key has to be deleted first.
-            overwritten = next((kv for kv in found.kvs if is_overwritten(kv, self._prefix + b"h/")), None)
-            if overwritten is None:
-                return found
-            await delete_overwritten(self._kv, overwritten)
+            for kv in found.kvs:
+                await delete_if_overwritten(self._kv, kv, self._prefix + b"h/")
+            return found
 
     async def _wait_for_change(
         self, found: RangeResult, ahead: list[bytes], is_head: bool, lease: LeaseHandle, deadline: Deadline

@@ -10,7 +10,7 @@ import time
 from contextlib import suppress
 from typing import Final, Iterator, Sequence
 
-from raftkv.client.recipes.base.key_queue import CANDIDATE, mark_of, oldest_entries, read_entries
+from raftkv.client.recipes.base.key_queue import mark_of, oldest_entries, read_entries
 from raftkv.client.recipes.lock import queue_entries, queue_order
 from raftkv.client.recipes.semaphore import Entry, semaphore_status
 from raftkv.client.results import KeyValue, LeaseInfo, RangeResult
@@ -30,6 +30,7 @@ from raftkv.server.console.call import (
 )
 from raftkv.server.console.catalog import BARRIER, LOCK, LOCKS, SEMAPHORE, Name
 from raftkv.wire.commands import prefix_range_end
+from raftkv.wire.queue_entries import CANDIDATE
 
 ELECTION: Final = "election"
 HOLDERS_LISTED: Final = 8

@@ -7,7 +7,7 @@ import logging
 import pytest
 
 import raftkv
-from raftkv.errors import FencingTokenStale, LeaseNotFound, LockLost, NotAcquired, Unreachable
+from raftkv.errors import FencingTokenStale, InvalidRequest, LeaseNotFound, LockLost, NotAcquired, Unreachable
 from tests.contract.messages import mentions
 from tests.contract.support import until
 
@@ -81,6 +81,58 @@ async def test_data_whose_name_looks_like_an_entry_is_left_alone(kv):
         await kv.put("x/cafe", value)
     async with kv.lock("x", timeout=0):
         assert await kv.count("x/") == 3
+
+
+async def compact_all(kv):
+    await kv.compact((await kv.put("elsewhere", "")).revision)
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+@pytest.mark.parametrize("recipe", TAKE)
+async def test_a_name_does_not_make_rewritten_data_an_entry(kv, recipe, is_compacted):
+    names = [
+        "20270101-20270107",
+        "4711-9fceb02d",
+        "0-00000999",
+        "20270101-20270107-w",
+        "2-20270107-e",
+        "f" * 16 + "-0a1b2c3d-w",
+    ]
+    keys = [f"x/{table}{name}" for table in ("", "h/") for name in names] + ["x/0123456789abcdef-0a1b2c3d"]
+    await kv.put("x/2027-01-01", "ready", lease=(await kv.lease_grant(600, lease_id=2)).id)
+    for key in keys * 2:
+        await kv.put(key, "ready")
+    if is_compacted:
+        await compact_all(kv)
+    data = await kv.get_prefix("x/")
+    await TAKE[recipe](kv)
+    assert [await kv.get_kv(each.key) for each in data] == data
+
+
+@pytest.mark.parametrize(
+    "steps",
+    ["put put revoke", "put_with_ttl", "compact put revoke", "put compact", "compact put put", "put compact revoke"],
+)
+@pytest.mark.parametrize("recipe", TAKE)
+async def test_an_overwritten_holder_never_writes_beside_a_successor(memory_cluster, kv, recipe, steps):
+    old = await TAKE[recipe](memory_cluster.connect())
+    guard, entry = old.guard(), await kv.get_kv(old.key)
+    actions = {
+        "put": lambda: kv.put(entry.key, "by hand"),
+        "put_with_ttl": lambda: kv.put(entry.key, "by hand", ttl=600),
+        "compact": lambda: compact_all(kv),
+        "revoke": lambda: kv.lease_revoke(entry.lease),
+    }
+    for step in steps.split():
+        await actions[step]()
+    if steps == "put compact revoke":  # no proof is left
+        with pytest.raises(InvalidRequest, match=entry.key.decode()):
+            await TAKE[recipe](kv)
+        assert await kv.get(entry.key) == b"by hand"
+        await kv.delete(entry.key)
+    await TAKE[recipe](kv)
+    with pytest.raises(FencingTokenStale):
+        await guard.put("data", "old")
 
 
 async def test_a_new_value_of_the_holder_is_no_loss(memory_cluster, kv):

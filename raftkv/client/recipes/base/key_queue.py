@@ -4,9 +4,11 @@ As in etcd, each waiter puts a key under `NAME/`, and create revisions give the 
 so it is deleted when the owner fails. Its name begins with the lease id in hex, so etcd's clients share the queue.
 
 A plain put takes an entry off its lease but keeps its create revision. The owner's guard would still hold, and nothing
-would ever delete the key. So a waiter deletes such an overwritten entry before it passes it.
+would ever delete the key. So a waiter deletes such an overwritten entry before it passes it. The user's data can have
+the same kind of name, so the waiter needs proof that the key was an entry.
 """
 
+from contextlib import suppress
 from typing import AsyncIterator, Container, Final
 
 from raftkv.client.recipes.base.names import printable
@@ -14,17 +16,15 @@ from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import read
 from raftkv.client.results import KeyValue, RangeResult
 from raftkv.client.sansio.requests import range_
-from raftkv.client.sansio.txn import Delete, Get, ModRevision, Operation
+from raftkv.client.sansio.txn import CreateRevision, Delete, Get, Operation, Range
 from raftkv.common.units import Revision
-from raftkv.errors import InvalidRequest, LockLost
-from raftkv.wire.commands import ENTRIES_ONLY
+from raftkv.errors import Compacted, InvalidRequest, LeaseNotFound, LockLost
+from raftkv.wire.commands import ENTRIES_ONLY, WITHOUT_READERS
 from raftkv.wire.layouts import RangeCommand
-from raftkv.wire.queue_entries import OWN_NAME, entry_range
+from raftkv.wire.queue_entries import CANDIDATE, OWN_NAME, READER, WRITER, entry_range, names_lease
 
-WRITER: Final = b"-w"
-READER: Final = b"-r"
-CANDIDATE: Final = b"-e"
 _ENTRIES_MAX: Final = 1_000  # read at a time
+_DRAWN_ID_MIN: Final = 2**32  # Lease ids have 62 random bits, so one in a billion is smaller.
 
 
 def newest(prefix: bytes, limit: int, *, before: Revision = 0, keys_only: bool = True) -> Operation:
@@ -62,17 +62,20 @@ def oldest_entries(prefix: bytes, limit: int, *, since: Revision = 0, revision: 
     )
 
 
-async def read_entries(kv: ClientOperations, entries: Operation, *others: Operation) -> list[RangeResult]:
+async def read_entries(
+    kv: ClientOperations, entries: Operation, *others: Operation, skips_readers: bool = False
+) -> list[RangeResult]:
     """Like `read`, but asks the members to leave keys that are not entries out of the answer to `entries`.
 
     Other keys can be stored below `NAME/`, such as the jobs of a queue of that name. A reader switches to this function
-    once it has met one, so that the cost of a lock depends only on its own entries.
+    once it has met one, so that the cost of a lock depends only on its own entries. With `skips_readers`, the members
+    may leave out the entries of readers, too.
     """
     kind, flags, *fields = entries.command
-    try:
-        return await read(kv, Operation([kind, flags | ENTRIES_ONLY, *fields]), *others)
-    except InvalidRequest:  # members before 0.3.2 do not know the flag
-        return await read(kv, entries, *others)
+    for filters in (ENTRIES_ONLY | WITHOUT_READERS, ENTRIES_ONLY) if skips_readers else (ENTRIES_ONLY,):
+        with suppress(InvalidRequest):  # older members do not know the flags
+            return await read(kv, Operation([kind, flags | filters, *fields]), *others)
+    return await read(kv, entries, *others)
 
 
 async def entries_before(
@@ -86,13 +89,17 @@ async def entries_before(
 ) -> AsyncIterator[KeyValue]:
     """Yield the keys of a queue that were created before `key`, newest first. Most callers need only the first.
 
-    `has_other_keys` says that the caller has already met a key there that is not an entry. Raises LockLost if `key`,
-    which was created at revision `created`, is no longer an entry.
+    `has_other_keys` says that the caller has already met a key there that is not an entry. If `key` is a reader's,
+    other readers may be left out. Raises LockLost if `key`, which was created at revision `created`, is no longer an
+    entry.
     """
-    before, limit = created, 1
+    before, limit, is_reader = created, 1, mark_of(key) == READER
     while True:
         wanted = newest_entries(prefix, limit, before=before, keys_only=keys_only)
-        older, own = await (read_entries if has_other_keys else read)(kv, wanted, Get(key))
+        if has_other_keys or (is_reader and before != created):
+            older, own = await read_entries(kv, wanted, Get(key), skips_readers=is_reader)
+        else:
+            older, own = await read(kv, wanted, Get(key))
         if not own.kvs or own.kvs[0].create_revision != created or not is_entry(own.kvs[0], prefix):
             raise LockLost(f"the entry {printable(key)!r} in the queue is gone: its lease has ended")
         for entry in older.kvs:
@@ -137,18 +144,42 @@ def any_other_key(found: RangeResult, prefix: bytes) -> bool:
 
 def is_entry(kv: KeyValue, prefix: bytes) -> bool:
     """Whether a key is an entry of the queue, and not other data under its name."""
-    return bool(kv.lease) and kv.key.startswith(prefix + b"%x" % kv.lease)
+    return kv.key.startswith(prefix) and names_lease(kv.key[len(prefix) :], kv.lease)
 
 
-def is_overwritten(kv: KeyValue, prefix: bytes) -> bool:
-    """Whether a key was an entry of the queue until a later write took it off the lease that its name begins with."""
-    name = kv.version > 1 and kv.key.startswith(prefix) and OWN_NAME.fullmatch(kv.key, len(prefix))
-    return bool(name and int(name[1], 16) != kv.lease)
+async def delete_if_overwritten(kv: ClientOperations, found: KeyValue, prefix: bytes) -> None:
+    """Delete a key if it was an entry until a later write took it off its lease. That invalidates its owner's guard.
+
+    Raises InvalidRequest if the cluster can no longer tell whether the key was an entry.
+    """
+    name = found.version > 1 and found.key.startswith(prefix) and OWN_NAME.fullmatch(found.key, len(prefix))
+    lease = int(name[1], 16) if name else 0
+    if 0 < lease < 2**63 and lease != found.lease and await _was_on_lease(kv, found, lease):
+        await kv.txn().if_(CreateRevision(found.key) == found.create_revision).then(Delete(found.key)).commit()
 
 
-async def delete_overwritten(kv: ClientOperations, entry: KeyValue) -> bool:
-    """Delete an overwritten entry, which invalidates its owner's guard. False if it has changed since it was read."""
-    return (await kv.txn().if_(ModRevision(entry.key) == entry.mod_revision).then(Delete(entry.key)).commit()).succeeded
+async def _was_on_lease(kv: ClientOperations, found: KeyValue, lease: int) -> bool:
+    """Whether a key was attached to the lease that its name begins with. Raises InvalidRequest if that is unknown."""
+
+    async def was_on_lease_at(revision: Revision) -> bool:
+        (then,) = await read(kv, Range(found.key, revision=revision, keys_only=True))
+        return any(version.lease == lease for version in then.kvs)
+
+    with suppress(Compacted):
+        return await was_on_lease_at(found.create_revision)
+    with suppress(Compacted):  # a hold can be older than the history
+        if await was_on_lease_at(found.mod_revision - 1):
+            return True
+    if lease < _DRAWN_ID_MIN:
+        return False
+    with suppress(LeaseNotFound):  # no other name has the random id of an existing lease
+        await kv.lease_ttl(lease)
+        return True
+    # A delete could lose data. If the waiter passed the key instead, a paused holder could write beside it.
+    raise InvalidRequest(
+        f"the key {printable(found.key)!r} is named like the entry of a holder but is not on that holder's lease, and "
+        "its history is compacted: delete it if it is an overwritten entry, or rename it if it is data"
+    )
 
 
 def mark_of(key: bytes) -> bytes:

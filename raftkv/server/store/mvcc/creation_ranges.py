@@ -5,7 +5,7 @@ versions must get the same result. The exception is the flag ENTRIES_ONLY, which
 holders and waiters. A command with that flag never enters the log.
 """
 
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Final, Sequence
 
 from raftkv.common.units import Revision
@@ -23,9 +23,11 @@ from raftkv.wire.commands import (
     SORT_DESCEND,
     SORT_NONE,
     UNCOUNTED,
+    WITHOUT_READERS,
     Answer,
 )
 from raftkv.wire.layouts import RangeCommand
+from raftkv.wire.queue_entries import READER
 
 LIMIT_MAX: Final = 1_000
 SHORT_KEYS: Final = 64  # A range with at most this many keys is simply read and sorted.
@@ -97,6 +99,8 @@ class CreationCursor:
             self._read_plainly()
             return False
         keys = (ordered.descending if sort_order == SORT_DESCEND else ordered.ascending)(min_create, max_create)
+        if flags & ENTRIES_ONLY and flags & WITHOUT_READERS:
+            keys = chain([each for each in islice(keys, LIMIT_MAX) if not each.endswith(READER)], keys)  # a short step
         found = map(self._mvcc.get, islice(keys, limit + 1))
         records = [record for record in found if record is not None]
         budget = ReplyBudget(limit, self._reply_bytes_max)

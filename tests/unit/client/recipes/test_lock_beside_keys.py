@@ -3,10 +3,10 @@
 import pytest
 
 from raftkv.client.sansio.txn import Put
-from raftkv.errors import InvalidRequest
+from raftkv.errors import InvalidRequest, NotAcquired
 from raftkv.testing import Cluster
 from raftkv.wire import builders
-from raftkv.wire.commands import ENTRIES_ONLY, FAILED, READ_TXN, TXN, failure
+from raftkv.wire.commands import ENTRIES_ONLY, FAILED, READ_TXN, TXN, WITHOUT_READERS, failure
 from raftkv.wire.validate import validate
 from tests.support.cases import first_quick
 
@@ -14,18 +14,21 @@ from tests.support.cases import first_quick
 async def add_other_keys(kv, first, lease=0):
     """Their names begin as those of entries do. They are written one by one, as a queue writes its jobs."""
     for number in range(first, first + 80):
-        await kv.put(f"model/{number}", "weights", lease=lease)
+        await kv.put(f"model/{number}-20270101", "weights", lease=lease)
     await kv.txn().then(*(Put(f"model/j/{first + number}", "job") for number in range(100))).commit()
 
 
-@pytest.fixture(params=["current members", "older members"])
+UNKNOWN_FLAGS = {"current members": 0, "members of 0.7": WITHOUT_READERS, "older members": ENTRIES_ONLY}
+
+
+@pytest.fixture(params=UNKNOWN_FLAGS)
 def keys_read(request, monkeypatch):
-    """The number of keys in each answer to a read. Older members refuse the flag."""
+    """The number of keys in each answer to a read. Older members refuse the flags."""
     counts, execute = [], Cluster.answer
 
     def counting(self, command):
         is_read = command[0] == READ_TXN
-        if is_read and request.param == "older members" and any(each[1] & ENTRIES_ONLY for each in command[3]):
+        if is_read and any(each[1] & UNKNOWN_FLAGS[request.param] for each in command[3]):
             return failure(InvalidRequest("RANGE has unknown flags"))
         answer = execute(self, command)
         if is_read and answer[0] != FAILED:
@@ -77,10 +80,30 @@ async def test_an_overwritten_entry_among_other_keys_is_deleted(kv, keys_read):
             assert await kv.get(key) is None
 
 
-def test_a_write_cannot_leave_out_keys(memory_cluster):
+@pytest.mark.parametrize("keys_read", ["current members"], indirect=True)
+async def test_a_reader_does_not_read_the_earlier_readers(kv, keys_read):
+    for reader in [kv.lock("model", shared=True) for _ in range(30)]:
+        keys_read.clear()
+        await reader.acquire()
+        assert sum(keys_read) <= 3
+
+
+@pytest.mark.parametrize("readers", first_quick([30, 1_100]))
+async def test_a_reader_finds_a_writer_before_many_readers(kv, keys_read, readers):
+    lease = (await kv.lease_grant(600)).id
+    async with kv.lock("model"):
+        for number in range(readers):
+            await kv.put(f"model/{lease:x}-{number:08x}-r", "", lease=lease)
+        with pytest.raises(NotAcquired):
+            await kv.lock("model", shared=True).acquire(0.01)
+    assert await kv.lock("model", shared=True).acquire(0.01)
+
+
+@pytest.mark.parametrize("flag", [ENTRIES_ONLY, WITHOUT_READERS])
+def test_a_write_cannot_leave_out_keys(memory_cluster, flag):
     """Members would answer it differently."""
     entries = builders.range_(b"model/-", b"model/g")
-    entries[1] |= ENTRIES_ONLY
+    entries[1] |= flag
     limits = memory_cluster.store.limits_in_force.native
     validate([READ_TXN, 0, [], [entries], []], limits)
     for branch in ([entries], [[TXN, 0, [], [], [entries]]]):
