@@ -30,6 +30,7 @@ from raftkv.client.process.private_names import lacking
 from raftkv.client.recipes.rendezvous.torchrun.records import STOP_S_MIN
 from raftkv.torch import rank_signals
 from raftkv.torch.handler import NAME, RaftKVRendezvousHandler, without_traceback
+from raftkv.torch.program import program_of
 
 TORCH_VERSIONS: Final = "2.13 and 2.14"
 _MARK: Final = "_is_wrapped_by_raftkv"
@@ -40,7 +41,9 @@ _USED: Final = (
 
 
 def _run(handler: RaftKVRendezvousHandler, agent: Any, run: Callable[[], Any]) -> Any:
-    handler.is_restartable = agent._worker_group.spec.max_restarts > 0
+    spec = agent._worker_group.spec
+    handler.program = program_of(spec.entrypoint, spec.args)
+    handler.is_restartable = spec.max_restarts > 0
     handler.stop_s = max(STOP_S_MIN, agent._shutdown_timeout)
     _make_log_folder(agent, handler.get_run_id())
     start_workers = type(agent)._start_workers  # only subclasses have its code, so it is wrapped for this agent
@@ -116,6 +119,9 @@ def _exit_barrier(handler: RaftKVRendezvousHandler, agent: Any, _: Callable[[], 
     try:
         if not handler.finish(agent._exit_barrier_timeout):
             raise _JoinAgain
+    except SignalException as error:
+        if error.sigval != signal.SIGTERM or not handler.finish_preempted():
+            raise
     finally:
         agent._in_exit_barrier = False
 

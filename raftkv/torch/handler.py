@@ -35,6 +35,7 @@ from raftkv.client.recipes.base.adapter import blocking, run
 from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.rendezvous.torchrun.agent import Agent, NoRound, NotNeeded, RunEnded, Unconfirmed
+from raftkv.client.recipes.rendezvous.torchrun.node import UNKNOWN_PROGRAM
 from raftkv.client.recipes.rendezvous.torchrun.record_copy import Refused
 from raftkv.client.recipes.rendezvous.torchrun.records import STOP_S_MIN, RunKeys
 from raftkv.client.recipes.rendezvous.torchrun.view import close_torchrun
@@ -82,6 +83,7 @@ class RaftKVRendezvousHandler(RendezvousHandler):
 
         self.is_restartable = False
         self.has_used_all_restarts = False
+        self.program = UNKNOWN_PROGRAM
         self.stop_s = 0.0
         """How long the workers may take to stop."""
         self.thread: threading.Thread | None = None
@@ -147,6 +149,7 @@ class RaftKVRendezvousHandler(RendezvousHandler):
             is_restartable=self.is_restartable,
             has_used_all_restarts=self.has_used_all_restarts,
             stop_s=self.stop_s,
+            program=self.program,
         )
         with self._as_torch_errors():
             began = self._call(join)
@@ -254,6 +257,11 @@ class RaftKVRendezvousHandler(RendezvousHandler):
             self._watchdog.watch([])  # what successful workers have left running may stay
         with self._as_torch_errors():
             return self._call(lambda: self._agent.finish(timeout))
+
+    def finish_preempted(self) -> bool:
+        """Conclude a `finish` that SIGTERM has interrupted. Returns whether this node may exit with 0."""
+        with self._as_torch_errors():
+            return self._call(self._agent.finish_preempted)
 
     def give_up(self) -> None:
         """Report that the workers have failed or could not start, and will not be restarted."""

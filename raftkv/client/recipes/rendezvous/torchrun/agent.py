@@ -12,8 +12,9 @@ from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.rendezvous.contact import when_available
 from raftkv.client.recipes.rendezvous.round import Round, round_ended
 from raftkv.client.recipes.rendezvous.store import AsyncStore
-from raftkv.client.recipes.rendezvous.torchrun.early_exit import NextCommand, is_needed, record_exit
-from raftkv.client.recipes.rendezvous.torchrun.node import TRANSITIONS, Node, State
+from raftkv.client.recipes.rendezvous.torchrun.early_exit import NextCommand, find_replaced, is_needed, record_exit
+from raftkv.client.recipes.rendezvous.torchrun.finishing import FINAL, Facts, Finishing, Phase, Verdict
+from raftkv.client.recipes.rendezvous.torchrun.node import TRANSITIONS, UNKNOWN_PROGRAM, Node, Program, State
 from raftkv.client.recipes.rendezvous.torchrun.presence import Presence
 from raftkv.client.recipes.rendezvous.torchrun.record_copy import End, RecordCopy, Refused
 from raftkv.client.recipes.rendezvous.torchrun.records import (
@@ -45,6 +46,10 @@ SHORT_REQUEST_S: Final = 5.0
 
 _RECOVERABLE: Final = (LeaseNotFound, Compacted, WatchCompacted)
 """Errors from which the agent recovers by itself, by taking a new lease or by reading again."""
+_STAYS_BECAUSE: Final = {
+    Phase.SERVING: "ranks of other nodes reach the store through its listener",
+    Phase.STAYING: "the others could not restart without it",
+}
 
 T = TypeVar("T")
 
@@ -54,7 +59,7 @@ class RunEnded(Exception):
 
 
 class NotNeeded(RunEnded):
-    """The run has succeeded while this node was a spare."""
+    """The run has succeeded while this node was a spare, or the replacement of a finished node."""
 
 
 class NoRound(Exception):
@@ -75,6 +80,8 @@ class Agent:
         self.settings = settings
         self.round: Run | None = None
         """The record with which this node's current round began, or None while the node is in no round."""
+        self.is_listener_used: Callable[[], bool] = lambda: False
+        """Returns whether workers of other nodes reach their store through this agent."""
         self._kv = kv
         self._log = log
         self._title = f"run {settings.run_id!r}"
@@ -93,6 +100,7 @@ class Agent:
             finish_s=settings.finish_s,
         )
         self._next_command = NextCommand(kv, settings, self._record, self._changes)
+        self._finishing: Finishing | None = None
         self._had_place = False
         self._was_awaited = False
         """Whether this node has seen the run waiting for nodes, and so belongs to this run and not to a later one."""
@@ -149,10 +157,11 @@ class Agent:
         is_restartable: bool = False,
         has_used_all_restarts: bool = False,
         stop_s: float = 0.0,
+        program: Program = UNKNOWN_PROGRAM,
     ) -> Run:
         """Wait for a place in the next round. The workers of the previous round must have stopped.
 
-        `stop_s` is how long this node's workers may take to stop.
+        `stop_s` is how long this node's workers may take to stop, and `program` is what they run.
 
         Raises RunEnded, NoRound or Refused. Raises RaftKVError if the cluster refuses this client, or is not reached
         within `join_timeout`.
@@ -163,6 +172,8 @@ class Agent:
             is_restartable=is_restartable,
             has_used_all_restarts=has_used_all_restarts,
             stop_s=stop_s,
+            script=program.script,
+            command_digest=program.command_digest,
         )
         await self._quit_round()
         deadline = Deadline(self.settings.join_s)
@@ -172,13 +183,18 @@ class Agent:
             if (run := await self._wait_for_place(deadline)) is not None:
                 break
         self.round, self._had_place, self._lapses_before = run, True, self._presence.lapses
-        self._become(State.TRAINING, round=run.round, has_failed=False)
+        self._become(State.TRAINING, round=run.round, has_failed=False, replaces="")
         self._log(
             f"{self._title}, round {run.round}: this node is rank {self.rank} (nodes: {len(run.ids)}); "
             f"joined: {run.joined}; left: {run.left}; cause: {printable(run.cause)}"
         )
         if (run.size_min, run.size_max) != (self.settings.size_min, self.settings.size_max):
             self._log(f"{self._title} has --nnodes={run.size_min}:{run.size_max} from another node, which counts here")
+        if run.mixed_scripts:
+            self._log(
+                f"{self._title}, round {run.round}: its nodes run different scripts: {printable(run.mixed_scripts)}. "
+                "Unless that is intended, stop the job, and give each command an --rdzv-id of its own"
+            )
         return run
 
     async def _enter(self, deadline: Deadline) -> Deadline:
@@ -189,7 +205,7 @@ class Agent:
             deadline = Deadline(self.settings.join_s)
             if self.end is not None:
                 return await self._enter(deadline)
-        self._update_node(round=0)
+        self._update_node(round=0, replaces="")
         self._presence.start()
         if run.previous_state and not run.ids:
             before = f"{run.previous_state}: {printable(run.previous_cause)}"
@@ -207,7 +223,7 @@ class Agent:
             )
             self._log(f"{text}, so this one waits for the next run{'' if is_running else stopped}")
 
-        if not await self._next_command.wait(report, REPORT_EVERY_S):
+        if not await self._next_command.wait(self._node, report, REPORT_EVERY_S):
             raise NoRound(
                 f"{text}, but the other nodes have stopped without finishing, and have not resumed within "
                 f"join_timeout ({self.settings.join_s:g} s). Start that job again on all nodes"
@@ -227,14 +243,19 @@ class Agent:
             return False
         if run.was_abandoned or run.generation == self._next_command.follows:
             return True
-        return not (self.settings.is_spare or self._was_awaited or self._presence.lapses)
+        return not (self._may_stand_by or self._was_awaited or self._presence.lapses)
+
+    @property
+    def _may_stand_by(self) -> bool:
+        """Whether this node belongs to the run even while it has no place in it."""
+        return self.settings.is_spare or self._had_place or bool(self._node.replaces)
 
     async def _wait_for_place(self, deadline: Deadline) -> Run | None:
         """Wait for a round that includes this node.
 
         Returns None if the run is over and this node begins a new one.
         """
-        report_at, behind, refuse_at = monotonic() + FIRST_REPORT_S, "", 0.0
+        report_at, behind, check_at, refuse_at = monotonic() + FIRST_REPORT_S, "", 0.0, 0.0
         self._last_note, self._has_seen_saving, state_at_timeout = Note(), False, ""
         is_extended = False
         while True:
@@ -256,12 +277,19 @@ class Agent:
             # A round is running without this node, although its key is published. The node waits for a free place:
             # `join_timeout` does not apply to that wait, and it is logged only once for each round.
             if run.state == RUNNING and self._node.id not in run.ids and self._presence.published == self._node:
+                is_full = len(run.ids) >= run.size_max
                 if behind != run.round_name:
                     behind, report_at = run.round_name, monotonic() + POLL_EVERY_S
                     refuse_at = monotonic() + run.lost_after_s + EXPIRY_S  # a lost node has been noticed by then
-                if monotonic() > refuse_at:
-                    await self._check_place_may_come(run)
-                    refuse_at = monotonic() + SHORT_REQUEST_S
+                    # A round that has room usually stops for this node at once, which makes the check unnecessary.
+                    check_at = monotonic() + (0 if is_full else POLL_EVERY_S)
+                if monotonic() >= check_at and not self._may_stand_by:
+                    has_settled = monotonic() > refuse_at
+                    await self._check_place_may_come(run, may_refuse=is_full and has_settled)
+                    if not has_settled:
+                        check_at = min(monotonic() + SHORT_REQUEST_S, refuse_at + POLL_EVERY_S / 2)
+                    else:
+                        check_at = monotonic() + (SHORT_REQUEST_S if is_full else REPORT_EVERY_S)
                 deadline, every_s = Deadline(self.settings.join_s), float("inf")
                 state_at_timeout, is_extended = "", False
             else:
@@ -285,15 +313,24 @@ class Agent:
             elif self._record.run is run:  # otherwise the record has changed during a request
                 await self._changes.next(min(POLL_EVERY_S, deadline.remaining_s))
 
-    async def _check_place_may_come(self, run: Run) -> None:
-        """Raise Refused if the round is full, and none of its nodes is leaving or lost."""
-        if self.settings.is_spare or self._had_place or len(run.ids) < run.size_max:
-            return
+    async def _check_place_may_come(self, run: Run, *, may_refuse: bool) -> None:
+        """Take the place of a finished node that is gone. With `may_refuse`, raise Refused if no place may come."""
         try:
             census = await read_census(self._kv, self._record.keys, run)
+            replaced = await find_replaced(self._kv, self._record.keys, run, census, self._node)
+            if replaced is not None:
+                await self._record.refresh()  # agents also exit because the run has succeeded meanwhile
         except RaftKVError:
             return  # nothing is known, so this node goes on waiting
-        if census.keeps_all_places and self._record.run is run:
+        if self._record.run is not run:
+            return
+        if replaced is not None:
+            self._update_node(replaces=replaced.id)
+            self._log(
+                f"{self._title}: this node replaces {printable(replaced.name)}, which had finished. "
+                "It starts its workers only if the others restart"
+            )
+        elif may_refuse and census.keeps_all_places:
             raise Refused(
                 f"is already running on {listed(run.names)}, and --nnodes allows no more nodes. Give another job an "
                 "--rdzv-id of its own. To let this node wait as a spare, start it with --rdzv-conf=spares=1"
@@ -354,8 +391,8 @@ class Agent:
     async def finish(self, timeout: float, *, must_confirm: bool = True) -> bool:
         """Report that the workers have succeeded, and wait for the workers of all nodes.
 
-        The wait takes up to `timeout` seconds, and is repeated while a restart would need this node. The setting
-        `finish_s` limits the total.
+        The wait takes up to `timeout` seconds. It goes on while other workers use this node's listener, or a restart
+        would need this node. The setting `finish_s` limits the total. finishing.py has the rules.
 
         Returns False if the other nodes have to restart: the job is not done then, and this node joins them. Raises
         RunEnded if the run has failed, was closed, or has finished in a later round.
@@ -366,74 +403,112 @@ class Agent:
         """
         assert self.round is not None, "it is in a round"
         self._become(State.FINISHED)
-        stay_until, is_staying = monotonic() + self._node.stay_s_max, False
-        leave_at, report_at, run = min(monotonic() + timeout, stay_until), monotonic() + REPORT_EVERY_S, self.round
-        over_since, confirm_at = float("inf"), float("-inf")
-        must_confirm &= len(run.ids) > 1  # the only node of a round knows that all workers have succeeded
-        # No lease expires during an outage, so a node that has left meanwhile keeps its key for this long afterwards.
-        settle_s = run.lost_after_s + EXPIRY_S
-        while self.end is None and (must_confirm or monotonic() < leave_at):
-            run = self._record.run or run
-            # The round has broken up. The other nodes may still finish before they notice, so this node waits for
-            # EXPIRY_S before it restarts.
-            if self._presence.published == self._node and run.state != RUNNING:
-                over_since = min(over_since, monotonic())
-            if self._is_replaced() or monotonic() > over_since + EXPIRY_S:
-                self._log(
-                    f"{self._title}: this node has finished, but starts again with the others: {printable(run.cause)}"
-                )
-                return False
+        now, stay_s = monotonic(), self._node.stay_s_max
+        state = Finishing(
+            finished_at=now,
+            barrier_s=timeout,
+            settle_s=self.round.lost_after_s + EXPIRY_S,
+            join_s=self.settings.join_s,
+            leave_at=now + min(timeout, stay_s),
+            stay_until=now + stay_s,
+            must_confirm=must_confirm and len(self.round.ids) > 1,  # a single node knows that all workers succeeded
+        )
+        return await self._wait_as_finished(state)
+
+    async def finish_preempted(self) -> bool:
+        """Conclude a `finish` that was cancelled because this node was told to exit.
+
+        Returns whether the node may exit with 0. Otherwise it should be replaced. Raises RunEnded as `finish` does.
+        """
+        if self._finishing is None or self._node.state != State.FINISHED:
+            return False
+        self._update_node(is_preempted=True, finish_s=0.0)  # by `finish_s`, older agents know that it does not stay
+        return await self._wait_as_finished(self._finishing.on_preemption(monotonic(), self._node.stop_s))
+
+    async def _wait_as_finished(self, state: Finishing) -> bool:
+        """Carry out the phases of finishing.py. Returns whether this node exits with 0."""
+        report_at, unlogged = monotonic() + REPORT_EVERY_S, dict(_STAYS_BECAUSE)
+        while True:
+            run, trouble = self._record.run, self._presence.trouble
+            assert run is not None, "it has entered a generation"
+            self._finishing = state = state.step(monotonic(), self._facts(run, trouble))
+            if state.phase == Phase.CHECKING:
+                try:
+                    verdict = await self._check_may_exit(run, state)
+                except RaftKVError as error:
+                    verdict, trouble = Verdict.UNKNOWN, error
+                state = state.on_verdict(monotonic(), verdict)
+                if state.phase not in FINAL or self.end is not None:
+                    self._finishing = state = state.step(monotonic(), self._facts(run, trouble))
+            if state.phase in FINAL:
+                return await self._conclude(state.phase, trouble)
             self._log_trouble("the workers have finished, and this node waits for the cluster to report it")
+            if cause := unlogged.pop(state.phase, ""):
+                option = "--shutdown-timeout" if self._node.is_preempted else "--rdzv-conf=finish_timeout"
+                self._log(f"{self._title}: this node stays, because {cause}. {option}=SECONDS limits this wait")
             if monotonic() >= report_at:
                 report_at = monotonic() + REPORT_EVERY_S
                 self._log(f"{self._title}: this node has finished, and waits; {await self._awaited(run)}")
-                # Workers may exit with 0 when another node is preempted. That node's exit then begins a new round.
                 if self._last_note.has_leaving_nodes:
-                    leave_at = monotonic() + timeout
-            trouble = self._presence.trouble
-            if trouble is None and monotonic() >= max(leave_at, confirm_at):
-                try:
-                    census = await self._census_if_intact(run)
-                    if census and monotonic() < stay_until and await is_needed(self._kv, run, census, self._node):
-                        leave_at = min(monotonic() + timeout, stay_until)
-                        if not is_staying:
-                            is_staying = True
-                            self._log(
-                                f"{self._title}: this node stays, because the others could not restart without it. "
-                                "--rdzv-conf=finish_timeout=SECONDS limits this wait"
-                            )
-                    elif census and not self.is_round_over and await record_exit(self._record, run, self._node):
-                        break
-                except RaftKVError as error:
-                    trouble = error
-                confirm_at = monotonic() + SHORT_REQUEST_S
-            if trouble is not None:
-                confirm_at = monotonic() + settle_s
-            patience_s = 0 if trouble and _is_refusal(trouble) else max(self.settings.join_s, 2 * settle_s)
-            if must_confirm and self.end is None and monotonic() >= leave_at + patience_s:
-                cause = f"{trouble.code}: {trouble.message}" if trouble else await self._awaited(run)
-                raise Unconfirmed(
-                    f"{self._title}: the workers of this node have exited with 0, but whether the job is finished is "
-                    f"unknown, so start this node again: {cause}"
-                )
+                    state = state.on_leaving_nodes(monotonic())
             await self._changes.next(POLL_EVERY_S)
-        if self.end is None:
-            self._log(f"{self._title}: this node has finished, and leaves; {await self._awaited(run)}")
-        elif self._is_replaced() or self.end.state in (FAILED, CLOSED):
-            raise self._ended(self.end)
-        elif self.end.state != ENDED:  # the outcome is unknown: the record of a finished run expires soon
-            if not self._has_missed_success(self.end):
-                raise self._ended(self.end)
-            self._log(f"the workers of this node have finished; {self._ended(self.end)}")
-        return True
 
-    async def _census_if_intact(self, run: Run) -> Census | None:
-        """Read the nodes. Returns None unless the cluster has this node's success, and the others train or finished."""
+    def _facts(self, run: Run, trouble: RaftKVError | None) -> Facts:
+        return Facts(
+            is_run_over=self.end is not None,
+            has_later_round=self._is_replaced(),
+            has_round_stopped=self._presence.published == self._node and run.state != RUNNING,
+            is_listener_used=self.is_listener_used(),
+            is_out_of_touch=trouble is not None,
+            is_refused=trouble is not None and _is_refusal(trouble),
+        )
+
+    async def _check_may_exit(self, run: Run, state: Finishing) -> Verdict:
+        """Check that the cluster has this node's success, and that the others train or finished. Raises RaftKVError."""
         if self._presence.published != self._node:
-            return None
+            return Verdict.UNKNOWN
         census = await read_census(self._kv, self._record.keys, run)
         await self._record.refresh()
-        return census if census.keeps_all_places and not self.is_round_over else None
+        if not census.keeps_all_places or self.is_round_over:
+            return Verdict.UNKNOWN
+        node = self._node._replace(finish_s=self.settings.finish_s)
+        if state.heeds_restarts(monotonic()) and await is_needed(self._kv, run, census, node):
+            return Verdict.NEEDED
+        is_free = not self.is_round_over and await record_exit(self._record, run, node)
+        return Verdict.FREE if is_free else Verdict.UNKNOWN
+
+    async def _conclude(self, phase: Phase, trouble: RaftKVError | None) -> bool:
+        """Log or raise the outcome of a final phase. Returns whether this node exits with 0."""
+        run, finished = self._record.run, f"{self._title}: this node has finished"
+        assert run is not None, "it has entered a generation"
+        if phase == Phase.RUN_OVER:
+            self._check_success()
+        elif phase == Phase.RELEASED:
+            self._log(f"{finished}, and leaves; {await self._awaited(run)}")
+            if self.is_listener_used():
+                self._log(f"{self._title}: the ranks that still use the listener of this node lose their store")
+        elif phase == Phase.REJOINING:
+            self._log(f"{finished}, but starts again with the others: {printable(run.cause)}")
+        elif phase == Phase.PREEMPTED:
+            self._log(f"{finished}, but is stopped while the others may still need it, so start it again")
+        else:
+            cause = f"{trouble.code}: {trouble.message}" if trouble else await self._awaited(run)
+            raise Unconfirmed(
+                f"{self._title}: the workers of this node have exited with 0, but whether the job is finished is "
+                f"unknown, so start this node again: {cause}"
+            )
+        return phase in (Phase.RUN_OVER, Phase.RELEASED)
+
+    def _check_success(self) -> None:
+        """Raise RunEnded unless the run has succeeded in this node's round."""
+        end = self.end
+        assert end is not None, "the run is over"
+        if self._is_replaced() or end.state in (FAILED, CLOSED):
+            raise self._ended(end)
+        if end.state != ENDED:  # the outcome is unknown: the record of a finished run expires soon
+            if not self._has_missed_success(end):
+                raise self._ended(end)
+            self._log(f"the workers of this node have finished; {self._ended(end)}")
 
     def _has_missed_success(self, end: End) -> bool:
         """Whether the record has expired so early that the run must have succeeded. Any other stays for `keep_s`."""
@@ -534,7 +609,7 @@ class Agent:
         if end.state == FAILED:
             return RunEnded(f"{self._title} has failed: {cause}")
         has_place = self.round is not None or (self._record.run is not None and self._node.id in self._record.run.ids)
-        if end.state == ENDED and not has_place and (self.settings.is_spare or self._had_place):
+        if end.state == ENDED and not has_place and self._may_stand_by:
             return NotNeeded(f"{self._title} has ended: {cause}")
         return RunEnded(f"{self._title} has ended without this node: {cause}")
 

@@ -1,4 +1,4 @@
-"""A finished node that exits before its run is over: when it may do so, and how its next torchrun waits.
+"""A finished node that exits before its run is over: when it may, who replaces it, and how its next torchrun waits.
 
 The node leaves a key under its address. By that key, the second command of `torchrun train && torchrun evaluate` is
 told apart from a spare, and from the replacement of a node that was killed. That command writes nothing while it waits,
@@ -6,7 +6,6 @@ so no coordinator of any version can give it a place among the workers of the fi
 """
 
 import asyncio
-from contextlib import suppress
 from typing import Callable, Final
 
 from raftkv.client.recipes.base.operations import ClientOperations
@@ -15,7 +14,7 @@ from raftkv.client.recipes.base.paging import pages
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.rendezvous.torchrun.node import Node, State, unpack_node
 from raftkv.client.recipes.rendezvous.torchrun.record_copy import RecordCopy
-from raftkv.client.recipes.rendezvous.torchrun.records import EXPIRY_S, RUNNING, Run
+from raftkv.client.recipes.rendezvous.torchrun.records import EXPIRY_S, RUNNING, Run, RunKeys
 from raftkv.client.recipes.rendezvous.torchrun.rules import Census
 from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
 from raftkv.client.recipes.rendezvous.torchrun.tasks import Changes, first_of
@@ -38,10 +37,34 @@ async def is_needed(kv: ClientOperations, run: Run, census: Census, node: Node) 
     staying = [other for other in census.finished if other.id in lower and other.stay_s_max >= node.stay_s_max]
     lacking = run.size_min - len(working)
     while 0 < lacking <= len(staying):
-        with suppress(LeaseNotFound):  # the key of a finished node outlives its agent, but its lease does not
-            await kv.lease_ttl(int(staying.pop().id, 16))
-            lacking -= 1
+        lacking -= await _is_present(kv, staying.pop())
     return lacking > 0
+
+
+async def _is_present(kv: ClientOperations, finished: Node) -> bool:
+    """Whether the agent of a finished node runs, and was not told to exit. Its key outlives it, but not its lease."""
+    if finished.is_preempted:
+        return False
+    try:
+        await kv.lease_ttl(int(finished.id, 16))
+    except LeaseNotFound:
+        return False
+    return True
+
+
+async def find_replaced(kv: ClientOperations, keys: RunKeys, run: Run, census: Census, node: Node) -> Node | None:
+    """Find a finished node that was preempted or lost, and whose place this waiting node can take.
+
+    A replacement exits with 0 without any work if the run succeeds. So it must have the same script and arguments, and
+    a node that has exited by itself has no replacement.
+    """
+    taken = {other.replaces for other in census.waiting}
+    for other in census.finished:
+        is_same = bool(node.command_digest) and other.command_digest == node.command_digest
+        if is_same and other.id not in taken and not await _is_present(kv, other):
+            if other.is_preempted or await kv.get_kv(keys.exited(run.generation, other.address)) is None:
+                return other
+    return None
 
 
 async def record_exit(record: RecordCopy, run: Run, node: Node) -> bool:
@@ -68,8 +91,8 @@ class NextCommand:
         self._is_certain = False
         """Whether the run was seen to go on after that. Until then, the whole job may have been started again."""
 
-    async def wait(self, report: Callable[[bool], None], every_s: float) -> bool:
-        """Wait until the run is over or this agent may join it.
+    async def wait(self, node: Node, report: Callable[[bool], None], every_s: float) -> bool:
+        """Wait until the run is over or `node`, the new one, may join it.
 
         `report` receives whether a round is running: when the wait begins, when that changes, and every `every_s`.
         Returns False if no round was seen running for `join_timeout`. Raises RaftKVError.
@@ -77,7 +100,7 @@ class NextCommand:
         deadline, next_report, was_running = Deadline(self._settings.join_s), Deadline(0), False
         while (run := self._record.run) is not None and run.ids and self._record.end is None:
             try:
-                if not (self._is_certain or await self._has_earlier_agents(run)):
+                if not (self._is_certain or await self._has_earlier_agents(run, node)):
                     break
                 is_running = False
                 if await self._kv.get_kv(self._record.keys.coordinator(run.generation)) is None:
@@ -99,7 +122,7 @@ class NextCommand:
                 await asyncio.sleep(PAUSE_S)
         return True
 
-    async def _has_earlier_agents(self, run: Run) -> bool:
+    async def _has_earlier_agents(self, run: Run, new: Node) -> bool:
         """Whether a node at this address has exited with 0, and agents that it left behind have not finished."""
         keys = self._record.keys
         exited = await self._kv.get_kv(keys.exited(run.generation, self._settings.address))
@@ -113,6 +136,8 @@ class NextCommand:
         # A node that got no answer to its write may have stayed, and joined a later round.
         if earlier is None or (earlier.round != run.round and earlier.id in run.ids):
             return False
+        if earlier.is_preempted and earlier.command_digest == new.command_digest:
+            return False  # this is its replacement, and not its next command
         is_same_round, ranked = earlier.round == run.round, frozenset(run.ids)
         states = {
             node.state

@@ -36,6 +36,17 @@ _STORED: Final = {State.WAITING: "ready", State.TRAINING: "working", State.LEAVI
 _READ: Final = {"ready": State.WAITING, "working": State.TRAINING}
 
 
+class Program(NamedTuple):
+    """What the workers of a node run. A field is empty if it is unknown."""
+
+    script: str = ""
+    command_digest: str = ""
+    """A digest of the script and its arguments."""
+
+
+UNKNOWN_PROGRAM: Final = Program()
+
+
 class Node(NamedTuple):
     """The value of a node's key: what an agent reports about itself."""
 
@@ -60,6 +71,13 @@ class Node(NamedTuple):
     """Whether the next failure of its workers is final. Versions before 0.7 do not report it."""
     finish_s: float | None = 0.0
     """Its `finish_timeout`, or None if it has none. Versions before 0.7 do not stay for a restart."""
+    script: str = ""
+    command_digest: str = ""
+    """The fields of its `Program`. Versions up to 0.7.1 do not report them."""
+    is_preempted: bool = False
+    """Whether it was told to exit after it had finished."""
+    replaces: str = ""
+    """The id of the finished node in whose place this one waits."""
 
     @property
     def stay_s_max(self) -> float:
@@ -73,6 +91,11 @@ class Node(NamedTuple):
     def pack(self) -> bytes:
         stored = {"state": _STORED.get(self.state, self.state), "is_leaving": self.state == State.LEAVING}
         return json.dumps(self._asdict() | stored).encode()
+
+
+def address_of(name: str) -> str:
+    """Return the address in a `Node.name`. The record of a run stores only the names."""
+    return name.rpartition(" (pid ")[0]
 
 
 def unpack_node(value: bytes) -> Node | None:

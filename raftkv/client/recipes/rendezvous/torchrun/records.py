@@ -74,6 +74,8 @@ class Run(NamedTuple):
     """The longest time that the workers of a node of the last round may take to stop."""
     has_vanished_nodes: bool = False
     """Whether the lost nodes of the last round are known to have had no signal. Workers then have only STOP_S_MIN."""
+    mixed_scripts: str = ""
+    """Which nodes of the last round run which script, if they are known to differ."""
 
     @property
     def has_ended(self) -> bool:

@@ -5,9 +5,10 @@ time only while one of them is cut off from the cluster.
 """
 
 import os
+from collections import Counter
 from typing import Final, Iterable, NamedTuple
 
-from raftkv.client.recipes.rendezvous.torchrun.node import Node, State
+from raftkv.client.recipes.rendezvous.torchrun.node import Node, State, address_of
 from raftkv.client.recipes.rendezvous.torchrun.records import ENDED, FAILED, RUNNING, WAITING, Run, listed
 
 # The coordinator's note is stored as text, which agents of all releases read. So these labels are a part of its format.
@@ -50,6 +51,24 @@ class Census:
     def keeps_all_places(self) -> bool:
         """Whether each node of the last round trains or has finished, so that no place is about to become free."""
         return sum(node.id in self.ranked for node in self.training + self.finished) == len(self.ranked)
+
+    def returned(self) -> set[str]:
+        """Return the ids of the nodes that are lost or gave up, and at whose address a new agent waits.
+
+        A host can have several nodes, so each new agent counts for one of them.
+        """
+        arrivals = Counter(node.address for node in self.waiting if node.id not in self.ranked)
+        found = set()
+        for node_id, name in self.gone.items():
+            if arrivals[address_of(name)]:
+                arrivals[address_of(name)] -= 1
+                found.add(node_id)
+        return found
+
+    @property
+    def gone(self) -> dict[str, str]:
+        """The nodes of the last round that are lost or gave up: their names, by id."""
+        return self.lost | {node.id: node.name for node in self.gave_up}
 
 
 def following(run: Run, census: Census, *, is_last_call_over: bool) -> Run:
@@ -125,7 +144,17 @@ def _next_round(run: Run, census: Census) -> Run:
         gave_up=(),
         has_vanished_nodes=False,
         has_lost_nodes=run.has_lost_nodes or bool(census.lost),
+        mixed_scripts=_mixed_scripts(nodes),
     )
+
+
+def _mixed_scripts(nodes: list[Node]) -> str:
+    """Describe which nodes run which script. Empty unless the scripts are known to differ."""
+    names: dict[str, list[str]] = {}
+    for node in nodes:
+        if node.script:
+            names.setdefault(node.script, []).append(node.name)
+    return listed(f"{script} on [{listed(names[script])}]" for script in names) if len(names) > 1 else ""
 
 
 def awaited(run: Run, census: Census) -> str:
@@ -138,7 +167,8 @@ def awaited(run: Run, census: Census) -> str:
     parts = [f"{len(census.waiting)} of {size} nodes have come: {listed(n.name for n in census.waiting)}", *leaving]
     if census.training:
         parts.append(_STOPPING_LABEL + training)
-    gone = [*census.lost.values(), *(node.name for node in census.gave_up)]
+    returned = census.returned()
+    gone = [name for node_id, name in census.gone.items() if node_id not in returned]
     lacking = run.size_min - len(census.waiting) - len(census.training)
     if lacking > 0:
         parts.append(f"missing: {lacking}")

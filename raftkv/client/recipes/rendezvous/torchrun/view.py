@@ -52,7 +52,7 @@ def _participants(run: Run, census: Census, state: str) -> list[Participant]:
         State.FINISHED: "finished",
     }
     states = {node.id: text for node_state, text in shown.items() for node in census.by_state[node_state]}
-    waiting = {node.id for node in census.waiting}
+    waiting = {node.id for node in census.waiting} | census.returned()
     # The keys of the nodes are deleted when all have finished.
     otherwise = "finished" if run.state == ENDED else "missing"
     found = [
