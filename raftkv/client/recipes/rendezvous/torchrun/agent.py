@@ -29,7 +29,7 @@ from raftkv.client.recipes.rendezvous.torchrun.records import (
     Run,
     listed,
 )
-from raftkv.client.recipes.rendezvous.torchrun.rules import Census, Note, read_note
+from raftkv.client.recipes.rendezvous.torchrun.rules import Note, read_note
 from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
 from raftkv.client.recipes.rendezvous.torchrun.tasks import Changes, first_of
 from raftkv.client.recipes.rendezvous.torchrun.view import read_census

@@ -61,9 +61,10 @@ async def find_replaced(kv: ClientOperations, keys: RunKeys, run: Run, census: C
     taken = {other.replaces for other in census.waiting}
     for other in census.finished:
         is_same = bool(node.command_digest) and other.command_digest == node.command_digest
-        if is_same and other.id not in taken and not await _is_present(kv, other):
-            if other.is_preempted or await kv.get_kv(keys.exited(run.generation, other.address)) is None:
-                return other
+        if not is_same or other.id in taken or await _is_present(kv, other):
+            continue
+        if other.is_preempted or await kv.get_kv(keys.exited(run.generation, other.address)) is None:
+            return other
     return None
 
 

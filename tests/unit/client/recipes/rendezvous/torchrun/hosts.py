@@ -4,11 +4,13 @@ import asyncio
 
 from raftkv.client.recipes.rendezvous.runs import show_run
 from raftkv.client.recipes.rendezvous.torchrun.agent import Agent, NoRound, NotNeeded, RunEnded, Unconfirmed
+from raftkv.client.recipes.rendezvous.torchrun.node import Program
 from raftkv.client.recipes.rendezvous.torchrun.record_copy import Refused
 from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
 from raftkv.errors import AuthFailed, RaftKVError
 from tests.support.waiting import eventually
 
+TRAIN = Program("train.py", "1")
 LOOK_S = 0.25
 NOTICE_S = 4.0
 """From the end of an outage until a host knows what has happened meanwhile."""
@@ -31,7 +33,7 @@ async def assign_ranks(agent):
 class Host:
     """`result` is how its torchrun has ended: "success", "not needed", or an error."""
 
-    def __init__(self, job, kv, settings, restarts):
+    def __init__(self, job, kv, settings, restarts, program):
         self.kv = kv
         self.lines = []
         self.agent = Agent(kv, settings, self.lines.append)
@@ -48,6 +50,7 @@ class Host:
         self.result = None
         self.away_until = float("-inf")
         self._job = job
+        self._program = program
         self._restarts = restarts
         self._is_restartable = restarts > 0
         self.task = asyncio.ensure_future(self._run())
@@ -112,6 +115,7 @@ class Host:
                 is_restartable=self._is_restartable,
                 has_used_all_restarts=not self._restarts,
                 stop_s=self._job.stop_s,
+                program=self._program,
             )
             has_failed = False
             try:
@@ -129,12 +133,20 @@ class Host:
             self.is_in_step = False
             await asyncio.sleep(self.stops_in_s)
             self.group, has_failed = None, bool(code)
-            if code == 0 and await self.agent.finish(self._job.barrier_s):
+            if code == 0 and await self._finish():
                 return "success"
             if has_failed and not self._restarts:
                 await self.agent.give_up(30)
                 return RuntimeError("workers failed")
             self._restarts -= has_failed
+
+    async def _finish(self):
+        try:
+            return await self.agent.finish(self._job.barrier_s)
+        except asyncio.CancelledError:
+            if self.saves_s is None or not await self.agent.finish_preempted():
+                raise
+            return True
 
 
 class Job:
@@ -150,9 +162,9 @@ class Job:
         self.kv = world.connect()
         self._settings = Settings("job", *size, "", last_call_s=2, lost_after_s=8)._replace(**settings)
 
-    def start(self, address, *, kv=None, restarts=3, **settings):
+    def start(self, address, *, kv=None, restarts=3, program=TRAIN, **settings):
         kv = kv or self.world.connect()
-        self.hosts.append(Host(self, kv, self._settings._replace(address=address, **settings), restarts))
+        self.hosts.append(Host(self, kv, self._settings._replace(address=address, **settings), restarts, program))
         return self.hosts[-1]
 
     def check_one_group(self):
