@@ -19,7 +19,7 @@ from raftkv.errors import ClientClosed, RaftKVError
 
 logger = logging.getLogger(__name__)
 
-SIGNAL_KEY: Final = re.compile(rb"/?exception_dump|.*//cuda//remote_error:[^/]+")
+SIGNAL_KEY: Final = re.compile(rb"/?(?:exception_dump|fr_hook_dump_signal)|.*//cuda//remote_error:[^/]+")
 ID_KEY: Final = re.compile(rb".*//cuda//(\d+|\d+:\d+|UniqueNCCLID:\d+)")
 READ_PAUSE_S: Final = 2.0  # a failed rank gives the others 60 s to notice its signal
 

@@ -4,7 +4,8 @@ One listener serves one (run id, round). It belongs on the loopback interface of
 protocol has neither a login nor job names. The requests of a connection are executed in order; only a WAIT can be
 cancelled by the next request (CANCEL_WAIT), also while a write before it waits for the cluster (proxy_retries.py). The
 protocol cannot report errors. So when a request fails for good, the proxy closes the connection and logs the cause.
-Most writes have no answer, and the client takes them as done. They are executed even if the client has disconnected.
+Most writes have no answer, and the client takes them as done. They are executed even if the client has disconnected,
+and later requests of all connections wait for them (proxy_order.py).
 
 A blocking pop of a queue is a WAIT and then a QUEUE_POP, which fails if the queue is empty. So the clients that wait
 for a queue, through any proxy, need a reservation: only one at a time learns that there is an item. A client's
@@ -21,15 +22,18 @@ import socket
 import struct
 from collections import deque
 from contextlib import suppress
-from typing import Any, Awaitable, Callable, Final, TypeVar
+from typing import Any, Awaitable, Callable, Coroutine, Final, NamedTuple, Sequence, TypeVar
 
 from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.lock import AsyncLock
 from raftkv.client.recipes.rendezvous.store import FOREVER_S, MANY_KEYS, AsyncStore
+from raftkv.client.sansio.requests import SHORT_WAIT_S
 from raftkv.errors import LockLost, QueueEmpty, RaftKVError
 from raftkv.torch.nccl import SIGNAL_KEY, Signals
+from raftkv.torch.proxy_order import Change, PendingWrites, Write
 from raftkv.torch.proxy_retries import SLOW_S, ProxyRetries
+from raftkv.torch.proxy_waits import LongWaits
 from raftkv.torch.url import explained
 
 logger = logging.getLogger(__name__)
@@ -47,6 +51,10 @@ REQUEST_BYTES: Final = 1024  # what each request adds to the backlog besides its
 CANCEL_S: Final = 1.0
 FIRST_POLL_S: Final = 1.0  # how long a connection's first check of one of NCCL's signals waits for the cluster
 RESERVATION_S: Final = 5.0  # how long an item is reserved for a client that was told of it but does not pop it
+FLUSH_S: Final = 2.0  # how long a proxy that stops waits for pending writes
+VALUE_S: Final = 1.0  # how long the value that a WAIT has found can answer the GET of the same call
+RETRY_S: Final = 5.0  # how long the keys that were found after a timeout can answer the client's next waits
+_TRACE: Final = b"/TRACE"  # the suffix of the keys by which torch's barrier finds out which ranks are missing
 
 (VALIDATE, SET, COMPARE_SET, GET, ADD, CHECK, WAIT, NUM_KEYS, DELETE_KEY, APPEND, MULTI_GET, MULTI_SET) = range(12)
 (CANCEL_WAIT, PING, QUEUE_PUSH, QUEUE_POP, QUEUE_LEN, LIST_KEYS, BARRIER) = range(12, 19)
@@ -99,15 +107,46 @@ class _KeyList:
         self.encoded = _encoded(keys)
         self.wait = _SharedCall()
         self.read = _SharedCall()
-        self.was_reported = False  # whether the keys that were missing at a timeout have been logged
+
+
+class _FoundValue(NamedTuple):
+    """The result of a WAIT. torch's `get` is a WAIT and then a GET, and one read serves both."""
+
+    key: bytes
+    value: bytes
+    writes: int
+    """The proxy's count of writes before the read."""
+    valid: Deadline
+
+
+class _FoundLate(NamedTuple):
+    """Keys that existed when a client's wait timed out. Each of them answers one of its next waits."""
+
+    keys: set[bytes]
+    deletions: int
+    """The proxy's count of deletions before the read."""
+    valid: Deadline
 
 
 class _Request:
-    """A request that was read. `call` executes it, and returns the answer if it has one."""
+    """A request that was read. `call` executes it, and returns the answer if it has one.
 
-    def __init__(self, call: Callable[[], Awaitable[bytes | None]], *, has_answer: bool, is_wait: bool) -> None:
+    It runs after the earlier writes of `keys`, where None means all keys.
+    """
+
+    def __init__(
+        self,
+        call: Callable[[], Awaitable[bytes | None]],
+        keys: Sequence[bytes] | None,
+        *,
+        write: Write | None = None,
+        is_wait: bool = False,
+    ) -> None:
         self.call = call
-        self.has_answer = has_answer
+        self.keys = keys
+        self.write = write
+        self.earlier: list[asyncio.Event] = []
+        self.has_answer = write is None
         self.is_wait = is_wait
         self.size = REQUEST_BYTES
         self.task: asyncio.Task[None] | None = None
@@ -132,7 +171,8 @@ class Proxy:
 
     It listens for the duration of an `async with` block, and entering the block raises OSError if the port cannot be
     opened. One proxy serves one round of one run. While the cluster is unavailable or full, requests wait without a
-    timeout. If a request fails for good, the proxy closes that connection and logs the cause.
+    timeout. If a request fails for good, the proxy closes that connection and logs the cause. A read sees
+    every write that this proxy has received before it, on any connection.
 
     Args:
         store: The store to serve, from `kv.rendezvous` of an asyncio client.
@@ -157,7 +197,12 @@ class Proxy:
         self._server: asyncio.Server | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._key_lists: deque[_KeyList] = deque(maxlen=KEY_LISTS_MAX)
-        self._signals = Signals(self._start_reading_signals)
+        self._signals = Signals(lambda: self._start(self._signals.read(lambda: self._store)))
+        self._pending = PendingWrites(self._store)
+        self._long_waits = LongWaits(store, self._start)
+        self._timed_out: deque[int] = deque(maxlen=KEY_LISTS_MAX)  # hashes of the key lists whose timeout was logged
+        # What a connection has read is out of date when these counts have changed.
+        self._writes = self._deletions = 0
 
     async def __aenter__(self) -> "Proxy":
         """Listen. Raises OSError."""
@@ -175,12 +220,21 @@ class Proxy:
         for _ in range(3):  # an accepted connection needs this many loop iterations to reach `_serve`
             await asyncio.sleep(0)
         self._server.close()
-        for task in tuple(self._tasks):
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(FLUSH_S):
+                    while earlier := self._pending.earlier(None):
+                        await earlier[0].wait()
+        finally:
+            if count := len(self._pending):
+                logger.warning("the ranks' store stops before the cluster has confirmed %d of their writes", count)
+            for task in tuple(self._tasks):
+                task.cancel()
+            await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._long_waits.close()
 
-    def _start_reading_signals(self) -> None:
-        task = asyncio.get_running_loop().create_task(self._signals.read(lambda: self._store))
+    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
@@ -201,7 +255,9 @@ class _ProxyConnection:
     """The connection of one client."""
 
     def __init__(self, proxy: Proxy, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._proxy = proxy
         self._store = proxy._store
+        self._pending = proxy._pending
         self._signals = proxy._signals
         self._checked_signals: set[bytes] = set()
         self._key_lists = proxy._key_lists  # the most recent long lists, shared by all connections
@@ -211,9 +267,14 @@ class _ProxyConnection:
         self._received_bytes = 0
         self._backlog: deque[_Request] = deque()  # the first request is the one being executed
         self._backlog_bytes = 0
+        self._open_wait: _Request | None = None  # the first wait that is neither answered nor cancelled
+        self._held: deque[_Request] = deque()  # the part of the backlog behind that wait
         self._has_requests, self._has_room = asyncio.Event(), asyncio.Event()
         self._has_ended = False  # no more requests come
         self._waiting: tuple[_Request, _KeyList | None] | None = None  # the last wait
+        self._short_wait = Deadline(0)  # until when a cancellation of the last wait can overtake its first read
+        self._found_value: _FoundValue | None = None
+        self._found_late: _FoundLate | None = None
         self._reservation: _PopReservation | None = None
 
     async def run(self) -> None:
@@ -233,10 +294,28 @@ class _ProxyConnection:
         finally:
             receiving.cancel()
             self._end_reservation()
+            self._held.clear()
+            for request in self._backlog:
+                if request.write is not None:
+                    self._pending.finish(request.write)
 
     async def _execute(self, request: _Request) -> None:
         async def answer() -> None:
-            if (data := await request.call()) is not None:
+            if request.write is not None:
+                request.write.is_ready = True
+            elif len(self._backlog) == 1:
+                # The event loop reads ready sockets in any order, so an earlier write may have been decoded after this
+                # request. With more requests behind this one, a wait for newer writes could deadlock.
+                request.earlier = self._pending.earlier(request.keys)
+            for finished in request.earlier:
+                await finished.wait()
+            data = await request.call()
+            if request.write is not None:
+                self._pending.finish(request.write)
+            elif request is self._open_wait:
+                self._open_wait = None
+                self._admit()
+            if data is not None:
                 self._writer.write(data)
                 with suppress(ConnectionError):  # `_receive` notices it too
                     await self._writer.drain()
@@ -283,23 +362,68 @@ class _ProxyConnection:
             for request in self._backlog:
                 if request.has_answer:
                     request.cancel()
+            self._admit()
             self._has_ended = True
             self._has_requests.set()
 
-    def _add_request(
-        self, call: Callable[[], Awaitable[bytes | None]], *, has_answer: bool = True, is_wait: bool = False
-    ) -> _Request:
-        request = _Request(call, has_answer=has_answer, is_wait=is_wait)
+    def _add_request(self, request: _Request) -> None:
+        self._found_value = self._found_late = None
         self._backlog.append(request)
         self._backlog_bytes += request.size
+        self._held.append(request)
+        self._admit()
         self._has_requests.set()
-        return request
 
-    def _answer(self, call: Callable[[], Awaitable[T]], encode: Callable[[T], bytes]) -> None:
+    def _admit(self) -> None:
+        """Give requests their place in the order of all connections.
+
+        A write behind an open wait gets no place yet: a client that waited for it might be the one to end that wait.
+        """
+        while self._held and (self._open_wait is None or self._open_wait.is_cancelled):
+            request = self._held.popleft()
+            if request.write is None:
+                request.earlier = self._pending.earlier(request.keys)
+            else:
+                request.earlier = self._pending.add(request.write)
+                self._proxy._writes += 1
+            self._open_wait = request if request.is_wait else None
+
+    def _add_write(self, keys: Sequence[bytes], call: Callable[[], Awaitable[None]]) -> None:
+        self._add_request(_Request(call, keys, write=Write(keys)))
+
+    def _add_change(self, key: bytes, change: Change) -> None:
+        write = Write([key], change)
+        self._add_request(_Request(lambda: self._pending.apply(write), write.keys, write=write))
+
+    def _add_wait(self, asked: _KeyList | None, call: Callable[[], Awaitable[bytes]]) -> None:
+        # A wait runs after earlier writes, too: it can time out while they are stuck, and the GET after it cannot.
+        request = _Request(call, () if asked is None else asked.keys, is_wait=True)
+        self._waiting, self._short_wait = (request, asked), Deadline(SHORT_WAIT_S)
+        self._add_request(request)
+
+    def _answer(
+        self,
+        keys: Sequence[bytes] | None,
+        call: Callable[[], Awaitable[T]],
+        encode: Callable[[T], bytes],
+        *,
+        writes: bool = False,
+    ) -> None:
         async def encoded() -> bytes:
-            return encode(await call())
+            result = await call()
+            self._proxy._writes += writes
+            return encode(result)
 
-        self._add_request(encoded)
+        self._add_request(_Request(encoded, keys))
+
+    async def _answer_now(self, data: bytes) -> None:
+        self._writer.write(data)
+        await self._writer.drain()
+
+    @property
+    def _owes_answer(self) -> bool:
+        """torch awaits each answer before its next request. Other clients must get their answers in order."""
+        return any(request.will_answer for request in self._backlog)
 
     def _end_reservation(self) -> None:
         reservation, self._reservation = self._reservation, None
@@ -408,36 +532,40 @@ class _ProxyConnection:
         async def echo() -> bytes:
             return nonce
 
-        self._add_request(echo)
+        self._add_request(_Request(echo, ()))
 
     async def _set(self) -> None:
         key, value = await self._key_to_write(), await self._value()
-        self._add_request(lambda: self._store.set(key, value), has_answer=False)
+        self._add_change(key, Change(value, is_append=False))
 
     async def _compare_set(self) -> None:
         key, expected, desired = await self._key_to_write(), await self._value(), await self._value()
-        self._answer(lambda: self._store.compare_set(key, expected, desired), lambda value: _encoded([value]))
+        self._answer(
+            [key], lambda: self._store.compare_set(key, expected, desired), lambda value: _encoded([value]), writes=True
+        )
 
     async def _get(self) -> None:
         key = await self._key()
-        self._answer(lambda: self._store._read([key]), _encoded)
+        found, self._found_value = self._found_value, None
+        if found and (found.key, found.writes) == (key, self._proxy._writes) and not found.valid.has_passed:
+            await self._answer_now(_encoded([found.value]))
+        else:
+            self._answer([key], lambda: self._store._read([key]), _encoded)
 
     async def _add(self) -> None:
         key, amount = await self._key_to_write(), await self._i64()
-        self._answer(lambda: self._store.add(key, amount), _I64.pack)
+        self._answer([key], lambda: self._store.add(key, amount), _I64.pack, writes=True)
 
     async def _check(self) -> None:
         keys = (await self._key_list()).keys
         if len(keys) == 1 and await self._is_absent_signal(keys[0]):
-            self._writer.write(_NOT_READY)
-            await self._writer.drain()
+            await self._answer_now(_NOT_READY)
         else:
-            self._answer(lambda: self._store.check(keys), lambda exist: _READY if exist else _NOT_READY)
+            self._answer(keys, lambda: self._store.check(keys), lambda exist: _READY if exist else _NOT_READY)
 
     async def _is_absent_signal(self, key: bytes) -> bool:
         """Whether a check of this key is a poll of NCCL that can be answered with "no" ahead of the backlog."""
-        # torch awaits each answer before its next request. Other clients must get their answers in order.
-        if not SIGNAL_KEY.fullmatch(key) or any(request.will_answer for request in self._backlog):
+        if not SIGNAL_KEY.fullmatch(key) or self._owes_answer:
             return False
         if key not in self._checked_signals:  # a program that asks only once needs a current answer
             self._checked_signals.add(key)
@@ -452,13 +580,26 @@ class _ProxyConnection:
 
         async def wait() -> bytes:
             # The client enforces the timeout, by cancelling its wait.
-            if len(keys) != 1:
-                await asked.wait.run(lambda: self._store.wait(keys, FOREVER_S))
-            elif await self._store._wait_for_value_or_item(keys[0], FOREVER_S):
-                self._reservation = await self._reserve_pop(keys[0])
+            with self._proxy._long_waits.waiting(keys):
+                if len(keys) != 1:
+                    await asked.wait.run(lambda: self._store.wait(keys, FOREVER_S))
+                elif (value := await self._store._wait_for_value_or_item(keys[0], FOREVER_S)) is None:
+                    self._reservation = await self._reserve_pop(keys[0])
+                elif len(self._backlog) == 1:
+                    self._found_value = _FoundValue(keys[0], value, writes, Deadline(VALUE_S))
             return _READY
 
-        self._waiting = self._add_request(wait, is_wait=True), asked
+        writes, late = self._proxy._writes, self._found_late
+        if (
+            late
+            and late.deletions == self._proxy._deletions
+            and late.keys.issuperset(keys)
+            and not late.valid.has_passed
+        ):
+            late.keys.difference_update(keys)
+            await self._answer_now(_READY)
+        else:
+            self._add_wait(asked, wait)
 
     async def _reserve_pop(self, key: bytes) -> "_PopReservation":
         """Wait until this client has the reservation, and the queue has an item."""
@@ -486,25 +627,53 @@ class _ProxyConnection:
         if waiting is not None:
             request, asked = waiting
             request.cancel()
+            self._admit()
             if request.task is not None and not request.task.done():
                 await asyncio.wait([request.task], timeout=CANCEL_S)
             self._end_reservation()
-            # torch's error lists all keys of the wait, whether they exist or not. So log the missing keys.
-            if asked is not None and len(asked.keys) > 1 and not asked.was_reported:
-                asked.was_reported = True
-                logger.warning("a rank's wait has ended: %s", (await self._store._timeout_error(asked.keys)).message)
+            if asked is not None:
+                await self._after_timeout(asked)
         self._writer.write(_CANCELED)
 
+    async def _after_timeout(self, asked: _KeyList) -> None:
+        """Prepare the answers to the client's next waits, and log which keys are missing.
+
+        torch raises its error once it has sent the cancellation, whatever the proxy answers. But with a timeout that
+        is shorter than a read, its retries would all fail too, and its barrier would report present ranks as missing.
+        """
+        keys, deletions = asked.keys, self._proxy._deletions
+        is_trace = len(keys) == 1 and keys[0].endswith(_TRACE)
+        if (is_trace or not self._short_wait.has_passed) and not self._owes_answer:
+            with suppress(RaftKVError, TimeoutError):
+                async with asyncio.timeout(CANCEL_S):
+                    for finished in self._pending.earlier(None if is_trace else keys):
+                        await finished.wait()
+                    if is_trace:  # torch now waits 1 ms for the key of each further rank
+                        found = {key for key in await self._store.list_keys() if key.endswith(_TRACE)}
+                    else:
+                        found = set(keys) if await self._store._has_values(keys) else set()
+                    self._found_late = _FoundLate(found, deletions, Deadline(RETRY_S))
+        # torch's error lists all keys of the wait, whether they exist or not.
+        if len(keys) > 1 and hash(asked.encoded) not in self._proxy._timed_out:
+            self._proxy._timed_out.append(hash(asked.encoded))
+            logger.warning("a rank's wait has ended: %s", (await self._store._timeout_error(keys)).message)
+
     async def _num_keys(self) -> None:
-        self._answer(self._store.num_keys, _I64.pack)
+        self._answer(None, self._store.num_keys, _I64.pack)
 
     async def _delete_key(self) -> None:
         key = await self._key()
-        self._answer(lambda: self._store.delete_key(key), _I64.pack)
+
+        async def delete() -> bool:
+            existed = await self._store.delete_key(key)
+            self._proxy._deletions += 1
+            return existed
+
+        self._answer([key], delete, _I64.pack, writes=True)
 
     async def _append(self) -> None:
         key, value = await self._key_to_write(), await self._value()
-        self._add_request(lambda: self._store.append(key, value), has_answer=False)
+        self._add_change(key, Change(value, is_append=True))
 
     async def _multi_get(self) -> None:
         asked = await self._key_list()
@@ -512,16 +681,16 @@ class _ProxyConnection:
         async def read() -> bytes:
             return _encoded(await self._store._read(asked.keys))
 
-        self._add_request(lambda: asked.read.run(read))
+        self._add_request(_Request(lambda: asked.read.run(read), asked.keys))
 
     async def _multi_set(self) -> None:
         pairs = [(await self._key_to_write(), await self._value()) for _ in range(await self._key_count())]
         keys, values = [key for key, _ in pairs], [value for _, value in pairs]
-        self._add_request(lambda: self._store.multi_set(keys, values), has_answer=False)
+        self._add_write(keys, lambda: self._store.multi_set(keys, values))
 
     async def _queue_push(self) -> None:
         key, value = await self._key_to_write(), await self._value()
-        self._add_request(lambda: self._store.queue_push(key, value), has_answer=False)
+        self._add_write([key], lambda: self._store.queue_push(key, value))
 
     async def _queue_pop(self) -> None:
         key = await self._key()
@@ -532,14 +701,14 @@ class _ProxyConnection:
             except QueueEmpty:
                 return _I64.pack(0)
 
-        self._add_request(pop)
+        self._add_request(_Request(pop, [key]))
 
     async def _queue_len(self) -> None:
         key = await self._key()
-        self._answer(lambda: self._store.queue_len(key), _I64.pack)
+        self._answer([key], lambda: self._store.queue_len(key), _I64.pack)
 
     async def _list_keys(self) -> None:
-        self._answer(self._store.list_keys, lambda keys: _I64.pack(len(keys)) + _encoded(keys))
+        self._answer(None, self._store.list_keys, lambda keys: _I64.pack(len(keys)) + _encoded(keys))
 
     async def _barrier(self) -> None:
         key, world_size = await self._key(), await self._i64()
@@ -548,12 +717,13 @@ class _ProxyConnection:
             await self._store._arrive(key, world_size)
 
         async def wait() -> bytes:
-            await self._store._wait_until_open(key, Deadline(None))
+            with self._proxy._long_waits.waiting([key], is_barrier=True):
+                await self._store._wait_until_open(key, Deadline(None))
             return _READY
 
         # Two requests, because a cancellation must not come between the last arrival and the opening.
-        self._add_request(arrive, has_answer=False)
-        self._waiting = self._add_request(wait, is_wait=True), None
+        self._add_write((), arrive)  # arrivals need no order, and no request reads them
+        self._add_wait(None, wait)
 
 
 def _log_closed(cause: str) -> None:

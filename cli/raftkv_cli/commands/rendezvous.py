@@ -111,7 +111,8 @@ ACTIONS = {
         show,
         "print who takes part, who is missing, and why the round began",
         (RUN,),
-        description="Exit code 3: no such run.",
+        description="With torchrun or torch-proxy, the cause also names the keys for which ranks have waited for "
+        "10 s, and the missing ranks if those keys show them. Exit code 3: no such run.",
         examples=(("raftkv rendezvous show run-7", "the nodes of one job by rank"),),
     ),
     "close": Action(

@@ -4,6 +4,9 @@ import asyncio
 from types import SimpleNamespace
 
 from raftkv.torch import proxy
+from tests.unit.client.recipes.faults import LATENCY_S, Fault, at_each_request
+
+YES, NO, CANCEL = b"\0", b"\1", bytes((proxy.CANCEL_WAIT,))
 
 
 class Rank:
@@ -18,6 +21,11 @@ class Rank:
         connection = proxy._ProxyConnection(server, self.requests, writer)
         self.served = asyncio.create_task(connection.run())
 
+    async def send(self, sent):
+        """Return when the proxy has received the requests, which is long before the cluster answers."""
+        self.requests.feed_data(sent)
+        await asyncio.sleep(LATENCY_S / 100)
+
     async def expect(self, sent, answer):
         self.requests.feed_data(sent)
         assert await self.answers.readexactly(len(answer)) == answer
@@ -25,3 +33,21 @@ class Rank:
     async def leave(self):
         self.requests.feed_eof()
         await self.served
+
+
+def with_ranks(monkeypatch, count, scenario):
+    """Run `scenario(world, other, *ranks)`. The ranks share a proxy, and `other` is the store on another host."""
+
+    async def run(world):
+        await world.settle()
+        async with (
+            world.victim.rendezvous("job", ttl=600) as store,
+            world.connect().rendezvous("job", ttl=600) as other,
+        ):
+            server = proxy.Proxy(store)
+            ranks = [Rank(server) for _ in range(count)]
+            await asyncio.sleep(LATENCY_S)
+            await scenario(world, other, *ranks)
+            await asyncio.gather(*(rank.leave() for rank in ranks))
+
+    at_each_request(monkeypatch, Fault("none"), run)

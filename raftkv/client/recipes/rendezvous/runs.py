@@ -21,6 +21,7 @@ from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import read
 from raftkv.client.recipes.lock import AsyncLock
 from raftkv.client.recipes.queue_search import readable_ranges
+from raftkv.client.recipes.rendezvous.awaited import describe, read_awaited
 from raftkv.client.recipes.rendezvous.model import (
     GONE,
     INIT_METHOD,
@@ -58,7 +59,7 @@ from raftkv.client.recipes.rendezvous.torchft_quorum import (
     next_quorum,
     read_member,
 )
-from raftkv.client.recipes.rendezvous.torchrun.records import STATE_PREFIX, RunKeys
+from raftkv.client.recipes.rendezvous.torchrun.records import RUNNING, STATE_PREFIX, WORKERS_STORE, RunKeys, unpack_run
 from raftkv.client.recipes.rendezvous.torchrun.view import close_torchrun, read_torchrun
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Range
@@ -245,7 +246,10 @@ async def _existing(kv: ClientOperations, keys: list[bytes]) -> set[bytes]:
 async def read_run(kv: ClientOperations, found: FoundRun) -> RendezvousRun:
     """Read the details of a run and of its current round."""
     if found.kind == TORCHRUN:
-        return await read_torchrun(kv, found)
+        run = await read_torchrun(kv, found)
+        if run.state == RUNNING and (key := await kv.get_kv(found.key.key)) and (record := unpack_run(key.value)):
+            return await _with_awaited(kv, run, round_prefix(RunKeys(found.run).stores(record), WORKERS_STORE))
+        return run
     if found.kind == INIT_METHOD:
         with suppress(ValueError, TypeError, LookupError):  # keys of other programs may look like these
             return await _read_init_method(kv, found)
@@ -254,7 +258,16 @@ async def read_run(kv: ClientOperations, found: FoundRun) -> RendezvousRun:
             return await _read_torchft(kv, found)
     state = await state_by_lease(kv, found.key, "open")
     values = await kv.range(prefix=found.rounds[0] + b"k/", count_only=True)
-    return RendezvousRun(found.run, STORE, found.round, state, 0, 0, [], keys=values.count)
+    run = RendezvousRun(found.run, STORE, found.round, state, 0, 0, [], keys=values.count)
+    return run if state == GONE else await _with_awaited(kv, run, found.rounds[0])
+
+
+async def _with_awaited(kv: ClientOperations, run: RendezvousRun, prefix: bytes) -> RendezvousRun:
+    """Add to the run's cause what its ranks have long been waiting for in the store with this prefix."""
+    with suppress(PermissionDenied):  # a user who may not read the store still sees the run
+        if missing := await read_awaited(kv, prefix):
+            return run._replace(cause="; ".join(filter(None, (run.cause, describe(missing)))))
+    return run
 
 
 async def _read_init_method(kv: ClientOperations, found: FoundRun) -> RendezvousRun:

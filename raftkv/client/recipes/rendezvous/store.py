@@ -11,6 +11,7 @@ The keys below the prefix:
 - `e/KEY`: the bounds of a queue. It exists only while the queue has items: only then does TCPStore count it as a key.
 - `b/KEY/n`, `b/KEY/open`: the counter of a barrier, and the key that opens the barrier.
 - `w/KEY`: the lock that decides which blocked client of a proxy gets the next item of a queue.
+- `awaited/ID`: what the clients of a proxy have long been waiting for (awaited.py).
 - `life` marks the round's incarnation (round.py). `ranks` names the participants, if they have ranks.
 
 `blocking/rendezvous.py` forwards to this file.
@@ -648,12 +649,20 @@ class AsyncStore(PickledByArguments):
             values += [b"" if kv is None else kv.value for kv in found.kvs[:-1]]
         return values
 
-    async def _wait_for_value_or_item(self, key: Bytes, timeout: float) -> bool:
-        """Wait for one key as `wait` does. Returns True if it is a queue and not a value. Raises DeadlineExceeded."""
+    async def _wait_for_value_or_item(self, key: Bytes, timeout: float) -> bytes | None:
+        """Wait for one key as `wait` does. Returns its value, or None if it is a queue. Raises DeadlineExceeded."""
         found = await self._wait([self._key(key), self._bounds_key(key)], self._deadline(timeout), any=True)
         if found is None:
             raise await self._timeout_error([key])
-        return found.kvs[0] is None
+        return None if found.kvs[0] is None else found.kvs[0].value
+
+    async def _has_values(self, keys: Sequence[Bytes]) -> bool:
+        """Whether all keys have values. Unlike in `check`, a queue does not count."""
+        for start in range(0, len(keys), OPERATIONS_PER_TXN):
+            reads = [Range(self._key(key), count_only=True) for key in keys[start : start + OPERATIONS_PER_TXN]]
+            if not all(found.count for found in ranges_of(await self._kv.txn().then(*reads).commit())):
+                return False
+        return True
 
     def _pop_lock(self, key: Bytes) -> "AsyncLock":
         """Return the lock that lets one client at a time wait for an item of this queue and then pop it."""

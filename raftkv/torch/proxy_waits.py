@@ -1,0 +1,104 @@
+"""Reports what the clients of a proxy have long been waiting for: in the log, and for `raftkv rendezvous show`.
+
+A job may wait for a key on purpose, again and again. So a proxy logs one notice about the job's own keys, and one about
+the keys that a process group needs to start. Its note in the cluster (rendezvous/awaited.py) stays up to date.
+"""
+
+import asyncio
+import logging
+import os
+from contextlib import contextmanager, suppress
+from itertools import takewhile
+from typing import Any, Callable, Coroutine, Final, Iterator, NamedTuple, Sequence
+
+from raftkv.client.recipes.rendezvous.awaited import (
+    AWAITED_MAX,
+    LONG_WAIT_S,
+    NOTES,
+    Awaited,
+    describe,
+    pack_note,
+    still_missing,
+)
+from raftkv.client.recipes.rendezvous.store import AsyncStore
+from raftkv.client.sansio.txn import Delete, Put
+from raftkv.errors import RaftKVError
+
+logger = logging.getLogger(__name__)
+
+TICK_S: Final = 1.0
+CLOSE_S: Final = 1.0
+
+
+class _Wait(NamedTuple):
+    began_at: float
+    keys: Sequence[bytes]
+    is_barrier: bool
+
+
+class LongWaits:
+    """The waits of one proxy. A short wait causes no request. `start` must run a coroutine in the background."""
+
+    def __init__(self, store: AsyncStore, start: Callable[[Coroutine[Any, Any, None]], None]) -> None:
+        self._store = store
+        self._start = start
+        self._id = os.urandom(8).hex().encode()
+        self._waits: dict[object, _Wait] = {}  # the oldest first
+        self._noted: list[Awaited] | None = []  # None while the outcome of a write is unknown
+        self._logged: set[bool] = set()  # for each notice, whether it has named ranks
+        self._is_running = False
+
+    @contextmanager
+    def waiting(self, keys: Sequence[bytes], *, is_barrier: bool = False) -> Iterator[None]:
+        """Count the block as a wait of a client."""
+        handle = object()
+        self._waits[handle] = _Wait(asyncio.get_running_loop().time(), keys, is_barrier)
+        if not self._is_running:
+            self._is_running = True
+            self._start(self._run())
+        try:
+            yield
+        finally:
+            del self._waits[handle]
+
+    async def close(self) -> None:
+        """Delete the note, because other proxies may keep the round alive. The background task has been cancelled."""
+        with suppress(RaftKVError, TimeoutError):
+            async with asyncio.timeout(CLOSE_S):
+                await self._note([])
+
+    async def _run(self) -> None:
+        reported: list[_Wait] | None = []  # None if the report has to be repeated
+        try:
+            while self._waits or self._noted != []:
+                await asyncio.sleep(LONG_WAIT_S if reported is None else TICK_S)
+                if (waits := self._long_waits()) != reported:
+                    reported = None
+                    with suppress(RaftKVError):  # the clients' own requests report outages and refusals
+                        if await self._report(waits):
+                            reported = waits
+        finally:
+            self._is_running = False
+
+    def _long_waits(self) -> list[_Wait]:
+        latest = asyncio.get_running_loop().time() - LONG_WAIT_S
+        return list(takewhile(lambda wait: wait.began_at <= latest, self._waits.values()))
+
+    async def _report(self, waits: list[_Wait]) -> bool:
+        """Log and note what these waits lack. Returns whether the note has all of it. Raises RaftKVError."""
+        store = self._store
+        distinct = {id(wait.keys): wait for wait in waits}.values()  # clients share their long lists of keys
+        awaited = (Awaited(store._prefix + key, wait.is_barrier) for wait in distinct for key in wait.keys)
+        missing = await still_missing(store._kv, store._round.prefix, awaited)
+        if missing and (names_ranks := missing[0].writer is not None) not in self._logged:
+            self._logged.add(names_ranks)
+            logger.warning("%s. `raftkv rendezvous show` has the current state", describe(missing))
+        await self._note(missing)
+        return len(missing) < AWAITED_MAX
+
+    async def _note(self, missing: list[Awaited]) -> None:
+        if missing != self._noted:
+            store, self._noted = self._store, None
+            key = store._round.prefix + NOTES + self._id
+            await store._commit([], Put(key, pack_note(missing), lease=store._lease_id) if missing else Delete(key))
+            self._noted = missing
