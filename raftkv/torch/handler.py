@@ -93,6 +93,9 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         self._agent = client.start(make_agent).result()
         self._pid = os.getpid()
         self._listener: Listener | None = None
+        self._shared_listener: Listener | None = None
+        """The same listener, if the workers of other nodes were given its address."""
+        self._agent.is_listener_used = self._is_listener_used
         self._store: RaftKVStore | None = None
         self._watchdog: Watchdog | None = None
         self._has_workers = False
@@ -161,6 +164,7 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         if rank == 0:
             address = self._conf.settings.address if self._conf.shares_address and size > 1 else LOOPBACK
             port = self._listen(bind_address(address))
+            self._shared_listener = None if address == LOOPBACK else self._listener
             store.set(_ADDRESS_KEY, f"{address} {port}")
         else:
             address, port = self._find_listener(store)
@@ -185,6 +189,10 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         except OSError as error:
             raise RendezvousConnectionError(f"cannot start the listener for the workers: {error}") from error
         return self._listener.port
+
+    def _is_listener_used(self) -> bool:
+        listener = self._shared_listener
+        return listener is not None and listener.has_clients()
 
     def watch_workers(self, start: Callable[[], dict[int, Any]]) -> dict[int, Any]:
         """Call `start`, and return its result, the workers' process ids. They are killed when the agent exits."""
@@ -301,6 +309,7 @@ class RaftKVRendezvousHandler(RendezvousHandler):
 
     def _close_stores(self) -> None:
         listener, store, self._listener, self._store = self._listener, self._store, None, None
+        self._shared_listener = None
         if listener is not None:
             listener.close()
         if store is not None:

@@ -29,6 +29,7 @@ class Listener:
 
         async def serve(kv: AsyncClient) -> None:
             async with open_store() as store, Proxy(store, host) as proxy:
+                self._proxy = proxy
                 listening.set_result(proxy.port)
                 await asyncio.wrap_future(self._stop)
 
@@ -37,6 +38,9 @@ class Listener:
         if not listening.done():
             self._serving.result()
         self.port = listening.result()
+
+    def has_clients(self) -> bool:
+        return self._proxy._connections > 0
 
     def close(self) -> None:
         self._stop.set_result(None)

@@ -195,6 +195,7 @@ class Proxy:
         self._host = host
         self.port = port
         self._server: asyncio.Server | None = None
+        self._connections = 0
         self._tasks: set[asyncio.Task[None]] = set()
         self._key_lists: deque[_KeyList] = deque(maxlen=KEY_LISTS_MAX)
         self._signals = Signals(lambda: self._start(self._signals.read(lambda: self._store)))
@@ -242,11 +243,13 @@ class Proxy:
         task = asyncio.current_task()
         assert task is not None, "a server makes a task of each connection"
         self._tasks.add(task)
+        self._connections += 1
         try:
             await _ProxyConnection(self, reader, writer).run()
         except asyncio.CancelledError:
             pass
         finally:
+            self._connections -= 1
             self._tasks.discard(task)
             writer.transport.abort()
 
