@@ -96,7 +96,8 @@ class DoubleBarrier(Participant):
             NotAcquired: Not all participants entered in time, or the others entered while this participant was cut off
                 from the cluster.
             LockLost: The lease that was passed as `lease=` was lost.
-            InvalidRequest: This thread or task has already entered through this object.
+            InvalidRequest: This thread or task has already entered through this object, or the key `NAME/ready` holds
+                other data.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return run_or_abandon(self._async._kv, self._async.enter(timeout))

@@ -5,17 +5,19 @@ console. The participant that finds all keys present writes `ready`, which the o
 participant that finds no keys left deletes `ready`. Nobody can enter while `ready` of an earlier round exists, so one
 name serves many rounds. If a failed round left `ready` behind, the next round deletes it once no participant is left.
 
+Other programs can have keys below the name. A key counts as a participant only if it is named after its own lease.
+Clients of all versions wait for the same key `ready`, so the barrier refuses a name whose `ready` holds other data.
+
 `blocking/barrier.py` forwards to this file.
 """
 
 from contextlib import suppress
 from functools import partial
-from typing import Any, Coroutine
+from typing import Any, Coroutine, Final
 
 from raftkv.client.process.pickling import PickledByArguments
-from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.holding import TTL_S, AsyncParticipant, OwnerPlace
-from raftkv.client.recipes.base.key_queue import newest
+from raftkv.client.recipes.base.key_queue import all_entries, is_entry, newest
 from raftkv.client.recipes.base.names import prefix_of, printable
 from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.outages import through_outages
@@ -23,10 +25,15 @@ from raftkv.client.recipes.base.owners import process_name
 from raftkv.client.recipes.base.paging import ranges_of, read
 from raftkv.client.recipes.base.reports import is_interrupt
 from raftkv.client.recipes.base.waiting import Deadline, own_timeout, wait_keys
+from raftkv.client.results import KeyValue
 from raftkv.client.sansio.requests import Bytes, LeaseId, as_bytes, as_integer
-from raftkv.client.sansio.txn import Compare, Delete, Get, Put, Range, Version, exists, missing
+from raftkv.client.sansio.txn import Compare, Delete, Get, ModRevision, Put, Range, exists, missing
 from raftkv.common.units import Revision
 from raftkv.errors import Compacted, InvalidRequest, NotAcquired, RaftKVError
+
+FEW_KEYS: Final = 32
+"""With more keys than this, the participants leave it to the newest one to read them all, for up to COUNTING_S."""
+COUNTING_S: Final = 1.0
 
 
 class AsyncBarrier(PickledByArguments):
@@ -158,7 +165,8 @@ class AsyncDoubleBarrier(AsyncParticipant):
             NotAcquired: Not all participants entered in time, or the others entered while this participant was cut off
                 from the cluster.
             LockLost: The lease that was passed as `lease=` was lost.
-            InvalidRequest: This thread or task has already entered through this object.
+            InvalidRequest: This thread or task has already entered through this object, or the key `NAME/ready` holds
+                other data.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         # The participant is the task that calls it, also if asyncio.wait_for runs the coroutine in another one.
@@ -184,7 +192,7 @@ class AsyncDoubleBarrier(AsyncParticipant):
         if is_inside and len(arrival.tried) > 1 and await self._has_missed_round(arrival, place.token):
             former.clear()
             raise self._cut_off_error()
-        arrived = is_inside and await self._wait_for_all(lease, deadline)
+        arrived = is_inside and await self._wait_for_all(place, deadline)
         former.clear()
         if not arrived:
             raise NotAcquired(f"not all {self._count} participants entered barrier {self._name!r} in time")
@@ -245,11 +253,10 @@ class AsyncDoubleBarrier(AsyncParticipant):
     async def _wait_until_empty(self, deadline: Deadline) -> None:
         """Wait for the round to finish, or finish it if no participant is left. Raises NotAcquired at the deadline."""
         while True:
-            (found,) = await read(self._kv, newest(self._members, 1))
-            if not found.kvs:
-                await self._end_round()
+            last, ready = await self._read_round()
+            if last is None:
+                await self._end_round(ready)
                 return
-            last = found.kvs[0].key
             if await wait_keys(self._kv, [last, self._ready], until="deleted", any=True, deadline=deadline) is None:
                 raise NotAcquired(f"not all participants left barrier {self._name!r} in time")
             # If another participant has finished the round, any keys that exist now belong to the next round.
@@ -287,11 +294,12 @@ class AsyncDoubleBarrier(AsyncParticipant):
                 former.clear()
                 if is_cut_off:
                     raise self._cut_off_error()
-            inside = (await self._kv.range(prefix=self._members, limit=1, keys_only=True)).kvs
-            if not inside:
-                await self._end_round()
+            last, ready = await self._read_round()
+            self._check_ready(ready)
+            if last is None:
+                await self._end_round(ready)
                 continue
-            keys, lease = [inside[0].key, self._ready], place.lease
+            keys, lease = [last, self._ready], place.lease
             if await wait_keys(self._kv, keys, until="deleted", any=True, deadline=deadline, lease=lease) is None:
                 return False
 
@@ -312,17 +320,53 @@ class AsyncDoubleBarrier(AsyncParticipant):
             place.token = ranges_of(done)[0].kvs[0].create_revision
         return done.succeeded
 
-    async def _wait_for_all(self, lease: LeaseHandle, deadline: Deadline) -> bool:
+    async def _wait_for_all(self, place: OwnerPlace, deadline: Deadline) -> bool:
         """Write `ready` if all participants are present, or else wait for it. Returns False at the deadline."""
         found, ready = await read(self._kv, Range(prefix=self._members, count_only=True), Get(self._ready))
         if ready.kvs:
+            self._check_ready(ready.kvs[0])
             return True
+        # The count includes the keys of other programs, so the keys are read once it is high enough.
         if found.count >= self._count:
-            await self._kv.txn().if_(missing(self._ready)).then(Put(self._ready, "")).else_(Get(self._ready)).commit()
-            return True
-        return await wait_keys(self._kv, [self._ready], until="exists", deadline=deadline, lease=lease) is not None
+            # If a thousand participants arrive together, each of them would read a thousand keys.
+            defers = found.count > FEW_KEYS and (await self._read_round())[0] != place.key
+            if defers and await self._wait_for_ready(place, deadline.at_most(COUNTING_S)):
+                return True
+            if len(await all_entries(self._kv, self._members)) >= self._count:
+                begin = self._kv.txn().if_(missing(self._ready)).then(Put(self._ready, ""))
+                await begin.else_(Get(self._ready)).commit()
+                return True
+        return await self._wait_for_ready(place, deadline)
 
-    async def _end_round(self) -> None:
-        """Delete `ready` if no participant is left."""
-        is_empty = Version(self._members, prefix=True) == 0
-        await self._kv.txn().if_(is_empty, exists(self._ready)).then(Delete(self._ready)).commit()
+    async def _wait_for_ready(self, place: OwnerPlace, deadline: Deadline) -> bool:
+        """Wait until the round begins. Returns False at the deadline."""
+        woken = await wait_keys(self._kv, [self._ready], until="exists", deadline=deadline, lease=place.lease)
+        if woken is not None:
+            self._check_ready(woken.kvs[0])
+        return woken is not None
+
+    def _check_ready(self, ready: KeyValue | None) -> None:
+        if ready is not None and _is_other_data(ready):
+            raise InvalidRequest(
+                f"barrier {self._name!r} needs the key {printable(self._ready)!r}, which holds other data: "
+                "give the barrier another name"
+            )
+
+    async def _read_round(self) -> tuple[bytes | None, KeyValue | None]:
+        """Read the key of the newest participant, and `ready`. Each is None if it does not exist."""
+        found, ready = await read(self._kv, newest(self._members, 1), Get(self._ready))
+        entries = found.kvs
+        if entries and not is_entry(entries[0], self._members):
+            entries = await all_entries(self._kv, self._members)
+        last = max(entries, key=lambda entry: entry.create_revision).key if entries else None
+        return last, ready.kvs[0] if ready.kvs else None
+
+    async def _end_round(self, ready: KeyValue | None) -> None:
+        """Delete the `ready` of a round that has no participant left. Nobody can enter while that key is unchanged."""
+        if ready is not None and not _is_other_data(ready):
+            await self._kv.txn().if_(ModRevision(ready.key) == ready.mod_revision).then(Delete(ready.key)).commit()
+
+
+def _is_other_data(ready: KeyValue) -> bool:
+    """Whether another program has written `ready`. A barrier writes it once, without a value and without a lease."""
+    return bool(ready.value or ready.lease or ready.version > 1)

@@ -1,11 +1,12 @@
-"""A participant that was cut off enters again, and is counted once."""
+"""A double barrier counts each participant once, also one that was cut off, and leaves other data alone."""
 
 import asyncio
 
 import pytest
 
+from raftkv.client.recipes import barrier
 from raftkv.client.recipes.barrier import AsyncDoubleBarrier
-from raftkv.errors import NotAcquired, Unreachable
+from raftkv.errors import InvalidRequest, NotAcquired, Unreachable
 from tests.support.memory_cluster import lose_lease
 
 
@@ -85,3 +86,45 @@ async def test_the_exception_of_a_block_does_not_wait_for_the_end_of_an_outage(m
     with pytest.raises(ValueError, match=r"^$"):
         await fail()
     assert memory_cluster.now_s < 20
+
+
+@pytest.mark.parametrize(("values", "ttl"), [(["yes"], None), ([""], 600), (["", ""], None)])
+async def test_other_data_in_ready_is_refused_and_kept(memory_cluster, new, values, ttl):
+    kv = memory_cluster.connect()
+    for value in values:
+        await kv.put("b/ready", value, ttl=ttl)
+    before = await kv.get_prefix("b/")
+    with pytest.raises(InvalidRequest, match="b/ready"):
+        await new().enter(1)
+    assert await kv.get_prefix("b/") == before
+
+
+async def test_other_data_in_ready_lets_no_waiter_pass(memory_cluster, new):
+    entering = asyncio.create_task(new().enter(50))
+    await present(memory_cluster, 1)
+    await memory_cluster.connect().put("b/ready", "yes")
+    with pytest.raises(InvalidRequest, match="b/ready"):
+        await entering
+
+
+async def test_ready_of_a_failed_round_is_replaced_but_data_written_in_a_round_is_kept(memory_cluster):
+    kv = memory_cluster.connect()
+    await kv.put("b/ready", "")
+    async with kv.double_barrier("b", 1, timeout=1):
+        await kv.put("b/ready", "yes")
+    assert await kv.get("b/ready") == b"yes"
+
+
+@pytest.mark.parametrize("does_newest_hang", [False, True])
+async def test_of_many_that_arrive_together_one_reads_all_keys(memory_cluster, monkeypatch, does_newest_hang):
+    count, reads, all_entries = barrier.FEW_KEYS + 1, [], barrier.all_entries
+    arrived, wait_for_all = asyncio.Barrier(count), AsyncDoubleBarrier._wait_for_all
+
+    async def together(*arguments):
+        is_newest = await arrived.wait() == count - 1
+        return (is_newest and does_newest_hang) or await wait_for_all(*arguments)
+
+    monkeypatch.setattr(AsyncDoubleBarrier, "_wait_for_all", together)
+    monkeypatch.setattr(barrier, "all_entries", lambda *arguments: reads.append(1) or all_entries(*arguments))
+    await asyncio.gather(*(memory_cluster.connect().double_barrier("b", count).enter(5) for _ in range(count)))
+    assert does_newest_hang or len(reads) == 1
