@@ -38,7 +38,7 @@ MARK: Final = b"raftkv queue"
 """The value of the wake-up key. It registers the queue for the upkeep by the leader (queue_mark.py)."""
 
 IDLE_TABLE: Final = b"idle/"
-_IDLE_NAME: Final = re.compile(IDLE_TABLE + rb"\d{20}/[0-9a-f]{8}")
+_IDLE_NAME: Final = re.compile(IDLE_TABLE + rb"(\d{20})/[0-9a-f]{8}")
 
 
 def wake_workers(prefix: bytes) -> Put:
@@ -203,7 +203,9 @@ def _wake_up(kv: ClientOperations, key: bytes) -> BranchItem:
 def is_idle_worker(prefix: bytes, entry: KeyValue) -> bool:
     """Whether a key belongs to an idle worker or the coordinator, and not to another program."""
     name = entry.value if entry.key == prefix + COORDINATOR_KEY else entry.key
-    return entry.lease != 0 and name.startswith(prefix) and _IDLE_NAME.fullmatch(name, len(prefix)) is not None
+    found = _IDLE_NAME.fullmatch(name, len(prefix)) if entry.lease and name.startswith(prefix) else None
+    # A worker names its key after a revision that it has read before. A timestamp of 20 digits is far larger.
+    return found is not None and int(found[1]) < entry.create_revision
 
 
 def worker_counts(prefix: bytes) -> list[Operation]:
