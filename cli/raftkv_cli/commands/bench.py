@@ -17,7 +17,7 @@ from typing import Any, Callable, Iterator, Sequence
 
 from raftkv.errors import from_code
 from raftkv_cli import exit_codes, parent_death
-from raftkv_cli.bench_worker import KEY_PREFIX, Plan
+from raftkv_cli.bench_worker import Plan, key_of
 from raftkv_cli.call import Call
 from raftkv_cli.connection.connect import client_arguments
 from raftkv_cli.extras import require_posix
@@ -248,8 +248,8 @@ VERB = Verb(
     description=(
         "Keeps a fixed number of requests in flight, then prints operations per second and latency percentiles. "
         "Errors are counted and do\n"
-        f"not stop the run. The keys start with {KEY_PREFIX} and stay in the store: "
-        f"`raftkv del {KEY_PREFIX} --prefix` deletes them."
+        f"not stop the run. It overwrites the keys {key_of(0)}, {key_of(1)} and so on, which stay in the store:\n"
+        f"`raftkv del {key_of(0)[:-4]} --prefix` deletes the default 10000."
     ),
     run=run,
     arguments=(Argument("KIND", "put, or get (linearizable reads; the keys are written first)"),),
