@@ -22,7 +22,7 @@ from raftkv.client.recipes.base.paging import ranges_of, read
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys
 from raftkv.client.results import KeyValue, RangeResult
 from raftkv.client.sansio.requests import Bytes, as_integer
-from raftkv.client.sansio.txn import CreateRevision, Delete, Get, ModRevision, Put, exists, missing
+from raftkv.client.sansio.txn import CreateRevision, Delete, Get, ModRevision, Put, Value, exists, missing
 from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, LockLost, NotAcquired
 
@@ -184,10 +184,10 @@ class AsyncSemaphore(AsyncAcquirable):
         capacity = as_integer(capacity, "capacity")
         if capacity < 1:
             raise InvalidRequest(f"the capacity must be at least 1, not {capacity}")
-        key = self._prefix + b"limit"
-        done = (
-            await self._kv.txn().if_(exists(key)).then(Put(key, str(capacity)), Delete(self._prefix + b"bell")).commit()
-        )
+        key, bell = self._prefix + b"limit", self._prefix + b"bell"
+        put = Put(key, str(capacity))
+        # A `bell` that has a value is not the semaphore's.
+        done = await self._kv.txn().if_(exists(key), Value(bell) == b"").then(put, Delete(bell)).commit()
         # The key is written twice, because a version above 1 tells `_check_capacity` that it was resized.
         if not done.succeeded:
             await self._kv.put_if_absent(key, str(capacity))
@@ -336,7 +336,7 @@ class AsyncSemaphore(AsyncAcquirable):
             if not any(kv.key == wake_up_key for kv in found.kvs):
                 await self._kv.put_if_absent(wake_up_key, "")
                 return
-            ahead = [*ahead, wake_up_key]
+            ahead = [*ahead, wake_up_key, *(kv.key for kv in found.kvs if kv.key == self._prefix + b"limit")]
         if len(ahead) > WATCHED_MAX:
             # One wait takes a limited number of keys. Whether another holder has left is checked every RECHECK_S.
             ahead, deadline = ahead[-WATCHED_MAX:], deadline.at_most(RECHECK_S)

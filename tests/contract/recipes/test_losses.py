@@ -83,6 +83,17 @@ async def test_data_whose_name_looks_like_an_entry_is_left_alone(kv):
         assert await kv.count("x/") == 3
 
 
+async def test_a_resize_wakes_a_waiter_and_keeps_data_named_bell(memory_cluster, kv):
+    await kv.put("x/bell", "data")
+    holder = await TAKE["semaphore"](kv)
+    waiting, end = asyncio.create_task(kv.semaphore("x", 1).acquire()), memory_cluster.now_s + 0.1
+    await until(lambda: memory_cluster.now_s > end)
+    await holder.resize(2)
+    await until(waiting.done)
+    assert waiting.result() > holder.token
+    assert await kv.get("x/bell") == b"data"
+
+
 async def compact_all(kv):
     await kv.compact((await kv.put("elsewhere", "")).revision)
 
