@@ -4,6 +4,7 @@ The model counts its steps in a buffer and prints them, so the output shows whic
 first periodic checkpoint, steps are slow until the file `hurry` exists.
 """
 
+import itertools
 import os
 import sys
 import time
@@ -29,13 +30,14 @@ class Model(torch.nn.Module):
 
 
 def batch_of(step):
-    return dataset[step]
+    return next(batches)
 
 
 model = Model()
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
 dataset = [{"inputs": inputs} for inputs in torch.rand(1024, 4)]
-loader = torch.utils.data.DataLoader(dataset, batch_size=8)
+loader = torch.utils.data.DataLoader(dataset, batch_size=8, num_workers=2)
+batches = itertools.chain.from_iterable(itertools.repeat(loader))
 
 if lightning := sys.modules.get("lightning"):  # Its import would cost the other examples seconds.
 

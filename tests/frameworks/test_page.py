@@ -6,8 +6,10 @@
 import os
 import re
 import shutil
+import signal
 import subprocess
-from contextlib import closing
+import sys
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
@@ -31,6 +33,20 @@ def block(language, text):
     blocks = re.findall(rf"^```{language}\n(.*?)^```", PAGE.read_text(), re.MULTILINE | re.DOTALL)
     (found,) = (one for one in blocks if text in one)
     return found
+
+
+def family(pid):
+    """The names of a process and of its descendants by pid, children before their parents."""
+    children, names = {}, {}
+    for path in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):  # It has exited.
+            head, _, tail = (path / "stat").read_text(errors="replace").rpartition(")")
+            names[int(path.name)] = head.partition("(")[2]
+            children.setdefault(int(tail.split()[1]), []).append(int(path.name))
+    found = [pid]
+    for one in found:
+        found += children.get(one, [])
+    return {one: names[one] for one in reversed(found)}
 
 
 class Job:
@@ -100,7 +116,21 @@ def job(request, healthy, tmp_path):
             yield made
 
 
-def test_a_job_survives_a_killed_leader_a_lost_node_and_a_preemption(job, healthy):
+def test_children_survive_a_signal_to_every_process_and_can_still_be_stopped(tmp_path):
+    (tmp_path / "resume.py").write_text(block("python", "# resume.py"))
+    environment = os.environ | {"PYTHONPATH": f"{tmp_path}:{PACKAGES}"}
+    command = [sys.executable, HERE / "children.py"]
+    with subprocess.Popen(command, env=environment, stderr=subprocess.PIPE, text=True, start_new_session=True) as rank:
+        try:
+            _, errors = rank.communicate(timeout=DEADLINE_S)  # Each child holds the pipe until it exits.
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(rank.pid, signal.SIGKILL)
+    assert rank.returncode == 0 and "Traceback" not in errors, errors
+
+
+def test_a_job_survives_a_killed_leader_a_lost_node_a_preemption_and_a_requeue(job, healthy):
+    code_after_sigterm = 1 if "torchrun" in job.command else 143
     job.start(0)
     job.start(1)
     job.wait_for(rounds=1, step=FIRST_CHECKPOINT + 1)
@@ -121,12 +151,25 @@ def test_a_job_survives_a_killed_leader_a_lost_node_and_a_preemption(job, health
 
     # Rank 0 writes the model, and gets no signal.
     job.nodes[1].terminate()
-    assert job.nodes[1].wait(DEADLINE_S) == (1 if "torchrun" in job.command else 143), job.tails()
+    assert job.nodes[1].wait(DEADLINE_S) == code_after_sigterm, job.tails()
+    job.start(1)
+    job.wait_for(rounds=3, step=job.rounds(0)[1][-1] + 2)
+
+    # Slurm requeues the job: it signals every process of both nodes.
+    processes = family(job.nodes[0].pid) | family(job.nodes[1].pid)
+    assert [*processes.values()].count("pt_data_worker") == 4, processes
+    for pid in processes:
+        os.kill(pid, signal.SIGTERM)
+    for node in job.nodes.values():
+        assert node.wait(DEADLINE_S) == code_after_sigterm, job.tails()
+    assert (incomplete.with_name(f"checkpoint-{job.rounds(0)[2][-1]}") / "complete").exists(), job.tails()
     (job.folder / "hurry").touch()
+    job.start(0)
     job.start(1)
 
     for rank, node in job.nodes.items():
         assert node.wait(DEADLINE_S) == 0, job.tails()
-        _, after_loss, after_preemption = job.rounds(rank)
-        assert after_loss + after_preemption == [*range(FIRST_CHECKPOINT + 1, LAST_STEP + 1)], "each step runs once"
+        _, after_loss, after_preemption, after_requeue = job.rounds(rank)
+        steps = after_loss + after_preemption + after_requeue
+        assert steps == [*range(FIRST_CHECKPOINT + 1, LAST_STEP + 1)], "each step runs once"
     assert (incomplete / "complete").exists()
