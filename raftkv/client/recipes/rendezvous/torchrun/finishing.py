@@ -88,7 +88,10 @@ class Finishing(NamedTuple):
         if facts.is_out_of_touch:  # no lease expires in an outage, so a node that has left still has its key afterwards
             state = state._replace(check_at=now + self.settle_s)
         phase = state._phase(now, facts)
-        return state._replace(phase=phase, leave_at=now if phase == Phase.SERVING else self.leave_at)
+        if phase == Phase.SERVING:
+            # Workers disconnect shortly before they exit, so a preempted node uses its whole time to see them succeed.
+            state = state._replace(leave_at=now if self.preempted_at is None else self.stay_until)
+        return state._replace(phase=phase)
 
     def _phase(self, now: float, facts: Facts) -> Phase:
         if facts.is_run_over:

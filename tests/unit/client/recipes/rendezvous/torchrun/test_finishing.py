@@ -39,7 +39,7 @@ STORIES = {
     "preempted, alone": (ALONE.on_preemption(100, 30), (102, OUTAGE, "PREEMPTED")),
     "preempted at once": (BEGUN.on_preemption(16, 30), (16, QUIET, "PREEMPTED")),
     "preempted, listener": (PREEMPTED, (129, USED, "SERVING"), (130, USED, "PREEMPTED")),
-    "preempted, run finishes": (PREEMPTED, (110, USED, "SERVING"), (111, OVER, "RUN_OVER")),
+    "preempted, run finishes": (PREEMPTED, (110, USED, "SERVING"), (111, QUIET, "WAITING"), (112, OVER, "RUN_OVER")),
     "preempted, later round": (PREEMPTED, (101, Facts(has_later_round=True), "PREEMPTED")),
     "preempted, another node leaves": (PREEMPTED.on_leaving_nodes(101), (102, QUIET, "CHECKING")),
 }
