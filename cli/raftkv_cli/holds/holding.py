@@ -50,8 +50,8 @@ LEFTOVERS = Option(
 STOP_BEFORE_EXPIRY = Option(
     "--stop-before-expiry",
     "if the lease is not renewed, stop COMMAND so early that it is killed before the lease can expire. It then has at "
-    "most a quarter of --ttl after SIGTERM, and an outage of a third of --ttl can stop it. "
-    "Makes `end` the default of --leftovers",
+    "most a quarter of --ttl after SIGTERM, and survives an outage of a third to about half of --ttl, "
+    "depending on --grace. Makes `end` the default of --leftovers",
 )
 
 

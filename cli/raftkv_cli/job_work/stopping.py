@@ -161,7 +161,7 @@ class JobSupervisor(Supervisor):
         leaders = {each.pid for each in processes if each.pid != each.session}
         members = [each for each, _, _ in self._waiting.values() if each.group in leaders]
         reached = [each for each in members if runs_under_timeout(each.pid)]
-        self._terminated.update(each.identity for each in reached)
+        self._note_terminated(reached)
         self.terminate_each(processes)
         for pid in {each.pid for each in (*processes, *reached)}:
             del self._waiting[pid]

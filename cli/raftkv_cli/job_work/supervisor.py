@@ -19,10 +19,11 @@ import sys
 import threading
 import time
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Sequence
 
 from raftkv_cli.job_work.stopping import supervisor_for
 from raftkv_cli.supervision.deadlines import CLOCK_POLL_SECONDS, Deadlines
+from raftkv_cli.supervision.stop_report import StopReport
 from raftkv_cli.supervision.supervisor import NEVER, lease_clock, read_process
 
 PR_SET_CHILD_SUBREAPER: Final = 36
@@ -110,11 +111,14 @@ class Output:
         self.problem = ""
         self._chunks: queue.Queue[bytes | None] = queue.Queue(CHUNKS_MAX)
         self._chunks.put(b"")  # create the file even if the job prints nothing
+        self._messages: queue.SimpleQueue[Sequence[str]] = queue.SimpleQueue()
         self._writer = threading.Thread(target=self._write, args=(path,), daemon=True)
         self._writer.start()
         threading.Thread(target=self._read, args=(pipe,), daemon=True).start()
 
-    def finish(self) -> None:
+    def finish(self, messages: Sequence[str] = ()) -> None:
+        """Appends the messages to the file, but not to the tail, in which the cause of a failure is searched."""
+        self._messages.put(messages)
         self._writer.join(DISK_SECONDS)
         if self._writer.is_alive():
             self.problem = self.problem or "the disk does not answer"
@@ -128,6 +132,8 @@ class Output:
                 is_stalled = False
             except queue.Full:
                 is_stalled, self.problem = True, "the disk does not answer"
+        if lines := "".join(f"raftkv: {each}\n" for each in self._messages.get()).encode():
+            self._chunks.put(lines if self.tail[-1:] in (b"", b"\n") else b"\n" + lines)
         self._chunks.put(None)
 
     def _write(self, path: str) -> None:
@@ -192,6 +198,7 @@ def supervise(order: Order, signals: int) -> Ending:
     output = Output(reading, order.log_path)
     supervisor = supervisor_for(order.sigterm, child.pid, is_adopting=is_adopting)
     was_stopped, had_kill, is_late = False, False, False
+    leftovers: StopReport | None = None
     # In each round, every reason to stop the job adds its grace period to `graces`, and the earliest deadline wins.
     while True:
         pause, due_at = (0.1, NEVER) if supervisor.is_stopping else (CLOCK_POLL_SECONDS, orders.deadlines.stop_at)
@@ -210,12 +217,13 @@ def supervise(order: Order, signals: int) -> Ending:
             break
         if child.returncode is not None and not supervisor.is_stopping:
             # Stop what the command has left running, which would keep using the devices.
+            leftovers = StopReport(supervisor)
             graces.append(order.grace_seconds)
         if graces:
             supervisor.stop(min(graces))
         if supervisor.is_stopping:
             supervisor.kill_if_due(orders.deadlines.kill_at)
-    output.finish()
+    output.finish(leftovers.take_messages("the command must wait for those that it needs") if leftovers else ())
     assert child.returncode is not None, "the command is a child of this process"
     tail = output.tail.decode(errors="replace")
     return Ending(child.returncode, "", was_stopped, had_kill, tail, output.problem, is_late)

@@ -12,6 +12,7 @@ import time
 from typing import NamedTuple, Sequence
 
 from raftkv_cli.output import write_message
+from raftkv_cli.supervision.stop_report import StopReport, listed
 from raftkv_cli.supervision.supervisor import (
     NEVER,
     Process,
@@ -23,7 +24,6 @@ from raftkv_cli.supervision.supervisor import (
 
 KEEP, END, WAIT = "keep", "end", "wait"
 SILENT_SECONDS = 1.0
-LISTED_MAX = 5
 
 
 class Rules(NamedTuple):
@@ -80,12 +80,14 @@ class Leftovers:
         self._forwarded = forwarded
         self._lost = lost
         self._signalled: set[int] = set()
+        self._report = StopReport(supervisor)
 
     def after_own_exit(self, code: int) -> None:
         """The command exited without being told to. Keeps, stops or awaits the leftovers, as the rules say."""
         choice = self._rules.leftovers or (END if code else KEEP)
         if choice == END:
             self._supervisor.stop(self._rules.grace_seconds)
+            self._say_stopped("--leftovers wait lets them finish")
         if choice != KEEP:
             self.wait()
 
@@ -117,10 +119,16 @@ class Leftovers:
             if sent and pids != known:
                 self._signal_orphans(sent)
             known = pids
+            self._say_stopped()
             if not is_killed and time.monotonic() >= report_at:
                 report_at = NEVER
-                listed = ", ".join(map(str, pids[:LISTED_MAX])) + (", ..." if len(pids) > LISTED_MAX else "")
-                write_message(self._rules.verb, f"waiting for processes that the command has started: {listed}")
+                write_message(self._rules.verb, f"waiting for processes that the command has started: {listed(pids)}")
+        self._say_stopped()
+
+    def _say_stopped(self, advice: str = "") -> None:
+        if not self._lost.is_set():  # a loss stops all processes, and has its own message
+            for message in self._report.take_messages(advice):
+                write_message(self._rules.verb, message)
 
     def _signal_orphans(self, sent: Sent) -> None:
         """Sends SIGTERM to the processes that missed the signal `sent` and have no parent left to pass it on.
@@ -139,5 +147,4 @@ class Leftovers:
 
     def _was_missed(self, process: Process, number: int) -> bool:
         # A process that a script starts with & ignores SIGINT, and one that it starts with nohup ignores SIGHUP.
-        is_ignored = bool(process.ignored_signals >> (number - 1) & 1)
-        return is_ignored or process.group != self._supervisor.group
+        return process.ignores(number) or process.group != self._supervisor.group

@@ -33,6 +33,7 @@ class Process(NamedTuple):
     state: bytes
     caught_signals: int = 0
     session: int = 0
+    name: str = ""
 
     @property
     def identity(self) -> tuple[int, int]:
@@ -42,6 +43,9 @@ class Process(NamedTuple):
     @property
     def handles_sigterm(self) -> bool:
         return bool(self.caught_signals >> (signal.SIGTERM - 1) & 1)
+
+    def ignores(self, number: int) -> bool:
+        return bool(self.ignored_signals >> (number - 1) & 1)
 
 
 def reaction_seconds(grace_seconds: float) -> float:
@@ -70,8 +74,8 @@ class Supervisor:
         self._kill_times = [NEVER]
         """The earliest of these counts. Several threads can append to a list without a lock."""
         self._grace_began_at = NEVER
-        self._terminated: set[tuple[int, int]] = set()
-        """The identities of the processes that are known to have got SIGTERM."""
+        self.terminated: dict[tuple[int, int], Process] = {}
+        """The processes that are known to have got SIGTERM, by their identity."""
         self.is_stopping = False
         self.killed_at = NEVER
         """When SIGKILL was first sent, as a time of `lease_clock`."""
@@ -90,7 +94,7 @@ class Supervisor:
 
     def terminate_each(self, processes: Sequence[Process]) -> None:
         """Sends SIGTERM to these processes, and resumes them."""
-        self._terminated.update(each.identity for each in processes)
+        self._note_terminated(processes)
         for number in (signal.SIGTERM, signal.SIGCONT):
             send_each([each.pid for each in processes], number)
 
@@ -101,7 +105,7 @@ class Supervisor:
         SIGTERM, and would only lose the rest of its time.
         """
         handling = (each for each in self.find() if each.handles_sigterm)
-        self.terminate_each([each for each in handling if each.identity not in self._terminated])
+        self.terminate_each([each for each in handling if each.identity not in self.terminated])
 
     def kill_after(self, seconds: float) -> None:
         """Schedules SIGKILL, unless it is due earlier. `kill_if_due` sends it."""
@@ -176,7 +180,7 @@ class Supervisor:
         self.send_to_group(number)
         found = self.find(existing)
         if number == signal.SIGTERM:
-            self._terminated.update(each.identity for each in found)
+            self._note_terminated(found)
         # Parents get it before their children. Otherwise a script could see its child exit and run its next line.
         others = [each.pid for each in found if not self._is_in_group(each)]
         send_each([pid for pid in others if not (number == signal.SIGTERM and runs_under_timeout(pid))], number)
@@ -186,9 +190,11 @@ class Supervisor:
         """Sends a signal to the process group alone. Returns whether a process got it."""
         if self.group:
             if number == signal.SIGTERM:
-                self._terminated.update(each.identity for each in read_processes(all_pids()) if self._is_in_group(each))
+                self._note_terminated(each for each in read_processes(all_pids()) if self._is_in_group(each))
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.group, number)
+                if number == signal.SIGTERM and not os.path.isdir("/proc/self"):
+                    self._note_terminated([Process(0, self.group, 0, self.group, 0, b"R", name="process group")])
                 return True
         return False
 
@@ -218,6 +224,10 @@ class Supervisor:
         send_each(suspended[::-1], signal.SIGCONT)
         self.send_to_group(signal.SIGCONT)
 
+    def _note_terminated(self, processes: Iterable[Process]) -> None:
+        for each in processes:
+            self.terminated.setdefault(each.identity, each)  # a later scan may already show the signal's effect
+
     def _is_in_group(self, process: Process) -> bool:
         return process.group == self.group != 0
 
@@ -230,10 +240,11 @@ def all_pids() -> list[int]:
 def read_process(pid: int) -> Process:
     """Raises OSError if the process has exited, or there is no /proc."""
     with open(f"/proc/{pid}/stat", "rb") as file:
-        fields = file.read().rpartition(b")")[2].split()
+        head, _, rest = file.read().rpartition(b")")
+    name, fields = head.partition(b"(")[2].decode(errors="replace"), rest.split()
     # The fields are counted from the state.
     parent, group, session, started, ignored, caught = (int(fields[index]) for index in (1, 2, 3, 19, 30, 31))
-    return Process(started, pid, parent, group, ignored, fields[0], caught, session)
+    return Process(started, pid, parent, group, ignored, fields[0], caught, session, name)
 
 
 def read_processes(pids: Iterable[int]) -> Iterator[Process]:

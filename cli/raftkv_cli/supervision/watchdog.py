@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Final
 
 from raftkv_cli.supervision.deadlines import CLOCK_POLL_SECONDS, Deadlines
+from raftkv_cli.supervision.stop_report import StopReport
 from raftkv_cli.supervision.supervisor import NEVER, POLL_SECONDS, Supervisor, lease_clock
 
 GROUP: Final = b"group"
@@ -60,6 +61,11 @@ def watch(mark: str, grace_seconds: float) -> None:
             supervisor.kill_if_due(deadlines.kill_at)
         else:
             pause = None
+    report = StopReport(supervisor, "the processes of a command whose raftkv process was killed or has failed")
     supervisor.stop(grace_seconds)
     supervisor.kill_after(deadlines.kill_at - lease_clock())
     supervisor.end(grace_seconds, patience_seconds=grace_seconds + 1)
+    # This comes last, because a write to stderr can block.
+    for message in report.take_messages():
+        with suppress(OSError):
+            os.write(2, f"raftkv: {message}\n".encode())

@@ -1,0 +1,43 @@
+"""Tells the user which processes of a command were stopped, because their output may be incomplete."""
+
+import signal
+from typing import Final, Sequence
+
+from raftkv_cli.supervision.supervisor import NEVER, Process, Supervisor
+
+LISTED_MAX: Final = 5
+LEFT: Final = "processes that the command has left running"
+
+
+def listed(items: Sequence[object]) -> str:
+    return ", ".join(map(str, items[:LISTED_MAX])) + (", ..." if len(items) > LISTED_MAX else "")
+
+
+class StopReport:
+    """Describes the signals that a supervisor sends from now on. `whom` names the processes in each message."""
+
+    def __init__(self, supervisor: Supervisor, whom: str = LEFT) -> None:
+        self._supervisor = supervisor
+        self._whom = whom
+        self._reported = set(supervisor.terminated)
+        self._is_kill_reported = supervisor.killed_at != NEVER
+
+    def take_messages(self, advice: str = "") -> list[str]:
+        """Returns the messages about what was sent since the last call. The first of them ends with `advice`."""
+        terminated = self._supervisor.terminated.copy()  # other threads add to it
+        new = sorted(each for identity, each in terminated.items() if identity not in self._reported)
+        self._reported.update(terminated)
+        messages = []
+        if names := [f"{each.pid} ({each.name})" for each in new if _is_affected(each)]:
+            messages.append(f"sent SIGTERM to {self._whom}: {listed(names)}")
+        if self._supervisor.killed_at != NEVER and not self._is_kill_reported:
+            self._is_kill_reported = True
+            messages.append(f"killed {self._whom}, because the grace period is over")
+        if messages and advice:
+            messages[0] += f"; {advice}"
+        return messages
+
+
+def _is_affected(process: Process) -> bool:
+    # The resource tracker of multiprocessing ignores SIGTERM, and exits by itself just after its program.
+    return process.state not in b"ZX" and not process.ignores(signal.SIGTERM)

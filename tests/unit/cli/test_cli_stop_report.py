@@ -1,0 +1,70 @@
+"""Whoever stops what a command has left running says so: a holder, its watchdog, or a job's supervisor."""
+
+import json
+import os
+import re
+import subprocess
+import sys
+
+import pytest
+
+from raftkv_cli.job_work.supervisor import Ending, Order
+from raftkv_cli.supervision.supervisor import NEVER
+from tests.support.systems import needs_linux
+
+pytestmark = [needs_linux("/proc"), pytest.mark.slow]
+
+HOLDER = """
+import sys, threading
+from raftkv_cli.supervision.held_command import Rules, run_while_held
+rules = Rules(float(sys.argv[3]), True, sys.argv[2], verb="lock")
+sys.exit(run_while_held(["sh", "-c", sys.argv[1]], {}, threading.Event(), rules).code)
+"""
+SLEEP = "sleep 100 & until grep -q sleep /proc/$!/comm; do :; done"
+IGNORING = f"trap '' TERM; {SLEEP}"
+TERMINATED = r"sent SIGTERM to processes that the command has left running: \d+ \(sleep\).*\n"
+KILLED = r"killed processes that the command has left running.*\n"
+
+
+def grace_for(script):
+    return 0.1 if script == IGNORING else 60
+
+
+@pytest.mark.parametrize(
+    ("script", "leftovers", "code", "said"),
+    [
+        (SLEEP, "end", 0, f"raftkv lock: {TERMINATED}"),
+        (f"setsid {SLEEP}; exit 7", "", 7, f"raftkv lock: {TERMINATED}"),
+        (f"setsid {SLEEP}; kill $PPID; wait", "", 143, f"raftkv lock: {TERMINATED}"),
+        (IGNORING, "end", 0, f"raftkv lock: {KILLED}"),
+        (f"{SLEEP}; kill -9 $PPID; wait", "", -9, r"raftkv: sent SIGTERM .* was killed .*\(sleep\)\n"),
+        ("true | cat", "end", 0, ""),
+        ("trap '' TERM; sleep 0.1 &", "end", 0, ""),
+        ("sleep 0.1 &", "wait", 0, ""),
+        ("sleep 0.1 &", "", 0, ""),
+    ],
+)
+def test_a_held_command(script, leftovers, code, said):
+    words = [sys.executable, "-c", HOLDER, script, leftovers, str(grace_for(script))]
+    done = subprocess.run(words, input="", capture_output=True, text=True, timeout=60, start_new_session=True)
+    assert (done.returncode, done.stdout) == (code, "")
+    assert re.fullmatch(said, re.sub(".*waiting for processes.*\n", "", done.stderr))
+
+
+@pytest.mark.parametrize(
+    ("script", "said"),
+    [
+        (SLEEP, f"\nraftkv: {TERMINATED}"),
+        (f"exec > /dev/null 2>&1; setsid {SLEEP}", f"\nraftkv: {TERMINATED}"),
+        (IGNORING, f"\nraftkv: {KILLED}"),
+        ("true | cat", ""),
+    ],
+)
+def test_a_job(tmp_path, script, said):
+    log, command = tmp_path / "log", ["sh", "-c", f"printf result; {script}"]
+    order = Order(command, "", dict(os.environ), str(log), grace_for(script), (NEVER, NEVER), -1, "")
+    words = [sys.executable, "-c", "from raftkv_cli.job_work.supervisor import main; main()"]
+    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as supervisor:
+        print(json.dumps(order), file=supervisor.stdin, flush=True)
+        assert Ending(*json.loads(supervisor.stdout.readline())) == Ending(0, tail="result")
+    assert re.fullmatch(f"result{said}", log.read_text())
