@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from tests.contract.snippets import snippets
 from tests.support.replay import PROJECT
 
 WRONG = {
@@ -43,6 +44,7 @@ WRONG = {
     'KV.pool("x").acquire({"gpu": 1}).preempted.wait("3")': "wait",
 }
 RIGHT = """
+from datetime import timedelta
 from typing import Iterator
 import raftkv
 
@@ -53,6 +55,7 @@ def types(kv: raftkv.Client) -> None:
     token: int = kv.lock("x").acquire(5)
     is_held: bool = kv.lock("x").acquire(blocking=False)
     kv.lock("x", lease=kv.lease(10))
+    kv.lock("x", ttl=timedelta(minutes=1))
     watch: raftkv.Watch = kv.watch("k")
     found: list[raftkv.KeyValue] = [kv.wait("k"), kv.wait("k", until="changed", after=7)]
     guarded: raftkv.Guarded = kv.lock("x").guard()
@@ -79,8 +82,9 @@ def plain_handler(claim: object) -> None:
     raftkv.Client().jobs("x").work(plain_handler)
     raftkv.Client().jobs("x").submit({"model": 7})
 
-KV = raftkv.Client("a:1")
+KV = kv = raftkv.Client("a:1")
 """
+RIGHT += next(code for code in snippets("docs/client.md") if "kv.start(" in code)
 
 
 @pytest.mark.slow
