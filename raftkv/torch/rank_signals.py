@@ -5,6 +5,7 @@ middle of the checkpoint that the rank saves. And torch waits only for the rank 
 while the script that it has started is still saving. So the whole group is awaited, for as long as torch waits.
 """
 
+import logging
 import os
 import signal
 import time
@@ -17,6 +18,8 @@ from torch.distributed.elastic.multiprocessing.api import SubprocessContext
 PRIVATE_NAMES: Final = {SubprocessContext: "_close .subprocess_handlers"}
 POLL_S: Final = 0.1
 _MARK: Final = "_is_wrapped_by_raftkv"
+
+logger = logging.getLogger(__name__)
 
 
 def install() -> None:
@@ -42,6 +45,7 @@ def install() -> None:
         for group in groups:
             with suppress(OSError):
                 os.killpg(group, signal.SIGKILL)
+                logger.warning("killed the processes that a rank (pid %d) has left running, after %g s", group, timeout)
 
     setattr(close_ranks_first, _MARK, True)
     SubprocessContext._close = close_ranks_first

@@ -53,11 +53,16 @@ def main() -> None:
     ranks: dict[int, bytes] = {}
     for line in sys.stdin:
         ranks = {pid: _start_time(pid) for pid in map(int, line.split())}
+    killed: set[int] = set()
     for pid, started in ranks.items():
         if _start_time(pid) in (started, b""):  # otherwise another process has this pid by now
             for kill in (os.killpg, os.kill):  # a rank that runs a function has no process group of its own
                 with suppress(OSError):
                     kill(pid, signal.SIGKILL)
+                    killed.add(pid)
+    if pids := ", ".join(map(str, sorted(killed))):
+        with suppress(OSError):
+            os.write(2, f"raftkv: killed the processes of ranks that torchrun has left running: pid {pids}\n".encode())
 
 
 if __name__ == "__main__":
