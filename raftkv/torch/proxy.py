@@ -634,6 +634,7 @@ class _ProxyConnection:
             if request.task is not None and not request.task.done():
                 await asyncio.wait([request.task], timeout=CANCEL_S)
             self._end_reservation()
+            self._found_value = None  # the answer may have crossed the cancellation, and a retry is another call
             if asked is not None:
                 await self._after_timeout(asked)
         self._writer.write(_CANCELED)

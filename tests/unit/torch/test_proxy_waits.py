@@ -49,6 +49,18 @@ def test_a_retry_does_not_find_a_deleted_key(monkeypatch):
     with_ranks(monkeypatch, 2, scenario)
 
 
+def test_the_retry_of_a_get_reads_the_current_value(monkeypatch):
+    async def scenario(world, other, a):
+        await other.set("k", "old")
+        await a.expect(wait_for(b"k"), YES)
+        await a.expect(CANCEL, NO)  # the answer came too late
+        await other.set("k", "new")
+        assert await waits(a, b"k")
+        await a.expect(request(proxy.GET, b"k"), number(3) + b"new")
+
+    with_ranks(monkeypatch, 1, scenario)
+
+
 def test_the_trace_of_a_barrier_finds_exactly_the_missing_ranks(monkeypatch):
     async def scenario(world, other, a):
         for rank in (2, 3, 5):
