@@ -58,9 +58,9 @@ FLIPS ?= 1000
 test-damage: $(DEV)
 	FLIPS=$(FLIPS) $(PYTEST) -raP -n 2 --tier long tests/integration/test_flipped_bits.py
 
-# The merge platform of examples/, while schedulers, machines and members fail; ten minutes.
+# The examples of docs/merges.md and the merge platform, while schedulers, machines and members fail; ten minutes.
 test-merges: $(DEV)
-	$(PYTEST) --tier long tests/contract/processes/test_merge_platform.py
+	$(PYTEST) --tier long tests/contract/processes/test_merge_platform.py tests/contract/processes/test_merge_docs.py
 
 SEED ?= 1
 # The most expensive legal requests to members with 512 MiB (SEED=1); needs root; eight minutes.
