@@ -15,6 +15,7 @@ from raftkv.client.recipes.base import owners
 from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.holding import TTL_S, AsyncAcquirable, OwnerPlace
 from raftkv.client.recipes.base.key_queue import delete_if_overwritten, entries_before, is_entry
+from raftkv.client.recipes.base.names import printable
 from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.outages import through_outages
 from raftkv.client.recipes.base.owners import process_name
@@ -124,8 +125,13 @@ def _capacity(limit: KeyValue) -> int:
 
 
 def _entry(kv: KeyValue) -> Entry:
-    fields = json.loads(kv.value)
-    return Entry(kv.key, kv.create_revision, kv.lease, fields["weight"], fields["priority"], fields["owner"])
+    try:
+        fields = json.loads(kv.value)
+        return Entry(kv.key, kv.create_revision, kv.lease, fields["weight"], fields["priority"], fields["owner"])
+    except (ValueError, LookupError, TypeError):
+        raise InvalidRequest(
+            f"the semaphore's entry {printable(kv.key)!r} was overwritten, so its weight is unknown: delete that key"
+        ) from None
 
 
 class AsyncSemaphore(AsyncAcquirable):

@@ -94,6 +94,13 @@ async def test_a_resize_wakes_a_waiter_and_keeps_data_named_bell(memory_cluster,
     assert await kv.get("x/bell") == b"data"
 
 
+async def test_a_share_whose_value_is_overwritten_is_named(kv):
+    entry = await kv.get_kv((await TAKE["semaphore"](kv)).key)
+    await kv.put(entry.key, "by hand", lease=entry.lease)
+    with pytest.raises(InvalidRequest, match=entry.key.decode()):
+        await TAKE["semaphore"](kv)
+
+
 async def compact_all(kv):
     await kv.compact((await kv.put("elsewhere", "")).revision)
 
