@@ -107,7 +107,7 @@ async def _summary(call: RouteCall, name: Name, entries_max: int = HOLDERS_LISTE
     read = {LOCK: _read_lock, SEMAPHORE: _read_semaphore, BARRIER: _read_barrier}[name.kind]
     try:
         holders, queue, waiting, figures = await read(call, name, entries_max)
-    except (ValueError, TypeError, LookupError):
+    except (InvalidRequest, ValueError, TypeError, LookupError):
         return None  # The keys cannot be parsed, so they only resemble those of a semaphore.
     if not holders and not waiting:
         return None
