@@ -55,6 +55,15 @@ def check_that_a_busy_pool_is_terminated():
     assert worker.exitcode == -signal.SIGTERM
 
 
+def check_that_a_child_is_terminated_as_it_starts():
+    for _ in range(20):
+        child = multiprocessing.Process(target=time.sleep, args=[FOREVER_S])
+        child.start()
+        child.terminate()
+        child.join()
+        assert child.exitcode == -signal.SIGTERM
+
+
 def check_that_a_loader_stops_a_hanging_worker():
     batches = hanging_loader()
     (worker,) = multiprocessing.active_children()
@@ -103,6 +112,7 @@ if __name__ == "__main__":
     resume.catch_sigterm()
     check_that_a_loader_and_a_pool_survive()
     check_that_a_busy_pool_is_terminated()
+    check_that_a_child_is_terminated_as_it_starts()
     check_that_a_loader_stops_a_hanging_worker()
     check_that_a_program_is_terminated()
     check_that_a_child_can_give_up_the_protection()
