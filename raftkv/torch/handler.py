@@ -13,6 +13,7 @@ import threading
 import time
 from contextlib import contextmanager
 from functools import partial
+from socket import gethostname
 from typing import Any, Awaitable, Callable, Final, Iterator, TypeVar, cast
 
 from torch.distributed import DistError
@@ -48,6 +49,8 @@ from raftkv.torch.url import ROUND_VARIABLE, explained
 from raftkv.torch.watchdog import Watchdog
 
 NAME: Final = "raftkv"
+_SHARED_ON_KEY: Final = "raftkv/listener-shared-on/"
+"""Followed by a host name. The nodes on that host share a listener at 127.0.0.1, unlike with `master=loopback`."""
 _ADDRESS_KEY: Final = "raftkv/listener"
 
 T = TypeVar("T")
@@ -162,9 +165,12 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         os.environ[ROUND_VARIABLE] = str(began.round)  # workers inherit the agent's variables
         store = self._store = RaftKVStore("", "", store=cast(Store, _AgentsStore(self._agent, self._call)))
         if rank == 0:
-            address = self._conf.settings.address if self._conf.shares_address and size > 1 else LOOPBACK
+            is_shared = self._conf.shares_address and size > 1
+            address = self._conf.settings.address if is_shared else LOOPBACK
             port = self._listen(bind_address(address))
-            self._shared_listener = None if address == LOOPBACK else self._listener
+            self._shared_listener = self._listener if is_shared else None
+            if is_shared and address == LOOPBACK:
+                store.set(_SHARED_ON_KEY + gethostname(), "")
             store.set(_ADDRESS_KEY, f"{address} {port}")
         else:
             address, port = self._find_listener(store)
@@ -173,7 +179,7 @@ class RaftKVRendezvousHandler(RendezvousHandler):
     def _find_listener(self, store: RaftKVStore) -> tuple[str, int]:
         """Return the address of rank 0's listener if it is shared and reachable. Otherwise open a local listener."""
         address, port = store.get(_ADDRESS_KEY).decode().split()
-        if address != LOOPBACK:
+        if address != LOOPBACK or store.check([_SHARED_ON_KEY + gethostname()]):
             if (error := why_unreachable(address, int(port))) is None:
                 return address, int(port)
             log(

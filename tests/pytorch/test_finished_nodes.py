@@ -55,6 +55,14 @@ def test_it_leaves_if_no_rank_uses_its_listener(node, end, master, program):
 
 
 @long
+@pytest.mark.parametrize(("master", "listeners"), [("rank0", 1), ("loopback", 2)])
+def test_nodes_at_the_loopback_address_share_a_listener(node, tmp_path, master, listeners):
+    words = f"--rdzv-conf=master={master}", "--no-python", "sh", "-c", f"touch {tmp_path}/port-$MASTER_PORT"
+    succeed(node(1, *words), node(1, *words))
+    assert len([*tmp_path.glob("port-*")]) == listeners
+
+
+@long
 def test_a_preempted_node_that_a_restart_needs_is_replaced(node, end):
     words = "--max-restarts=1", *without_store(end)
     first, late = (node(host, *words) for host in (2, 3))
