@@ -13,7 +13,6 @@ from math import inf
 from typing import Final, Sequence
 
 from raftkv.client.recipes.base.idle_workers import WAKE_UP_KEY
-from raftkv.client.recipes.base.key_queue import newest
 from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.jobs.fleet.log_files import PIECE_BYTES, Wanted
 from raftkv.client.recipes.jobs.fleet.log_transfer import LogUnavailable, fetch_piece, is_written
@@ -47,7 +46,6 @@ from raftkv.client.recipes.jobs.storage.keys import (
 )
 from raftkv.client.recipes.jobs.storage.listing import Listing, order_of
 from raftkv.client.recipes.jobs.storage.table import JobTable
-from raftkv.client.recipes.jobs.submitting import QUEUED_JOBS_MAX
 from raftkv.client.recipes.jobs.upkeep.cron import next_run_text
 from raftkv.client.recipes.pool import AsyncPool
 from raftkv.client.results import KeyValue, RangeResult, range_result
@@ -330,12 +328,10 @@ async def _newest_in(call: RouteCall, prefix: bytes, found: _Page, state: str) -
             raise TimeoutError
         return await _newest(call, prefix, found)
     listing, snapshot = index
-    async for keys in listing.newest_entries(snapshot, state, before):
-        async for jobs in listing.jobs_of_entries(snapshot, state, keys):
-            for job in jobs:
-                found.add_job(job)
-                if found.is_full:
-                    return BY_ORDER + b"%d" % job.order
+    async for job in listing.newest_in_state(snapshot, state, before):
+        found.add_job(job)
+        if found.is_full:
+            return BY_ORDER + b"%d" % job.order
     return None
 
 
@@ -348,48 +344,25 @@ async def _newest(call: RouteCall, prefix: bytes, found: _Page) -> bytes | None:
     created, last_order = _cursor(revision), _cursor(order)
 
     async def read(wanted: Command) -> RangeResult:
-        # Use a plain read, for which the member sorts the jobs by create revision in small steps. In a transaction, a
-        # concurrent write would force the member to sort them all again in one long, blocking step.
         return range_result(await call.kv._read(wanted, False, None))
 
-    async def read_newest(limit: int, before: int) -> RangeResult:
-        wanted = newest(prefix + DOCUMENT_TABLE, limit, before=before, keys_only=False).command
-        name = ("newest", call.caller, prefix, before, limit)
-        documents = await call.console.within(ORDER_TIMEOUT_S, name, partial(read, wanted))
+    async def read_page(wanted: Command) -> RangeResult:
+        documents = await call.console.within(ORDER_TIMEOUT_S, ("newest", call.caller, *wanted), partial(read, wanted))
         if documents is None:
             raise TimeoutError
         return documents
 
-    # Jobs submitted in one batch share a create revision. The whole batch must be read to sort them by their `order`
-    # field. If a page ends within a batch, the next page reads that revision again.
+    # Jobs submitted in one batch share a create revision. If a page ends within a batch, the next page reads that
+    # revision again.
     before = created + 1 if last_order else created
-    while True:
-        limit = min(found.limit, DOCUMENTS_READ) + 1
-        documents = await read_newest(limit, before)
-        if documents.more and not _complete_revisions(documents):
-            documents = await read_newest(limit + QUEUED_JOBS_MAX, before)
-        # If the read did not cover even one create revision in full, use the keys that it did return. That happens only
-        # if another program has created more keys in one revision than a batch of jobs can have.
-        complete = _complete_revisions(documents) or documents.kvs
-        places = {(each.create_revision, order_of(each)): each for each in complete}
-        for place in sorted(places, reverse=True):
-            if place[1] != inf and (place[0] != created or place[1] < last_order):
-                found.add(places[place])
-                if found.is_full:
-                    return b"%d %d" % place
-        if not documents.more:
-            return None
-        before = complete[-1].create_revision
-
-
-def _complete_revisions(documents: RangeResult) -> Sequence[KeyValue]:
-    """The jobs from a read sorted by create revision, without a last revision that may be incomplete.
-
-    Several jobs can share a create revision. A read that stopped at its limit may have returned only some of them.
-    """
-    if not documents.more:
-        return documents.kvs
-    return [each for each in documents.kvs if each.create_revision != documents.kvs[-1].create_revision]
+    listing = Listing(JobTable(call.kv, prefix))
+    async for document in listing.newest_documents(read_page, found.limit, DOCUMENTS_READ + 1, before):
+        place = document.create_revision, order_of(document)
+        if place[1] != inf and (place[0] != created or place[1] < last_order):
+            found.add(document)
+            if found.is_full:
+                return b"%d %d" % place
+    return None
 
 
 def _row(job: Job) -> Json:

@@ -1,18 +1,19 @@
 """Lists jobs at a cost that depends on the size of the result, and not on the size of the queue.
 
-Each state except "succeeded" has an index (entries.py). Without an index, the first jobs are read in the
-order in which their documents were created, which the members maintain.
+Each state except "succeeded" has an index (entries.py). Without an index, the first or last jobs are read in
+the order in which their documents were created, which the members maintain.
 
 Older clients do not update the index by state, so it is read through older_clients/indexes.py, which corrects it.
 """
 
 import re
-from heapq import nsmallest
+from heapq import nlargest, nsmallest
 from itertools import groupby, islice
 from math import inf
-from typing import AsyncIterator, Final, Iterable, Mapping, Sequence
+from typing import AsyncIterator, Awaitable, Callable, Final, Iterable, Mapping, NamedTuple, Sequence
 
 from raftkv.client.recipes.base.entry_choice import PRIORITY_BYTES
+from raftkv.client.recipes.base.key_queue import newest
 from raftkv.client.recipes.base.paging import after, page, pages, read
 from raftkv.client.recipes.jobs.model.job import (
     QUEUED,
@@ -37,18 +38,33 @@ from raftkv.client.recipes.jobs.storage.keys import (
 )
 from raftkv.client.recipes.jobs.storage.reading import DOCUMENTS_READ
 from raftkv.client.recipes.jobs.storage.table import JobTable
-from raftkv.client.results import KeyValue
+from raftkv.client.results import KeyValue, RangeResult
 from raftkv.client.sansio.requests import range_
 from raftkv.client.sansio.txn import Get, Range
 from raftkv.common.units import Revision
-from raftkv.wire.commands import prefix_range_end
+from raftkv.wire.commands import Command, prefix_range_end
 
 PAGE_JOBS: Final = 1_000
 """The largest page that a member serves in order of creation without sorting. A batch of new jobs must be smaller."""
 OVERLAP_JOBS: Final = 64
 WINDOW_ENTRIES: Final = 128
+CLOCK_SKEW_S: Final = 300.0
+"""How far a job's time of submission may lie before those of the jobs that were stored earlier."""
+ESTIMATED_JOBS_MAX: Final = 2_000_000
 
 _ORDER: Final = re.compile(rb', "order": (\d{1,20}), "owners": \[')
+
+
+class Filter(NamedTuple):
+    """Which jobs a list has. `since` is the earliest time of submission."""
+
+    state: str | None
+    labels: Mapping[str, str] | None
+    owner: str | None
+    since: float
+
+    def matches(self, job: Job) -> bool:
+        return _submitted_at(job) >= self.since and not is_excluded(job, self.state, self.labels, self.owner)
 
 
 class Listing:
@@ -89,6 +105,26 @@ class Listing:
                 found = _earliest(found, limit)
         return _earliest(found, limit or len(found))
 
+    async def last(self, wanted: Filter, limit: int) -> list[Job]:
+        """The last `limit` matching jobs (0 means all), the newest first."""
+        if wanted.state == RUNNING or (not limit and wanted.since == -inf):
+            found = None
+        elif wanted.state == QUEUED:
+            found = await self._last_queued(wanted, limit)
+        elif wanted.state in INDEXED_STATES:
+            snapshot = await self.repair.snapshot()
+            await self.repair.save(snapshot)
+            found = await _take(self.newest_in_state(snapshot, wanted.state), wanted, limit)
+        else:
+            found = await self._last_created(wanted, limit)
+        if found is None:
+            found = []
+            async for jobs in self._pages(wanted.state):
+                found += [job for job in jobs if job is not None and wanted.matches(job)]
+                if limit:
+                    found = _latest(found, limit)
+        return _latest(found, limit or len(found))
+
     async def _pages(self, state: str | None) -> AsyncIterator[Iterable[Job | None]]:
         """Yield pages of jobs: only those in `state` if that state has an index, and otherwise all jobs."""
         table = self._table
@@ -115,6 +151,38 @@ class Listing:
 
     async def _revision(self) -> Revision:
         return (await self._table.kv.txn().then(Get(self._table.paused_key)).commit()).revision
+
+    async def _last_order(self) -> int:
+        counter = await self._table.kv.get(self._table.prefix + COUNTER_KEY) or b""
+        return int(counter) if counter.isdigit() and len(counter) < 20 else 0
+
+    async def _windows(
+        self, prefix: bytes, revision: Revision, before: int = 0
+    ) -> AsyncIterator[tuple[RangeResult, bytes, bytes]]:
+        """Yield the keys `prefix` + ORDER below the order number `before` (0 means all), with each window's bounds.
+
+        A member has to sort a whole range to reverse it. So this reads windows of order numbers, the highest window
+        first, and each in ascending order.
+        """
+        end = prefix + b"%020d" % before if before else prefix_range_end(prefix)
+        high, width = before or await self._last_order(), WINDOW_ENTRIES // 2
+        while True:
+            low = max(0, high - width)
+            start = prefix + b"%020d" % low
+            # One order number has several entries only if the counter was reset.
+            limit = WINDOW_ENTRIES if width > 1 else 0
+            entries = await self._table.kv.range(
+                start, end, limit=limit, revision=revision, keys_only=True, counted=False
+            )
+            if entries.more:
+                width = max(1, width // 4)
+                continue
+            yield entries, start, end
+            if not low:
+                return
+            end, high = start, low
+            if len(entries.kvs) < WINDOW_ENTRIES // 4:
+                width *= 4 if entries.kvs else 32
 
     # Queued jobs.
 
@@ -147,7 +215,97 @@ class Listing:
             if len(found) >= 3 * limit:
                 found = _earliest(found, limit)
 
+    async def _last_queued(self, wanted: Filter, limit: int) -> list[Job]:
+        """Queued jobs that include the last `limit` matching ones, which are among the last jobs of each priority."""
+        table, revision = self._table, await self._revision()
+        prefix, start = table.prefix + QUEUED_TABLE, b""
+        group_bytes = len(table.prefix) + PRIORITY_BYTES
+
+        def keys_in(entries: RangeResult) -> list[bytes]:
+            return [kv.key for kv in entries.kvs if is_queue_name(kv.key[len(prefix) :])]
+
+        async def newest_of(keys: list[bytes]) -> AsyncIterator[Job]:
+            keys = sorted(keys, key=lambda key: key[group_bytes:], reverse=True)
+            for first in range(0, len(keys), DOCUMENTS_READ):
+                ids = [id_of_queue_name(key[len(prefix) :]) for key in keys[first : first + DOCUMENTS_READ]]
+                for job in filter(None, await table.find_all(ids, revision)):
+                    yield job
+
+        found: list[Job] = []
+        others: list[bytes] = []
+        while True:
+            (entries,) = await read(
+                table.kv, page(prefix, start=start, limit=WINDOW_ENTRIES, keys_only=True, revision=revision)
+            )
+            keys = keys_in(entries)
+            if not entries.more:
+                return found + await _take(newest_of(others + keys), wanted, limit)
+            if not keys or keys[0][:group_bytes] != keys[-1][:group_bytes]:
+                others += keys
+                start = after(entries.kvs[-1])
+                continue
+            # One priority fills the page, so it is read from its end.
+            group = keys[0][:group_bytes].removesuffix(b"/") + b"/"
+            while others and others[-1].startswith(group):
+                others.pop()
+            windows = self._windows(group, revision)
+            jobs = (job async for window, _, _ in windows async for job in newest_of(keys_in(window)))
+            found += await _take(jobs, wanted, limit)
+            start = prefix_range_end(group)
+
     # All jobs, and those that have succeeded.
+
+    async def _last_created(self, wanted: Filter, limit: int) -> list[Job] | None:
+        """Find the last jobs by the create revisions of their documents. None if reading all jobs is cheaper."""
+        table = self._table
+        # Counting the documents would read all their keys. The counter also includes the jobs that were removed.
+        estimate = min(await self._last_order(), ESTIMATED_JOBS_MAX)
+        # etcd sorts all jobs for each page, so give up if a filter that matches few jobs would take many pages.
+        documents_left = max(2 * PAGE_JOBS, estimate // 8)
+
+        async def read_page(command: Command) -> RangeResult:
+            return await table.read_with_scan_timeout(command, estimate)
+
+        async def jobs() -> AsyncIterator[Job]:
+            nonlocal documents_left
+            async for document in self.newest_documents(read_page, limit or WINDOW_ENTRIES, PAGE_JOBS):
+                documents_left -= 1
+                if not documents_left:
+                    return
+                if job := table.job_of(document):
+                    yield job
+
+        found = await _take(jobs(), wanted, limit)
+        return found if documents_left else None
+
+    async def newest_documents(
+        self,
+        read_page: Callable[[Command], Awaitable[RangeResult]],
+        page_jobs: int,
+        page_jobs_max: int,
+        before: Revision = 0,
+    ) -> AsyncIterator[KeyValue]:
+        """Yield the documents that were created `before` a revision (0 means all), the newest first.
+
+        The pages grow from `page_jobs` to `page_jobs_max`. `read_page` must use a plain read, for which the member
+        sorts the jobs in small steps. In a transaction, a concurrent write would make it sort them in one long step.
+        """
+        limit = min(page_jobs + 1, page_jobs_max)
+        while True:
+            documents = await read_page(newest(self._documents, limit, before=before, keys_only=False).command)
+            # The jobs of a batch share a create revision, and can be sorted only when all of them were read.
+            last = documents.kvs[-1].create_revision if documents.more else None
+            complete = [kv for kv in documents.kvs if kv.create_revision != last]
+            if documents.more and not complete and limit < PAGE_JOBS:
+                limit = min(8 * limit, PAGE_JOBS)
+                continue
+            # Only another program creates more keys in one revision than the largest page holds.
+            complete = complete or [*documents.kvs]
+            for document in sorted(complete, key=lambda kv: (kv.create_revision, order_of(kv)), reverse=True):
+                yield document
+            if not documents.more:
+                return
+            before, limit = complete[-1].create_revision, min(2 * limit, page_jobs_max)
 
     async def _first_created(
         self, state: str | None, labels: Mapping[str, str] | None, owner: str | None, limit: int
@@ -213,35 +371,12 @@ class Listing:
                 return
             start = end
 
-    async def newest_entries(self, snapshot: Snapshot, state: str, before: int = 0) -> AsyncIterator[list[bytes]]:
-        """Like `_oldest_entries`, in reverse, and only for jobs with an order number below `before` (0 means all).
-
-        A member has to sort a whole range to reverse it. So this reads windows of order numbers, each in ascending
-        order.
-        """
-        table = self._table
-        prefix = entries_prefix(table.prefix, state)
-        end = prefix + b"%020d" % before if before else prefix_range_end(prefix)
-        counter = b"" if before else await table.kv.get(table.prefix + COUNTER_KEY) or b""
-        high = int(counter) if counter.isdigit() and len(counter) < 20 else before
-        width = WINDOW_ENTRIES // 2
-        while True:
-            low = max(0, high - width)
-            start = prefix + b"%020d" % low
-            # One order number has several entries only if the counter was reset.
-            limit = WINDOW_ENTRIES if width > 1 else 0
-            entries = await table.kv.range(
-                start, end, limit=limit, revision=snapshot.revision, keys_only=True, counted=False
-            )
-            if entries.more:
-                width = max(1, width // 4)
-                continue
-            yield snapshot.with_missing(entries, start, end)[::-1]
-            if not low:
-                return
-            end, high = start, low
-            if len(entries.kvs) < WINDOW_ENTRIES // 4:
-                width *= 4 if entries.kvs else 32
+    async def newest_in_state(self, snapshot: Snapshot, state: str, before: int = 0) -> AsyncIterator[Job]:
+        """Yield the jobs in one of INDEXED_STATES, the newest first, below the order number `before` (0 means all)."""
+        async for window in self._windows(entries_prefix(self._table.prefix, state), snapshot.revision, before):
+            async for jobs in self.jobs_of_entries(snapshot, state, snapshot.with_missing(*window)[::-1]):
+                for job in jobs:
+                    yield job
 
     async def jobs_of_entries(self, snapshot: Snapshot, state: str, keys: Sequence[bytes]) -> AsyncIterator[list[Job]]:
         """Yield the jobs of these entries, a few at a time. Stale entries are left out and deleted."""
@@ -274,6 +409,25 @@ def order_of(document: KeyValue) -> float:
     return inf if job is None else job.order
 
 
+async def _take(newest_first: AsyncIterator[Job], wanted: Filter, limit: int) -> list[Job]:
+    """Take matching jobs until there are `limit` (0 means all), or until the jobs are too old."""
+    found: list[Job] = []
+    too_old = 0
+    async for job in newest_first:
+        if wanted.matches(job):
+            found.append(job)
+        # The times come from the clocks of the submitters, so one old job does not prove that the rest are old.
+        too_old = too_old + 1 if _submitted_at(job) < wanted.since - CLOCK_SKEW_S else 0
+        if 0 < limit == len(found) or too_old == OVERLAP_JOBS:
+            break
+    return found
+
+
+def _submitted_at(job: Job) -> float:
+    """When the job was submitted. If a long history has lost that entry, the time of its oldest one."""
+    return float(job.history[0]["when"]) if job.history else 0.0
+
+
 def _matching(
     jobs: Iterable[Job | None], state: str | None, labels: Mapping[str, str] | None, owner: str | None
 ) -> list[Job]:
@@ -282,3 +436,7 @@ def _matching(
 
 def _earliest(jobs: Iterable[Job], count: int) -> list[Job]:
     return nsmallest(count, jobs, key=lambda job: job.order)
+
+
+def _latest(jobs: Iterable[Job], count: int) -> list[Job]:
+    return nlargest(count, jobs, key=lambda job: job.order)

@@ -41,12 +41,9 @@ async def stored(kv):
 
 async def newest_first(kv, state):
     lists = listing.Listing(JobTable(kv, b"jobs/"))
-    snapshot, found = await lists.repair.snapshot(), []
+    snapshot = await lists.repair.snapshot()
     count = await lists.count(snapshot, state)
-    async for keys in lists.newest_entries(snapshot, state):
-        async for jobs in lists.jobs_of_entries(snapshot, state, keys):
-            found += jobs
-    return found, count
+    return [job async for job in lists.newest_in_state(snapshot, state)], count
 
 
 @pytest.fixture
