@@ -12,9 +12,12 @@ from typing import Sequence
 
 from raftkv.client.recipes.base.reports import ENDING_SIGNALS
 from raftkv_cli import exit_codes
-from raftkv_cli.signals import Terminated, handled
+from raftkv_cli.signals import Terminated, handled, ignore_signal
 
 STOPPING = frozenset(getattr(signal, name) for name in ENDING_SIGNALS if hasattr(signal, name))
+WARNING_SIGNALS = ("SIGUSR1", "SIGUSR2")
+"""Schedulers warn of a time limit with these. Other programs use them to ask for a checkpoint, and go on."""
+WARNING = frozenset(getattr(signal, name) for name in WARNING_SIGNALS if hasattr(signal, name))
 
 
 def should_count(number: int, received: Sequence[int]) -> bool:
@@ -46,6 +49,7 @@ class StopSignals:
     def defer(self) -> None:
         """From now on, the first signal takes effect at the end of the block."""
         self._handlers.enter_context(handled(ENDING_SIGNALS, self._handle))
+        self._handlers.enter_context(handled(WARNING_SIGNALS, ignore_signal))  # they are meant for the command
 
     def _handle(self, number: int, _frame: FrameType | None) -> None:
         if not should_count(number, self.received):

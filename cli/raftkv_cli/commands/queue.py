@@ -27,6 +27,7 @@ from raftkv_cli.input import read_bytes
 from raftkv_cli.output import named_bytes, readable, write_line
 from raftkv_cli.spec import Action, Argument, Failed, Option, Verb, integer_at_least
 from raftkv_cli.stop_signals import StopSignals
+from raftkv_cli.supervision.exit_cause import Work
 from raftkv_cli.supervision.held_command import check_runnable, data_variables
 
 PRIORITY_MAX = 10**9
@@ -64,7 +65,7 @@ def claim(call: Call) -> int:
                 "RAFTKV_ITEM_ATTEMPT": str(item.attempt),
                 "RAFTKV_ITEM_TOKEN": str(item.token),
             }
-            outcome = run_command(call, item, environment, signals, is_work=True)
+            outcome = run_command(call, item, environment, signals, work=Work())
         try:
             if outcome.stopped_by:  # ignore the exit code: many programs exit with 0 when they are stopped
                 item.nack()

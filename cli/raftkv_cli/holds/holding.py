@@ -15,10 +15,11 @@ from raftkv_cli.holds.cluster_variables import cluster_variables
 from raftkv_cli.holds.waiting import CONFLICT, VERBOSE, WAIT, wait_to_acquire
 from raftkv_cli.output import named_bytes, write_message
 from raftkv_cli.spec import Failed, OneOf, Option, UsageError, positive_seconds
-from raftkv_cli.stop_signals import StopSignals
+from raftkv_cli.stop_signals import WARNING, StopSignals
 from raftkv_cli.supervision import leftovers
 from raftkv_cli.supervision.deadlines import GRACE_SHARE_MAX
-from raftkv_cli.supervision.held_command import Outcome, hold_until_signal, run_while_held
+from raftkv_cli.supervision.exit_cause import Outcome, Work
+from raftkv_cli.supervision.held_command import hold_until_signal, run_while_held
 from raftkv_cli.supervision.supervisor import NEVER
 from raftkv_cli.supervision.time_limit import TimeLimit
 
@@ -98,7 +99,7 @@ def run_command(
     signals: StopSignals | None = None,
     time_limit: TimeLimit | None = None,
     *,
-    is_work: bool = False,
+    work: Work | None = None,
     on_stop: Callable[[], None] = lambda: None,
 ) -> Outcome:
     """Runs the call's COMMAND with `run_while_held`.
@@ -119,14 +120,14 @@ def run_command(
         time_limit,
         lambda: held.valid_for,
         received,
-        is_work=is_work,
+        work=work,
         on_stop=on_stop,
     )
 
 
 def say_given_back(call: Call, what: str, outcome: Outcome) -> None:
-    """Says that the work was given back, if the command exited with 0 and would otherwise seem to have completed it."""
-    if outcome.code == exit_codes.OK:
+    """Says that the work was given back, unless the exit code and a stop signal make that obvious."""
+    if outcome.code == exit_codes.OK or outcome.stopped_by in WARNING:
         name = signal.Signals(outcome.stopped_by).name
         write_message(call.verb, f"{what} was given back, because this worker got {name}")
 

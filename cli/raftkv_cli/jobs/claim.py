@@ -43,11 +43,28 @@ from raftkv_cli.jobs.options import (
     show_state,
 )
 from raftkv_cli.output import readable, write_message
-from raftkv_cli.spec import Action, Argument, Failed, Option, Run, UsageError, fencing_token, split_list
+from raftkv_cli.spec import (
+    Action,
+    Argument,
+    Failed,
+    Option,
+    Run,
+    UsageError,
+    fencing_token,
+    integer_at_least,
+    split_list,
+)
 from raftkv_cli.stop_signals import StopSignals
-from raftkv_cli.supervision.held_command import Outcome, check_runnable, data_variables
+from raftkv_cli.supervision.exit_cause import Outcome, Work
+from raftkv_cli.supervision.held_command import check_runnable, data_variables
 
 RESULT_BYTES_MAX = 1024 * 1024
+REQUEUE = Option(
+    "--requeue-exit-code",
+    "exit code of COMMAND that queues the job again without counting the attempt (default: none)",
+    "CODE",
+    convert=integer_at_least(1, 255),
+)
 
 
 def work_on_machine(call: Call) -> None:
@@ -64,6 +81,8 @@ def claim(call: Call) -> int:
     """Runs COMMAND for one job. Without COMMAND, prints a claim that outlives this process."""
     if "--token" in call.options and "ID" not in call.arguments:
         raise UsageError("--token needs the ID of its job")
+    if REQUEUE.name in call.options and not call.rest:
+        raise UsageError(f"{REQUEUE.name} needs a command: write it after --")
     check_stop_before_expiry(call)
     if call.rest:
         return check_runnable(call.rest) or work(call)
@@ -107,6 +126,9 @@ def work(call: Call) -> int:
             if outcome.stopped_by:
                 held.nack()
                 say_given_back(call, f"job {held.id}", outcome)
+            elif outcome.code == call.options.get(REQUEUE.name):
+                held.nack()
+                write_message(call.verb, f"job {held.id} was given back, because COMMAND exited with {outcome.code}")
             elif outcome.code == exit_codes.OK:
                 held.complete(report)
             else:
@@ -147,9 +169,8 @@ def run_job(call: Call, held: JobClaim, signals: StopSignals) -> tuple[Outcome, 
             "RAFTKV_JOB_RANK": str(held.rank),
             "RAFTKV_JOB_RESULT_FILE": result,
         }
-        outcome = run_command(
-            call, held, environment, signals, is_work=True, on_stop=lambda: tooling.announce_stop(held)
-        )
+        kind = Work(is_assigned="ID" in call.arguments, requeue_code=call.options.get(REQUEUE.name))
+        outcome = run_command(call, held, environment, signals, work=kind, on_stop=lambda: tooling.announce_stop(held))
         try:
             with open(result, "rb") as file:  # the cluster refuses more than RESULT_BYTES_MAX
                 return outcome, file.read(RESULT_BYTES_MAX + 1).decode("utf-8", "replace").strip()
@@ -240,6 +261,7 @@ CLAIM = Action(
         grace_option("the claim is lost"),
         STOP_BEFORE_EXPIRY,
         LEFTOVERS,
+        REQUEUE,
     ),
     description=(
         "COMMAND has RAFTKV_JOB (the payload, unless it has more than 100,000 bytes), RAFTKV_JOB_FILE (the path of a "
@@ -247,7 +269,8 @@ CLAIM = Action(
         "RAFTKV_JOB_RANK in its environment. If it exits with 0, the job is completed; otherwise the attempt has "
         "failed. What it writes to the file RAFTKV_JOB_RESULT_FILE is kept as the job's result, or with its error. If "
         "this process gets SIGTERM, SIGINT, SIGHUP or SIGQUIT, the job is queued again whatever the exit code, once "
-        "all that COMMAND started has exited, and the attempt does not count.\n\n"
+        "all that COMMAND started has exited, and the attempt does not count. SIGUSR1 and SIGUSR2 are passed on, and "
+        "have that effect only if they kill COMMAND.\n\n"
         "Without COMMAND, it prints ID TOKEN PAYLOAD. Then run heartbeat at least once per --ttl, and finally "
         "complete or fail. Or let another process take the claim over with ID and --token. That continues the attempt "
         "with a new token and --ttl, so it succeeds only once.\n\n"

@@ -16,7 +16,10 @@ import subprocess
 import sys
 import tempfile
 import threading
-from contextlib import contextmanager
+import time
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
 from types import FrameType
 from typing import Callable, Iterator, Mapping, NamedTuple, Sequence
 
@@ -25,12 +28,25 @@ from raftkv_cli.call import Call
 from raftkv_cli.output import is_interactive, write_message
 from raftkv_cli.signals import handled
 from raftkv_cli.spec import Failed
-from raftkv_cli.stop_signals import STOPPING, should_count
+from raftkv_cli.stop_signals import STOPPING, WARNING, should_count
+from raftkv_cli.supervision.exit_cause import (
+    SIGNAL_SPREAD_SECONDS,
+    Cause,
+    Facts,
+    Outcome,
+    Work,
+    cause_of,
+    outcome_of,
+    patience_seconds,
+)
 from raftkv_cli.supervision.leftovers import WAIT, Leftovers, Rules, Sent
+from raftkv_cli.supervision.listener import Listener
 from raftkv_cli.supervision.supervisor import (
     MARK_VARIABLE,
     NEVER,
+    POLL_SECONDS,
     Supervisor,
+    all_pids,
     lease_clock,
     reaction_seconds,
     with_mark,
@@ -43,18 +59,8 @@ FORWARDED = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SI
 WANTING_THE_TERMINAL = ("SIGTTIN", "SIGTTOU")
 NOT_FOUND, NOT_EXECUTABLE = 127, 126
 CHECK_SECONDS = 0.05
-
-
-class Outcome(NamedTuple):
-    """How a command has exited."""
-
-    code: int
-    stopped_by: int = 0
-    """The stop signal that this process received before the command had succeeded, or 0.
-
-    The exit code cannot tell this, because many programs exit with 0 when they are stopped. It is also SIGTERM if the
-    command was stopped because its lease was about to expire.
-    """
+FORWARD_DELAY_SECONDS = 0.1
+REAP_SECONDS = 0.5
 
 
 class Exit(NamedTuple):
@@ -77,7 +83,7 @@ def run_while_held(
     valid_for: Callable[[], float] = lambda: NEVER,
     received: list[int] | None = None,
     *,
-    is_work: bool = False,
+    work: Work | None = None,
     on_stop: Callable[[], None] = lambda: None,
 ) -> Outcome:
     """Runs the command, and waits for it and for its descendants, except those that `rules` allow to keep running.
@@ -87,7 +93,7 @@ def run_while_held(
     time.
 
     `valid_for` returns the seconds for which the lease is certainly valid; a suspended command is not resumed at 0. The
-    numbers of the stop signals that this process gets are appended to `received`. With `is_work`, Ctrl-C and the SIGHUP
+    numbers of the stop signals that this process gets are appended to `received`. With `work`, Ctrl-C and the SIGHUP
     of a closed terminal count as stop signals even if only the command gets them, and catches them. `on_stop` is called
     before the first stop signal is forwarded.
     """
@@ -106,67 +112,130 @@ def run_while_held(
     with (
         handled(FORWARDED, target.forward),
         handled(WANTING_THE_TERMINAL, target.on_terminal_wanted),
+        handled(["SIGCONT"] if work else [], target.on_continued),
         supervisor.watching(),
     ):
         if rules.stops_before_expiry and not supervisor.enforce_deadlines(received):
             if received:
                 return Outcome(exit_codes.SIGNALLED + received[-1], received[-1])
-            return report_overdue(rules, "was not started")
+            say_overdue(rules, "was not started")
+            return Outcome(exit_codes.FAILED, signal.SIGTERM)
         child = start(command, {**environment, MARK_VARIABLE: with_mark(mark)})
         if isinstance(child, int):
             return Outcome(child)
-        group = child.pid
-        supervisor.set_group(group)
-        target.set(supervisor)
-        if is_work:
-            terminal.listen_in(group)
-        if os.isatty(0) and not is_piped():
-            terminal.give(group)
+        return HeldCommand(child, supervisor, terminal, target, rules, work, time_limit, lost).run(valid_for)
 
-        ended = threading.Event()
-        threading.Thread(target=terminate_when_lost, args=(rules, supervisor, ended, lost), daemon=True).start()
-        if time_limit is not None:
-            threading.Thread(target=enforce_time_limit, args=(time_limit, supervisor, ended, lost), daemon=True).start()
-        try:
-            code, missed, to_pass_on = wait_and_take_terminal(child, supervisor, terminal, valid_for, lost, received)
-            if missed and should_count(missed, received):
-                received.append(missed)
-                target.forwarded.append(Sent.now(missed))  # the terminal sent it; the real time is unknown
-            stopped_by = received[-1] if received else 0
 
-            # The reason for the command's exit decides how much time its remaining descendants get.
-            leftovers = Leftovers(supervisor, rules, target.forwarded, lost)
-            if lost.is_set() or supervisor.is_overdue():
-                leftovers.wait()
-            elif time_limit is not None and time_limit.announced is not None:
-                leftovers.wait(time_limit.announced)
-            elif stopped_by:
-                leftovers.after_signal(target.forwarded[-1])
-            else:
-                leftovers.after_own_exit(code)
-        finally:
-            ended.set()
-            was_lost, was_overdue = lost.is_set(), supervisor.is_overdue()
-            target.clear()
+@dataclass
+class HeldCommand:
+    """A command that has been started. This gathers the facts for exit_cause.py, and acts on its decisions."""
+
+    child: "subprocess.Popen[bytes]"
+    supervisor: WatchedSupervisor
+    terminal: Terminal
+    target: "Target"
+    rules: Rules
+    work: Work | None
+    time_limit: TimeLimit | None
+    lost: threading.Event
+    started_at: float = field(default_factory=time.monotonic)
+    exited_at: float = NEVER
+
+    def run(self, valid_for: Callable[[], float]) -> Outcome:
+        """Waits for the command's exit, then until its cause is known, and then for the leftovers."""
+        with self._supervised():
+            code, missed, to_pass_on = wait_and_take_terminal(
+                self.child, self.supervisor, self.terminal, valid_for, self.lost, self.target.received
+            )
+            self.exited_at = time.monotonic()
+            self.target.count_missed(missed)
+            self._wait_for_cause(code)
+            # The listener would count as a leftover. Its exit can also reveal a signal, so the cause is decided again.
+            self.target.listener.stop()
+            cause = self._wait_for_cause(code)
+            self._wait_for_leftovers(cause, code)
+        facts = self._facts(code)
         if to_pass_on:
             # Pass the terminal's signal on, or a script that waits for this process would continue.
             os.killpg(os.getpgrp(), to_pass_on)
+        if facts.is_overdue:
+            say_overdue(self.rules, "was stopped")
+        return outcome_of(cause, facts, awaits_leftovers=self.rules.leftovers == WAIT)
 
-    # A signal that arrived after the command's exit also counts, unless the work had already succeeded. A service
-    # manager may have signalled the command before this process.
-    had_succeeded = code == exit_codes.OK and rules.leftovers != WAIT
-    if received and not had_succeeded:
-        stopped_by = received[-1]
-    if was_overdue:
-        return report_overdue(rules, "was stopped")
-    if was_lost or (time_limit is not None and time_limit.was_exceeded):
-        return Outcome(exit_codes.FAILED, stopped_by)
-    return Outcome(code if code >= 0 else exit_codes.SIGNALLED - code, stopped_by)
+    @contextmanager
+    def _supervised(self) -> Iterator[None]:
+        group, supervisor, ended = self.child.pid, self.supervisor, threading.Event()
+        supervisor.set_group(group)
+        self.target.set(supervisor)
+        if self.work:
+            self.terminal.listen_in(group)
+            self.target.listener.start(group)
+        if os.isatty(0) and not is_piped():
+            self.terminal.give(group)
+        tasks = [partial(terminate_when_lost, self.rules, supervisor, ended, self.lost)]
+        if self.time_limit is not None:
+            tasks.append(partial(enforce_time_limit, self.time_limit, supervisor, ended, self.lost))
+        if os.getpid() == 1:
+            tasks.append(partial(reap_orphans, {group, self.terminal.listener.pid, self.target.listener.pid}, ended))
+        for task in tasks:
+            threading.Thread(target=task, daemon=True).start()
+        try:
+            yield
+        finally:
+            ended.set()
+            self.target.clear()
+
+    def _wait_for_cause(self, code: int) -> Cause:
+        while (cause := cause_of(facts := self._facts(code))) is Cause.UNDECIDED:
+            time.sleep(min(CHECK_SECONDS, patience_seconds(facts) - facts.seconds_since_exit))
+        return cause
+
+    def _wait_for_leftovers(self, cause: Cause, code: int) -> None:
+        leftovers = Leftovers(self.supervisor, self.rules, self.target.forwarded, self.lost)
+        match cause:
+            case Cause.LOST:
+                leftovers.wait()
+            case Cause.TIME_LIMIT:
+                assert self.time_limit is not None
+                leftovers.wait(self.time_limit.announced)
+            case Cause.STOPPED:
+                leftovers.after_signal(self.target.forwarded[-1])
+            case Cause.WARNED:
+                assert self.target.warning is not None
+                leftovers.after_signal(self.target.warning)
+            case Cause.OWN_EXIT:
+                leftovers.after_own_exit(code)
+
+    def _facts(self, code: int) -> Facts:
+        target, limit = self.target, self.time_limit
+        code = code if code >= 0 else exit_codes.SIGNALLED - code
+        last_sign_at = max(target.listener.signalled_at, target.continued_at)
+        return Facts(
+            code,
+            self.work,
+            run_seconds=self.exited_at - self.started_at,
+            seconds_since_exit=time.monotonic() - self.exited_at,
+            stop_signal=target.received[-1] if target.received else 0,
+            warning_signal=target.warning.number if target.warning else 0,
+            is_stop_likely=last_sign_at > self.exited_at - SIGNAL_SPREAD_SECONDS,
+            has_leftovers=not self.work and code > exit_codes.SIGNALLED and bool(self.supervisor.running()),
+            is_lost=self.lost.is_set(),
+            is_overdue=self.supervisor.is_overdue(),
+            is_limit_announced=limit is not None and limit.announced is not None,
+            is_limit_exceeded=limit is not None and limit.was_exceeded,
+        )
 
 
-def report_overdue(rules: Rules, what: str) -> Outcome:
+def say_overdue(rules: Rules, what: str) -> None:
     write_message(rules.verb, f"lock_lost: COMMAND {what}, because its lease was not renewed in time (--ttl)")
-    return Outcome(exit_codes.FAILED, signal.SIGTERM)
+
+
+def reap_orphans(spared: set[int], ended: threading.Event) -> None:
+    """Reaps the zombies that process 1 of a container inherits, in a thread. The status of `spared` is needed."""
+    while not ended.wait(REAP_SECONDS):
+        for pid in set(all_pids()) - spared:
+            with suppress(ChildProcessError):
+                os.waitpid(pid, os.WNOHANG)
 
 
 def terminate_when_lost(rules: Rules, supervisor: Supervisor, ended: threading.Event, lost: threading.Event) -> None:
@@ -213,7 +282,8 @@ def wait_and_take_terminal(
         # The terminal reports a hang-up only until it is taken back.
         has_hung_up, has_just_hung_up = terminal.has_hung_up(), terminal.has_just_hung_up()
         had_terminal = terminal.take_back(child.pid)
-        listener_signal = terminal.stop_listening()
+        terminal.listener.stop()
+    listener_signal = terminal.listener.number
     got_sigint = code in (-signal.SIGINT, exit_codes.INTERRUPTED)
     got_sighup = code in (-signal.SIGHUP, exit_codes.SIGNALLED + signal.SIGHUP) or listener_signal == signal.SIGHUP
     to_pass_on = 0
@@ -279,24 +349,29 @@ class Target:
         self._supervisor = Supervisor(0)
         self._terminal = terminal
         self._early: list[int] = []
-        self._received = received
+        self.received = received
         self.forwarded: list[Sent] = []
         """The stop signals that were sent to the group, in order."""
+        self.warning: Sent | None = None
+        """The latest SIGUSR1 or SIGUSR2 that was sent to the group."""
+        self.continued_at = -NEVER
+        """When this process last got SIGCONT, as a time of `time.monotonic`."""
+        self.listener = Listener("SIGTERM")
 
     def set(self, supervisor: Supervisor) -> None:
         self._supervisor = supervisor
         # `received` includes signals from before `forward` was installed.
-        for number in {*self._early, *self._received}:
-            self._send(number, number in self._received)
+        for number in {*self._early, *self.received}:
+            self._send(number, number in self.received)
 
     def clear(self) -> None:
         self._supervisor = Supervisor(0)
 
     def forward(self, number: int, _frame: FrameType | None) -> None:
-        is_counted = number in STOPPING and should_count(number, self._received)
+        is_counted = number in STOPPING and should_count(number, self.received)
         if is_counted:
-            self._received.append(number)
-            if len(self._received) == 1:
+            self.received.append(number)
+            if len(self.received) == 1:
                 self._on_stop()
         if self._supervisor.group:
             self._send(number, is_counted)
@@ -313,10 +388,33 @@ class Target:
         else:  # the job is in the background, so all of it waits for `fg`
             self.forward(signal.SIGTSTP, None)
 
+    def on_continued(self, _number: int, _frame: FrameType | None) -> None:
+        self.continued_at = time.monotonic()
+
+    def count_missed(self, number: int) -> None:
+        """Counts a stop signal that the terminal has sent to the group alone. 0 is none."""
+        if number and should_count(number, self.received):
+            self.received.append(number)
+            self.forwarded.append(Sent.now(number))  # the real time is unknown
+
     def _send(self, number: int, is_counted: bool) -> None:
+        is_first = not self.forwarded
+        has_arrived = is_first and number == signal.SIGTERM and self._has_group_got_sigterm()
         if is_counted:
             self.forwarded.append(Sent.now(number))
-        self._supervisor.send_to_group(number)
+        elif number in WARNING:
+            self.warning = Sent.now(number)
+        if has_arrived:  # a second SIGTERM could interrupt the checkpoint, or kill the program that writes it
+            self._supervisor.note_group_terminated()
+        else:
+            self._supervisor.send_to_group(number)
+
+    def _has_group_got_sigterm(self) -> bool:
+        """Whether the sender signals the group, too. It gets a moment for that, since it may have begun here."""
+        now = time.monotonic()
+        while self.listener.pid and time.monotonic() < now + FORWARD_DELAY_SECONDS:
+            time.sleep(POLL_SECONDS)
+        return self.listener.signalled_at > now - SIGNAL_SPREAD_SECONDS
 
 
 def start(command: Sequence[str], environment: Mapping[str, str]) -> "subprocess.Popen[bytes] | int":

@@ -190,13 +190,17 @@ class Supervisor:
         """Sends a signal to the process group alone. Returns whether a process got it."""
         if self.group:
             if number == signal.SIGTERM:
-                self._note_terminated(each for each in read_processes(all_pids()) if self._is_in_group(each))
+                self.note_group_terminated()
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.group, number)
                 if number == signal.SIGTERM and not os.path.isdir("/proc/self"):
                     self._note_terminated([Process(0, self.group, 0, self.group, 0, b"R", name="process group")])
                 return True
         return False
+
+    def note_group_terminated(self) -> None:
+        """Records that the process group gets SIGTERM, from this process or from another."""
+        self._note_terminated(each for each in read_processes(all_pids()) if self._is_in_group(each))
 
     def suspend(self) -> list[int]:
         """Suspends the group and all processes with the mark. Returns the pids of those that were still running.

@@ -4,16 +4,12 @@ import os
 import select
 import signal
 import stat
-import subprocess
 import threading
 import time
-from contextlib import contextmanager, suppress
-from typing import Iterator, Sequence
+from contextlib import suppress
 
-NOT_FOR_THE_LISTENER = ("SIGTTIN", "SIGTTOU", "SIGTSTP", "SIGUSR1", "SIGUSR2")
-"""Signals that the command's group gets while the work goes on. They must not suspend or kill the listener."""
-FROM_THE_TERMINAL = ("SIGINT", "SIGQUIT", "SIGHUP")
-LISTENER_EXIT_SECONDS = 5.0
+from raftkv_cli.supervision.listener import Listener, blocked
+
 HANG_UP_SECONDS = 3.0
 """A command that exits this soon after its terminal was closed counts as stopped, also without SIGHUP.
 
@@ -30,37 +26,16 @@ class Terminal:
             self._file = os.open("/dev/tty", os.O_RDWR | os.O_CLOEXEC | os.O_NOCTTY)
         except OSError:
             self._file = -1
-        self._listener: subprocess.Popen[bytes] | None = None
+        self.listener = Listener("SIGINT", "SIGQUIT", "SIGHUP")
         self._is_given = self._is_listening = False
         self._hung_up_at: float | None = None
 
     def listen_in(self, group: int) -> None:
-        """Adds an idle `cat` process to `group`, to detect Ctrl-C even if the command catches it.
-
-        The terminal signals only the foreground group. The signal kills `cat`, whose exit status then shows it. A
-        thread notes when the terminal is closed.
-        """
+        """Starts `listener`, because the terminal signals only the foreground group, and notes when it is closed."""
         if self._file >= 0:
             self._is_listening = True
             threading.Thread(target=self._note_hang_up, daemon=True).start()
-            # `cat` inherits the blocked signals. OSError: there is no cat, or the command has left its group.
-            with blocked(NOT_FOR_THE_LISTENER), suppress(OSError):
-                nowhere = subprocess.DEVNULL
-                self._listener = subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=nowhere, process_group=group)
-
-    def stop_listening(self) -> int:
-        """Stops the listener. Returns the signal of FROM_THE_TERMINAL that the group got since `listen_in`, or 0."""
-        if self._listener is None:
-            return 0
-        # The end of its input lets `cat` act on a pending signal first. SIGKILL would overtake that signal.
-        with self._listener as listener:
-            listener.send_signal(signal.SIGCONT)
-            try:
-                listener.communicate(timeout=LISTENER_EXIT_SECONDS)
-            except subprocess.TimeoutExpired:
-                listener.kill()
-        number = -listener.returncode
-        return number if number in (getattr(signal, name) for name in FROM_THE_TERMINAL) else 0
+            self.listener.start(group)
 
     def has_hung_up(self) -> bool:
         """Whether the terminal was closed while the command had it, and SIGHUP is not ignored, as under nohup."""
@@ -101,7 +76,7 @@ class Terminal:
 
     def _move(self, source: int, target: int) -> bool:
         # Block SIGTTOU, with which tcsetpgrp would otherwise suspend a background process.
-        with blocked(["SIGTTOU"]):
+        with blocked([signal.SIGTTOU]):
             try:
                 foreground = os.tcgetpgrp(self._file) if self._file >= 0 else None
                 if foreground == source:
@@ -118,13 +93,3 @@ def is_piped() -> bool:
             if stat.S_ISFIFO(os.fstat(descriptor).st_mode):
                 return True
     return False
-
-
-@contextmanager
-def blocked(names: Sequence[str]) -> Iterator[None]:
-    """Blocks the named signals in this thread."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, {getattr(signal, name) for name in names})
-    try:
-        yield
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)

@@ -28,7 +28,7 @@ OVERDUE: Final = b"!"
 
 def watch(mark: str, grace_seconds: float) -> None:
     """Returns at DONE, or when the holder is gone and the command has been stopped."""
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)  # systemd and others send them to all processes at once
     supervisor, deadlines = Supervisor(0, mark), Deadlines(NEVER, NEVER)
     rest, was_terminated, is_overdue = b"", False, False

@@ -85,10 +85,9 @@ class WatchedSupervisor(Supervisor):
         if not self.is_overdue():
             super().warn_of_kill()
 
-    def send_to_group(self, number: int) -> bool:
-        if number == signal.SIGTERM:
-            self._tell(watchdog.TERMINATED)
-        return super().send_to_group(number)
+    def note_group_terminated(self) -> None:
+        self._tell(watchdog.TERMINATED)
+        super().note_group_terminated()
 
     def _deadlines(self) -> Deadlines | None:
         """Returns None if the hold is lost."""

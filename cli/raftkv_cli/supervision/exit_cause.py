@@ -1,0 +1,114 @@
+"""Decides why a held command has exited, and what that means for its work. held_command.py does the I/O.
+
+Slurm and service managers signal one process after the other, so the command can exit before its holder has got the
+signal. The cause is UNDECIDED while that signal may still arrive. Nothing is reported or signalled in that state.
+"""
+
+import signal
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+from raftkv_cli import exit_codes
+from raftkv_cli.stop_signals import STOPPING, WARNING
+
+SIGNAL_SPREAD_SECONDS: Final = 2.0
+"""How far apart the processes of a job may get a signal that is sent to all of them."""
+PRECAUTION_SECONDS: Final = 1.0
+PRECAUTION_SHARE: Final = 0.01
+"""Without a sign of a signal, the wait is this share of the run time, up to PRECAUTION_SECONDS."""
+
+
+class Cause(Enum):
+    UNDECIDED = auto()
+    LOST = auto()
+    """The hold is lost, or its lease was about to expire."""
+    TIME_LIMIT = auto()
+    STOPPED = auto()
+    """The holder has got a stop signal."""
+    WARNED = auto()
+    """The holder has got SIGUSR1 or SIGUSR2, and the command has exited because of it."""
+    OWN_EXIT = auto()
+
+
+class Work(NamedTuple):
+    """A job or an item of a queue. Unlike with a lock, an interruption must be told from a success and a failure."""
+
+    is_assigned: bool = False
+    """It was claimed by its id, as a pod or a batch script does, and not by a loop that takes the next one."""
+    requeue_code: int | None = None
+    """The exit code with which the command asks to be run again."""
+
+
+class Facts(NamedTuple):
+    """What is known at some time after the command's own process has exited."""
+
+    code: int
+    """The exit code, or 128 plus the number of the signal that killed the process."""
+    work: Work | None = None
+    run_seconds: float = 0.0
+    seconds_since_exit: float = 0.0
+    stop_signal: int = 0
+    """The holder's latest stop signal, or 0."""
+    warning_signal: int = 0
+    """The holder's latest SIGUSR1 or SIGUSR2, or 0."""
+    is_stop_likely: bool = False
+    """Around the exit, the command's group has got SIGTERM, or the holder SIGCONT, which Slurm sends before SIGTERM."""
+    has_leftovers: bool = False
+    """Only looked up for a command that is no work, and has died of a signal."""
+    is_lost: bool = False
+    is_overdue: bool = False
+    is_limit_announced: bool = False
+    is_limit_exceeded: bool = False
+
+
+class Outcome(NamedTuple):
+    """How a command has exited."""
+
+    code: int
+    stopped_by: int = 0
+    """The signal to this process that has interrupted the command, or 0.
+
+    The exit code cannot tell this, because many programs exit with 0 when they are stopped. It is also SIGTERM if the
+    command was stopped because its lease was about to expire.
+    """
+
+
+def cause_of(facts: Facts) -> Cause:
+    if facts.is_lost or facts.is_overdue:
+        return Cause.LOST
+    if facts.is_limit_announced:
+        return Cause.TIME_LIMIT
+    if facts.stop_signal:
+        return Cause.STOPPED
+    # With any other exit code, the command has caught the signal, and may have finished its work after a checkpoint.
+    warning = facts.warning_signal
+    if facts.work and warning and facts.code in (exit_codes.SIGNALLED + warning, facts.work.requeue_code):
+        return Cause.WARNED
+    return Cause.UNDECIDED if facts.seconds_since_exit < patience_seconds(facts) else Cause.OWN_EXIT
+
+
+def patience_seconds(facts: Facts) -> float:
+    """How long after the command's exit the holder waits for a signal of its own."""
+    killed_by = facts.code - exit_codes.SIGNALLED
+    if facts.work is None:  # the cause then matters only to the leftovers
+        return SIGNAL_SPREAD_SECONDS if killed_by in STOPPING and facts.has_leftovers else 0.0
+    # These signs are no proof: a script that runs `kill 0` causes them, too.
+    if facts.is_stop_likely or killed_by in STOPPING | WARNING:
+        return SIGNAL_SPREAD_SECONDS
+    # A command that is signalled first and exits at once leaves no sign. Short jobs must not pay for that.
+    if facts.work.is_assigned and facts.run_seconds >= PRECAUTION_SECONDS:
+        return PRECAUTION_SECONDS
+    return min(PRECAUTION_SHARE * facts.run_seconds, PRECAUTION_SECONDS)
+
+
+def outcome_of(cause: Cause, facts: Facts, *, awaits_leftovers: bool) -> Outcome:
+    """`facts` are from after the leftovers' exit. With `awaits_leftovers`, they are a part of the work."""
+    if facts.is_overdue:
+        return Outcome(exit_codes.FAILED, signal.SIGTERM)
+    if cause is Cause.WARNED:
+        stopped_by = facts.stop_signal or facts.warning_signal
+    elif cause is Cause.OWN_EXIT and facts.code == exit_codes.OK and not awaits_leftovers:
+        stopped_by = 0  # the work had succeeded before any signal
+    else:
+        stopped_by = facts.stop_signal
+    return Outcome(exit_codes.FAILED if facts.is_lost or facts.is_limit_exceeded else facts.code, stopped_by)
