@@ -237,7 +237,7 @@ class Attempt:
     async def _stop_with_worker(self, orders: asyncio.StreamWriter) -> None:
         await self._setup.stopping.wait()
         await self._started.announce_stop()
-        orders.write(b"stop %f\n" % self._setup.grace_seconds)
+        orders.write(b"stop-soft %f\n" % self._setup.grace_seconds)
 
     async def _interrupt(self, orders: asyncio.StreamWriter) -> None:
         """Tells the supervisor to stop when the job is interrupted.
@@ -249,7 +249,14 @@ class Attempt:
         if interruption.seconds:
             orders.write(b"stop %f\n" % interruption.seconds)
             await self._claim.lost.wait()
-        orders.write(b"stop %f\n" % self._setup.grace_seconds)
+        orders.write(b"stop-soft %f\n" % self._setup.grace_seconds)
+        if interruption.is_lost and (grant := self._started.grant) is not None:
+            # A cancelled job can reach the pool's `max_run` while it saves. It keeps its first grace period then, but a
+            # restarted one must not outlast the notice.
+            grace_ends_at = lease_clock() + self._setup.grace_seconds
+            await grant.preempted.wait()
+            if notice_seconds := grant.ends_in:
+                orders.write(b"stop %f\n" % max(notice_seconds, grace_ends_at - lease_clock()))
 
     async def _report(self, ending: Ending) -> None:
         """Reports the attempt to the cluster as succeeded, failed or given back."""

@@ -4,8 +4,8 @@ A program that handles SIGTERM gets it before its descendants. It may need them 
 needs the workers of its DataLoader: those get the signal last. Or it is a launcher, whose child saves. A launcher may
 pass the signal on, as torchrun does, or only wait, and a second SIGTERM could interrupt the child's checkpoint. So the
 child is suspended for a moment, in which the launcher's signal and the supervisor's merge into one pending signal.
-Where it is not known whether a child or its parent needs the time, each gets half of the grace period.
-A shell is no such program: its children get the signal when it does.
+Where it is not known whether a child or its parent needs the time, the child gets the signal after half of the grace
+period, which then starts again. A shell is no such program: its children get the signal when it does.
 
 These default rules are frozen, because each change breaks some job. Other jobs choose with their option `sigterm`.
 """
@@ -78,6 +78,18 @@ class JobSupervisor(Supervisor):
         """When each process got SIGTERM, by pid. The delays of a handler's descendants count from this time."""
         self._readers: dict[Process, float] = {}
         """The processes that are spared because they read the output of others, and when they last had a writer."""
+        self._shortest_grace_seconds = NEVER
+        """The shortest grace period that `stop` was given."""
+        self._first_grace_seconds = NEVER
+        """The length that the grace period had before it was restarted, or NEVER if it was not restarted."""
+
+    def stop(self, grace_seconds: float) -> None:
+        self._shortest_grace_seconds = min(self._shortest_grace_seconds, grace_seconds)
+        super().stop(grace_seconds)
+
+    def grace_seconds(self, latest: float = NEVER) -> float:
+        """A restart does not count, so that it does not delay the SIGTERM of other children."""
+        return min(self._first_grace_seconds, super().grace_seconds(latest))
 
     def terminate(self) -> None:
         if not (found := self.find()):  # there is no /proc
@@ -95,11 +107,12 @@ class JobSupervisor(Supervisor):
         self._release(self._spare_readers([each.process for each in self._waiting.values() if not each.handler], found))
 
     def kill_if_due(self, latest: float = NEVER) -> None:
-        """Also sends SIGTERM to the processes that are due."""
+        """Also sends SIGTERM to the processes that are due. That can postpone SIGKILL, but never beyond `latest`."""
         grace, now = self.grace_seconds(latest), lease_clock()
         halfway, soon = grace / 2, reaction_seconds(grace)
         delays = {Timing.SOON: soon, Timing.PASSED_ON: halfway, Timing.HALFWAY: halfway, Timing.LAST: NEVER}
         due: dict[int, Process] = {}
+        is_halfway = False
         for each in self._still_waiting():
             before, handler, timing = self._waiting[each.pid]
             has_parent_got_it = each.parent in due or each.parent in self._terminated_at
@@ -113,16 +126,29 @@ class JobSupervisor(Supervisor):
                 or (timing in SUSPENDED and has_pending_sigterm(each.pid))
             ):
                 due[each.pid] = each
+                is_halfway |= timing in (Timing.PASSED_ON, Timing.HALFWAY) and now >= signalled_at + halfway
             elif timing is Timing.PASSED_ON and now >= signalled_at + soon:
                 self._waiting[each.pid] = Waiting(before, handler, Timing.HALFWAY)
                 send_each([each.pid], signal.SIGCONT)
         self._release([*due.values()])
+        if is_halfway and any(each.handles_sigterm for each in due.values()):
+            self._restart_grace()
         self._release_readers(soon)
         super().kill_if_due(latest)
 
     def warn_of_kill(self) -> None:
         self._release(self._still_waiting())
         super().warn_of_kill()
+
+    def _restart_grace(self) -> None:
+        """Postpones SIGKILL until a whole grace period from now, once.
+
+        That holds for all processes, because a child that saves may need its workers, and its launcher to read a pipe.
+        """
+        now, kill_at = lease_clock(), min(self._kill_times)
+        if self._first_grace_seconds == NEVER and now < kill_at:
+            self._first_grace_seconds = self.grace_seconds()
+            self._kill_times = [max(kill_at, now + self._shortest_grace_seconds)]
 
     def _spare_readers(self, chosen: Sequence[Process], found: Sequence[Process]) -> list[Process]:
         """Returns `chosen` without the processes whose exit would break the output of one that outlives the signal."""

@@ -3,10 +3,8 @@
 The supervisor adopts the job's orphaned processes (Linux: PR_SET_CHILD_SUBREAPER), so the job has finished when the
 supervisor has no children. It also writes the job's log file, so a slow or full disk cannot block the worker.
 
-The first line on stdin is an `Order`. Each further line is `stop SECONDS`, with a grace period, or `term STOP_AT
-KILL_AT`, with new deadlines after a lease renewal. The deadlines stop a job in time even if its worker is frozen. The
-output is one line: a blank before the command is started, and then an `Ending`. This module imports little, so that it
-starts fast.
+The first line on stdin is an `Order`. `Orders` describes the further lines. The output is one line: a blank before the
+command is started, and then an `Ending`. This module imports little, so that it starts fast.
 """
 
 import json
@@ -78,18 +76,32 @@ class Ending(NamedTuple):
 
 
 class Orders:
-    """Reads the lines that the worker sends after the `Order`."""
+    """Reads the lines that the worker sends after the `Order`.
+
+    - `term STOP_AT KILL_AT` has new deadlines after a lease renewal. They stop a job even if its worker is frozen.
+    - `stop-soft SECONDS` stops the job with a grace period, which may start again for a child (stopping.py).
+    - `stop SECONDS` stops it within a hard limit, such as a pool's notice.
+
+    The package can be replaced under a running worker. Up to version 0.7.1, a worker sends `stop` for both purposes,
+    and a supervisor reads `stop-soft` as `stop`.
+    """
 
     def __init__(self, order: Order) -> None:
         self.deadlines = Deadlines(*order.deadlines)
         self.is_open = True
         self._grace_seconds = order.grace_seconds
+        self._limit_at = NEVER
         self._rest = b""
 
-    def read(self) -> list[float]:
-        """Reads the available lines, updates the deadlines, and returns the grace period of each `stop` line.
+    @property
+    def kill_at(self) -> float:
+        """The latest time for SIGKILL, whatever the grace period is."""
+        return min(self.deadlines.kill_at, self._limit_at)
 
-        End of file means that the worker is gone, and counts as a `stop` with the default grace period.
+    def read(self) -> list[float]:
+        """Reads the available lines, updates the deadlines, and returns the grace period of each order to stop.
+
+        End of file means that the worker is gone, and counts as a `stop-soft` with the default grace period.
         """
         data = os.read(0, CHUNK_BYTES)
         self.is_open = bool(data)
@@ -99,7 +111,9 @@ class Orders:
             if kind == b"term":
                 self.deadlines = Deadlines(*map(float, numbers))
             else:
-                graces += map(float, numbers)
+                graces.append(seconds := float(numbers[0]))
+                if kind == b"stop":
+                    self._limit_at = min(self._limit_at, lease_clock() + seconds)
         return graces
 
 
@@ -222,7 +236,7 @@ def supervise(order: Order, signals: int) -> Ending:
         if graces:
             supervisor.stop(min(graces))
         if supervisor.is_stopping:
-            supervisor.kill_if_due(orders.deadlines.kill_at)
+            supervisor.kill_if_due(orders.kill_at)
     output.finish(leftovers.take_messages("the command must wait for those that it needs") if leftovers else ())
     assert child.returncode is not None, "the command is a child of this process"
     tail = output.tail.decode(errors="replace")

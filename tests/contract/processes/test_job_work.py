@@ -246,6 +246,58 @@ def test_a_job_has_the_grace_of_its_worker_in_a_pool_without_notice(site, kv):
     assert (job.state, job.logs[0]["last_lines"]) == ("failed", "saved")
 
 
+def submit_launcher(site, save_seconds, **options):
+    """Submits a launcher that polls its child, and does not pass SIGTERM on. So the child gets the signal halfway."""
+    (site.folder / "train.py").write_text(
+        "import os, pathlib, signal, time\n"
+        "def save(*_):\n"
+        "    pathlib.Path('saving').touch()\n"
+        f"    time.sleep({save_seconds})\n"
+        "    pathlib.Path('saved').touch()\n"
+        "    os._exit(0)\n"
+        "signal.signal(signal.SIGTERM, save)\n"
+        "pathlib.Path('child').write_text(str(os.getpid()))\n"
+        "time.sleep(600)\n"
+    )
+    (site.folder / "launch.py").write_text(
+        "import signal, subprocess, sys\n"
+        "signal.signal(signal.SIGTERM, lambda *_: None)\n"
+        "subprocess.Popen([sys.executable, 'train.py']).wait(600)\n"
+    )
+    return site.submit(f"{sys.executable} launch.py", attempts=1, **options)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("event", ["cancel", "stop", "restart"])
+def test_a_child_that_gets_sigterm_halfway_has_a_whole_grace_period(site, event):
+    job_id, worker = submit_launcher(site, 5), site.worker(grace=8, is_forked=False)
+    child = site.pid("child")
+    if event == "cancel":
+        site.jobs.cancel(job_id)
+        wait_until(lambda: not state_of(child), "the child to exit")
+    elif event == "stop":
+        worker.send(signal.SIGTERM)
+        assert (worker.wait_exit(30), site.jobs.show(job_id).state) == (0, "queued")
+    else:
+        worker.kill()
+        site.worker()
+        site.ended(job_id)
+    assert (site.folder / "saved").exists()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("is_cancelled", "notice"), [(False, 10), (True, 5)])
+def test_the_notice_of_a_pool_limits_a_child_that_gets_sigterm_halfway(site, kv, is_cancelled, notice):
+    kv.pool(pool := f"notice-{notice}").create({"gpu": 2}, max_run=5, notice=notice)
+    site.worker("--pool", pool, grace=10)
+    job_id = submit_launcher(site, 8, resources={"gpu": 1})
+    child = site.pid("child")
+    if is_cancelled:
+        site.jobs.cancel(job_id)
+    wait_until(lambda: not state_of(child), "SIGKILL")
+    assert [path.name for path in site.folder.glob("sav*")] == ["saving"]
+
+
 @pytest.mark.long
 def test_a_second_worker_is_refused_and_an_idle_one_ends(site):
     site.worker()

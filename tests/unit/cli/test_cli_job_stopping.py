@@ -211,6 +211,12 @@ class Job:
         self.now = seconds
         self.supervisor.kill_if_due(**latest)
 
+    def assert_killed_at(self, seconds, **latest):
+        self.advance(seconds - 0.1, **latest)
+        self.advance(seconds, **latest)
+        assert self.supervisor.killed_at == seconds
+        wait_until(lambda: not self.supervisor.running(), "SIGKILL")
+
     def signals_at(self, seconds, **latest):
         """How many times the child has got SIGTERM when the grace period has lasted so long."""
         self.advance(seconds, **latest)
@@ -236,8 +242,8 @@ def test_when_the_child_gets_sigterm(start, tree):
     job = start(tree.words, tree.sigterm)
     job.stop()
     assert {seconds: job.signals_at(seconds) for seconds in tree.signals} == tree.signals
-    job.advance(GRACE)
-    wait_until(lambda: not job.supervisor.running(), "SIGKILL")
+    is_halfway = (tree.signals.get(49), tree.signals.get(50)) == (0, 1)
+    job.assert_killed_at(50 + GRACE if is_halfway else GRACE)
     assert job.process.wait(60) == -signal.SIGKILL or tree.signals is not LAST
 
 
@@ -286,6 +292,47 @@ def test_sigterm_comes_earlier_when_sigkill_does(start):
     job = start(python("handle(); process('fork')"))
     job.stop()
     assert [job.signals_at(seconds, latest=10) for seconds in (8, 9)] == [0, 1]
+
+
+@pytest.mark.parametrize(("latest", "halfway"), [(60, 30), (100, 50), (120, 50)])
+def test_the_grace_period_of_a_child_ends_at_a_hard_limit(start, latest, halfway):
+    job = start(handler("popen()"))
+    job.stop()
+    assert [job.signals_at(seconds, latest=latest) for seconds in (halfway - 1, halfway)] == [0, 1]
+    job.assert_killed_at(latest, latest=latest)
+
+
+def test_further_stops_do_not_change_the_grace_period_of_a_child(start):
+    job = start(handler("popen()"))
+    job.stop()
+    for seconds in (10, 50, 90):
+        job.advance(seconds)
+        job.supervisor.stop(GRACE)
+    assert job.signals_at(149) == 1
+    job.assert_killed_at(150)
+
+
+def test_a_child_that_is_signalled_halfway_keeps_its_loader_while_it_saves(start):
+    job = start(handler("""subprocess.Popen(['./run', 'handle(); process("fork")'])"""))
+    job.stop()
+    assert [job.signals_at(seconds) for seconds in (50, 99, 147, 148)] == [0, 0, 0, 1]
+
+
+def test_the_grace_period_starts_again_only_once(start):
+    """The child's launcher gets SIGTERM after 2 s, so the child's turn comes 2 s after that of the other helper."""
+    other = """subprocess.Popen(['./run', 'handle()'], process_group=0)"""
+    job = start(handler(f"{other}; subprocess.run(['./run', 'handle(); popen()'])"))
+    job.stop()
+    job.advance(2)
+    assert [job.signals_at(seconds) for seconds in (50, 51, 52)] == [0, 0, 1]
+    job.assert_killed_at(150)
+
+
+def test_a_child_without_a_handler_does_not_delay_sigkill(start):
+    job = start(handler("made = subprocess.Popen(['sleep', '600']); note('ready', 'yes'); made.wait()"))
+    job.stop(has_child=False)
+    job.advance(50)
+    job.assert_killed_at(GRACE)
 
 
 def test_a_process_that_is_started_after_the_signal_gets_sigterm_before_sigkill(start):
