@@ -10,10 +10,12 @@ from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.process import Process, log_tail
 from tests.support.waiting import wait_until
 
+DEADLINE_S = 180
 PROGRAMS = ("munged", "slurmctld", "slurmd", "sbatch", "unshare")
 # Slurm listens on the address of the host name, so each daemon gets the name localhost. Its PID namespace ensures that
 # no job outlives it.
 ISOLATED = ("unshare", "--uts", "--pid", "--mount-proc", "--kill-child", "sh", "-c", 'hostname localhost && "$@"', "-")
+CPUS = 64  # more than the machine has, so that jobs that mostly sleep run side by side
 CONFIGURATION = """\
 ClusterName=test
 SlurmctldHost=localhost(127.0.0.1)
@@ -32,9 +34,19 @@ SelectType=select/cons_tres
 SelectTypeParameters=CR_CPU
 SchedulerParameters=sched_interval=1,batch_sched_delay=0
 SlurmdParameters=config_overrides
-NodeName=localhost NodeAddr=127.0.0.1 CPUs=8
-PartitionName=all Nodes=localhost Default=YES State=UP
+MpiDefault=none
+MessageTimeout=60
+PreemptType=preempt/partition_prio
+PreemptMode=REQUEUE
+NodeName=localhost NodeAddr=127.0.0.1 CPUs={cpus} RealMemory=4096
+PartitionName=all Nodes=localhost Default=YES PriorityTier=2 PreemptMode=OFF
+PartitionName=low Nodes=localhost PriorityTier=1 GraceTime=20
+PartitionName=urgent Nodes=localhost PriorityTier=2 PreemptMode=OFF
 """
+
+
+def until(condition, what):
+    return wait_until(condition, what, deadline_s=DEADLINE_S, interval_s=0.3)
 
 
 class Slurm:
@@ -45,6 +57,10 @@ class Slurm:
 
     def __call__(self, *words):
         return subprocess.check_output(words, env=os.environ | self.variables, text=True, timeout=60).split()
+
+    def batches(self, job_id, *options):
+        """The ids of the batch jobs that the dispatcher has submitted for a job of the queue `q`."""
+        return self("squeue", "-h", "-o%i", f"--name=raftkv:q:{job_id}", *options)
 
 
 @contextmanager
@@ -60,7 +76,7 @@ def running_slurm():
             stack.callback(lambda: print(log_tail(log)))
 
         folder.chmod(0o711)  # munged requires that all users can reach its socket
-        text = CONFIGURATION.format(folder=folder, controller_port=ports.take(), node_port=ports.take())
+        text = CONFIGURATION.format(folder=folder, cpus=CPUS, controller_port=ports.take(), node_port=ports.take())
         (folder / "slurm.conf").write_text(text)
         (folder / "munge.key-file").touch(0o600)
         (folder / "munge.key-file").write_bytes(os.urandom(128))

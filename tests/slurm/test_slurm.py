@@ -2,20 +2,15 @@
 
 import os
 import re
-import shlex
-import shutil
-import sys
-from contextlib import ExitStack
-
-import pytest
+from functools import partial
 
 import raftkv
-from raftkv_jepsen.machines.process import RAFTKV, Process, log_tail, raftkv_environment
-from tests.slurm.daemons import PROGRAMS, running_slurm
+from tests.slurm.daemons import DEADLINE_S, until
 from tests.support.replay import PROJECT
-from tests.support.waiting import holds_for, wait_until
+from tests.support.waiting import holds_for
 
-DEADLINE_S = 180
+DISPATCH = "exec python examples/slurm/dispatcher.py q --interval 1"
+OUTAGE_S = float(os.environ.get("TEST_SLURM_OUTAGE_S", 15))
 TTL_S = 15
 # Each run notes its batch job, and lasts until the test creates the file `finish`. A run that overlaps leaves a file.
 PAYLOAD = """\
@@ -26,37 +21,9 @@ until test -e finish; do sleep 0.5; done
 """
 
 
-@pytest.fixture(scope="module")
-def slurm():
-    if os.geteuid() or not all(map(shutil.which, PROGRAMS)):
-        pytest.skip("needs root, and the package slurm-wlm")
-    with running_slurm() as running:
-        yield running
-
-
-@pytest.fixture
-def shell(slurm, healthy, tmp_path):
-    """Starts a script in the test's folder, as on a login node."""
-    (tmp_path / "examples").symlink_to(PROJECT / "examples")
-    (tools := tmp_path / "bin").mkdir()
-    for name, words in {"raftkv": RAFTKV, "python": [sys.executable]}.items():
-        (tools / name).write_text(f'#!/bin/sh\nexec {shlex.join(words)} "$@"\n')
-        (tools / name).chmod(0o755)
-    variables = {"PATH": f"{tools}:{os.environ['PATH']}", "RAFTKV_ENDPOINTS": healthy.endpoints, **slurm.variables}
-    with ExitStack() as stack:
-
-        def start(script):
-            process = Process(["sh", "-ec", script], tmp_path / "shell.out", environment=raftkv_environment(variables))
-            stack.callback(process.kill)
-            return process
-
-        yield start
-    for log in sorted(tmp_path.glob("*.out")):
-        print(log.name, log_tail(log))
-
-
-def until(condition, what):
-    return wait_until(condition, what, deadline_s=DEADLINE_S, interval_s=0.3)
+def runs_in(folder, job_id):
+    path = folder / f"{job_id}.runs"
+    return path.read_text().split() if path.exists() else []
 
 
 def test_the_commands_of_the_page(shell):
@@ -67,14 +34,8 @@ def test_the_commands_of_the_page(shell):
 
 
 def test_jobs_finish_through_failures(slurm, shell, healthy, tmp_path):
-    def runs(job_id):
-        path = tmp_path / f"{job_id}.runs"
-        return path.read_text().split() if path.exists() else []
-
-    def batches(job_id):
-        return slurm("squeue", "-h", "-o%i", f"--name=raftkv:q:{job_id}")
-
-    dispatch = f"exec python examples/slurm/dispatcher.py q --ttl {TTL_S} --interval 1"
+    runs, batches = partial(runs_in, tmp_path), slurm.batches
+    dispatch = f"{DISPATCH} --ttl {TTL_S}"
     first = ("steady", "cancelled", "scancelled", "requeued", "killed")
     with raftkv.Client(healthy.endpoints, timeout=30) as kv, kv.jobs("q") as jobs:
         # While nothing can start, one pending job is cancelled in Slurm, and one in raftkv.
@@ -90,7 +51,7 @@ def test_jobs_finish_through_failures(slurm, shell, healthy, tmp_path):
 
         dispatcher.kill()
         jobs.submit(PAYLOAD, job_id="late")
-        assert shell("sbatch --wait -o twin.out examples/slurm/batch.sh q steady 2").wait_exit(DEADLINE_S) == 0
+        assert shell("sbatch --wait -o twin.out examples/slurm/batch.sh q steady 60").wait_exit(DEADLINE_S) == 0
         assert "running" in (tmp_path / "twin.out").read_text()
         slurm("scancel", *runs("scancelled"))
         slurm("scontrol", "requeue", *runs("requeued"))
@@ -116,3 +77,81 @@ def test_jobs_finish_through_failures(slurm, shell, healthy, tmp_path):
     }
     assert dispatcher.exit_code is None and not (tmp_path / "overlap").exists()
     assert {job.id for job in finished if job.attempt > 1} == {"killed"}
+
+
+def test_resources_are_requested_and_counted(shell, healthy):
+    payload = 'echo $SLURM_CPUS_PER_TASK $SLURM_MEM_PER_NODE > "$RAFTKV_JOB_RESULT_FILE"'
+    with raftkv.Client(healthy.endpoints, timeout=30) as kv, kv.jobs("q") as jobs:
+        skipped = jobs.submit(payload, resources={"licence": 1})
+        job = jobs.submit(payload, resources={"cpu": 2, "mem_gb": 0.5})
+        shell(DISPATCH)
+        assert jobs.wait(job.id, DEADLINE_S).result == "2 1024"
+        assert {row.resource for row in jobs.usage()} >= {"cpu", "mem_gb"}
+        assert "the dispatcher runs only" in jobs.explain(skipped.id)
+        jobs.cancel(skipped.id)
+
+
+def test_a_broken_launch_uses_up_the_attempts(slurm, shell, healthy, tmp_path):
+    (tmp_path / "bin/raftkv").write_text("#!/bin/sh\nexec not-installed\n")
+    causes = {"": "exit code 127", "export SBATCH_OUTPUT=missing/log": "JobLaunchFailure"}
+    with raftkv.Client(healthy.endpoints, timeout=30) as kv, kv.jobs("q") as jobs:
+        for setting, cause in causes.items():
+            dispatcher = shell(f"{setting}\n{DISPATCH}")
+            job = jobs.wait(jobs.submit("true", attempts=2).id, DEADLINE_S)
+            dispatcher.kill()
+            _, last = slurm.batches(job.id, "--states=all", "--sort=i")
+            assert job.state == "failed" and f"Slurm job {last} ended as FAILED" in job.error and cause in job.error
+
+        dispatcher = shell(f"export SBATCH_PARTITION=missing\n{DISPATCH}")
+        jobs.retry(job.id)
+        until(lambda: "invalid partition" in jobs.explain(job.id), "the refusal of sbatch")
+        assert jobs.cancel(job.id).attempt == 0
+
+
+def test_a_killed_job_runs_again_long_before_its_ttl(slurm, shell, healthy, tmp_path):
+    runs = partial(runs_in, tmp_path, "shot")
+    with raftkv.Client(healthy.endpoints, timeout=30) as kv, kv.jobs("q", ttl=600) as jobs:
+        jobs.submit("", job_id="elsewhere")
+        outside_slurm = jobs.claim(job_id="elsewhere")
+        slurm("scontrol", "update", "PartitionName=all", "State=DOWN")
+        jobs.submit(f"trap '' TERM\n{PAYLOAD}", job_id="shot")
+        jobs.submit("source /dev/null && exit 3", job_id="broken", attempts=1)
+        shell(DISPATCH)
+        until(lambda: "Slurm job 1 is PENDING (PartitionDown)" in jobs.explain("shot"), "the reason of Slurm")
+        slurm("scontrol", "update", "PartitionName=all", "State=UP")
+        until(runs, "the first run")
+        slurm("scancel", "--full", "--signal=KILL", "1")
+        until(lambda: len(runs()) == 2, "the second run")
+        slurm("scontrol", "requeue", runs()[1])  # the payload ignores SIGTERM, so Slurm kills it after KillWait
+        until(lambda: len(runs()) == 3, "the third run")
+        (tmp_path / "finish").touch()
+        job = jobs.wait("shot", DEADLINE_S)
+        assert (job.state, job.attempt) == ("succeeded", 3) and not (tmp_path / "overlap").exists()
+        assert "Slurm job 1 ended as" in str(job.history) and "was killed and requeued" in str(job.history)
+        assert jobs.show("broken").error.startswith("exit code 3")
+        assert outside_slurm.complete().attempt == 1
+
+
+def test_an_outage_costs_no_attempt(slurm, shell, healthy, tmp_path):
+    payloads = {"continues": PAYLOAD, "finishes": PAYLOAD.replace("finish", "outage"), "starts": PAYLOAD}
+    with raftkv.Client(healthy.endpoints, timeout=30) as kv, kv.jobs("q") as jobs:
+        dispatcher = shell(DISPATCH)
+        for job_id in ("continues", "finishes"):
+            jobs.submit(payloads[job_id], job_id=job_id, attempts=1)
+            until(partial(runs_in, tmp_path, job_id), "the first run")
+        slurm("scontrol", "update", "PartitionName=all", "State=DOWN")
+        jobs.submit(payloads["starts"], job_id="starts", attempts=1)
+        until(lambda: slurm.batches("starts"), "the pending batch job")
+
+        for node in healthy.nodes:
+            node.kill()
+        (tmp_path / "outage").touch()
+        slurm("scontrol", "update", "PartitionName=all", "State=UP")
+        until(lambda: slurm.batches("starts", "--states=FAILED"), "the failed launch")
+        holds_for(lambda: dispatcher.exit_code is None, "the dispatcher", seconds=OUTAGE_S)
+        healthy.start()
+
+        until(partial(runs_in, tmp_path, "starts"), "the next launch")
+        (tmp_path / "finish").touch()
+        for job_id in payloads:
+            assert (jobs.wait(job_id, DEADLINE_S).state, len(runs_in(tmp_path, job_id))) == ("succeeded", 1)

@@ -2,6 +2,7 @@
 
 import re
 import shlex
+import signal
 import sys
 
 import pytest
@@ -87,7 +88,23 @@ def test_teams(make_cluster, shell):
             assert [request.tenant for request in kv.pool("gpus").queue()] == ["speech"]
 
 
-async def test_job_state(healthy, kv, start, monkeypatch):
+@pytest.fixture
+def restored_sigterm():
+    handler = signal.getsignal(signal.SIGTERM)
+    yield
+    signal.signal(signal.SIGTERM, handler)
+
+
+async def test_the_python_pod_gives_its_job_back_after_sigterm(kv, restored_sigterm):
+    (pod,) = (code for code in snippets("docs/job-state.md") if "SIGTERM" in code)
+    evicted = pod.replace("time.sleep(0.01)", "signal.raise_signal(signal.SIGTERM)").replace('"pods"', '"evicted"')
+    kv.jobs("evicted").submit("model-7", job_id="a")
+    await run(evicted.partition("print(")[0], {"kv": kv})
+    job = kv.jobs("evicted").show("a")
+    assert (job.state, job.attempt, job.returns) == ("queued", 0, 1)
+
+
+async def test_job_state(healthy, kv, start, monkeypatch, restored_sigterm):
     """tests/slurm runs the page's commands for Slurm."""
     monkeypatch.setenv("RAFTKV_ENDPOINTS", healthy.endpoints)
     await run("\n".join([*snippets("docs/job-state.md"), "kv.close()"]), {})

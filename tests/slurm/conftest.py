@@ -1,0 +1,42 @@
+"""A Slurm for each test, and a shell on its login node."""
+
+import os
+import shlex
+import shutil
+import sys
+from contextlib import ExitStack
+
+import pytest
+
+from raftkv_jepsen.machines.process import RAFTKV, Process, log_tail, raftkv_environment
+from tests.slurm.daemons import PROGRAMS, running_slurm
+from tests.support.replay import PROJECT
+
+
+@pytest.fixture
+def slurm():
+    if os.geteuid() or not all(map(shutil.which, PROGRAMS)):
+        pytest.skip("needs root, and the package slurm-wlm")
+    with running_slurm() as running:
+        yield running
+
+
+@pytest.fixture
+def shell(slurm, healthy, tmp_path):
+    """Starts a script in the test's folder, as on a login node."""
+    (tmp_path / "examples").symlink_to(PROJECT / "examples")
+    (tools := tmp_path / "bin").mkdir()
+    for name, words in {"raftkv": RAFTKV, "python": [sys.executable]}.items():
+        (tools / name).write_text(f'#!/bin/sh\nexec {shlex.join(words)} "$@"\n')
+        (tools / name).chmod(0o755)
+    variables = {"PATH": f"{tools}:{os.environ['PATH']}", "RAFTKV_ENDPOINTS": healthy.endpoints, **slurm.variables}
+    with ExitStack() as stack:
+
+        def start(script):
+            process = Process(["sh", "-ec", script], tmp_path / "shell.out", environment=raftkv_environment(variables))
+            stack.callback(process.kill)
+            return process
+
+        yield start
+    for log in sorted(tmp_path.glob("*.out")):
+        print(log.name, log_tail(log))
