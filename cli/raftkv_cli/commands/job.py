@@ -1,6 +1,6 @@
 """`raftkv job`: a job queue for the shell. The actions are in jobs/."""
 
-from raftkv_cli.jobs import changes, claim, listing, logs, machines, submit, watching
+from raftkv_cli.jobs import changes, claim, executor_reports, listing, logs, machines, submit, watching
 from raftkv_cli.jobs.options import WORKER, with_queue_advice
 from raftkv_cli.spec import Verb
 
@@ -28,6 +28,8 @@ ACTIONS = {
     "complete": claim.COMPLETE,
     "fail": claim.FAIL,
     "nack": claim.NACK,
+    "report-waiting": executor_reports.REPORT_WAITING,
+    "fail-attempt": executor_reports.FAIL_ATTEMPT,
 }
 VERB = Verb(
     actions={name: with_queue_advice(action) for name, action in ACTIONS.items()},

@@ -846,3 +846,63 @@ class Jobs(WorkQueue):
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return run(self._async.nack(job_id, token, delay=delay))
+
+    def report_waiting(self, job_id: str, text: str, *, if_revision: Revision, link: str = "") -> Job:
+        """Say why a job waits in an executor such as Slurm or Kubernetes. `explain` and lists show it as the reason.
+
+        The text is the job's `progress` until it starts, fails or otherwise changes its state. The history keeps the
+        last text of each wait. A report that changes nothing is not written.
+
+        Args:
+            job_id: The id of a job that is queued or submitted.
+            text: The reason, such as "Slurm job 812 is pending: Resources". It is shortened to 1 KiB.
+            if_revision: The `revision` of the job as the executor has seen it.
+            link: Where to see more. By default the link of an earlier report on the same wait stays.
+
+        Returns:
+            The job after the report, with the revision for the next one.
+
+        Raises:
+            PreconditionFailed: The job has another revision, so nothing was changed.
+            JobNotFound: The queue has no job with this id.
+            JobState: The job is running, has finished, or is recurring.
+            InvalidRequest: The text is empty.
+            RaftKVError: The cluster is unavailable or full, or has refused the call.
+        """
+        return run(self._async.report_waiting(job_id, text, if_revision=if_revision, link=link))
+
+    def fail_attempt(self, job_id: str, error: object, *, if_revision: Revision) -> Job:
+        """Fail the present attempt of a queued or running job without its token, and free its claim at once.
+
+        This is for an executor that knows that a launch has failed or that a process was killed. The attempt counts.
+        Read the job first, and then make sure that its process is gone. After a wrong report, that process can run
+        beside the next attempt: raftkv refuses its reports and guarded writes, but cannot protect its files.
+
+        If a claim is left of an attempt that was cancelled or has timed out, the call frees only that claim, and counts
+        no attempt. Under `raftkv job work`, the next attempt still waits until the machine has stopped the command, or
+        until `declare_gone`.
+
+        Args:
+            job_id: The id of the job.
+            error: The cause, as a text or an exception.
+            if_revision: The `revision` of the job as the executor has seen it. A report of progress changes it too.
+
+        Returns:
+            The job after the report. It waits for its next attempt, or has failed if none is left.
+
+        Raises:
+            PreconditionFailed: The job has another revision, so nothing was changed.
+            JobNotFound: The queue has no job with this id.
+            JobState: The job is neither queued nor running and has no claim left, or `raftkv job work` is still
+                stopping its last attempt.
+            RaftKVError: The cluster is unavailable, or has refused the call. Repeating the call with the same revision
+                never fails a second attempt.
+
+        Examples:
+            >>> jobs = kv.jobs("pods")
+            >>> job = jobs.submit("model-7")
+            >>> job = jobs.fail_attempt(job.id, "no such image", if_revision=job.revision)
+            >>> job.state, job.attempt, job.error
+            ('queued', 1, 'no such image')
+        """
+        return run(self._async.fail_attempt(job_id, error, if_revision=if_revision))

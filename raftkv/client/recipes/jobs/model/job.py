@@ -121,7 +121,7 @@ class Job:
         run_limit: The maximum duration of one attempt.
         workers: How many workers must run the job together.
         labels: The names and values by which the job can be found.
-        progress: The last progress that a worker has reported.
+        progress: The last progress that a worker has reported, or the text of `report_waiting` while the job waits.
         result: The result that a worker has reported, as text.
         error: Why the last attempt or the job has failed.
         dead: Whether the job has failed because its last allowed attempt failed.
@@ -129,7 +129,7 @@ class Job:
         history: The latest state changes, oldest first. Each has `state`, `who`, `when` and `attempt`, and may have
             `note`, `user`, and `lost` with the machines whose workers were lost. Without users, the first one has the
             local `account` of a submitter on the command line. A start has `tenant` if a pool has counted the attempt
-            for another tenant than `owner`.
+            for another tenant than `owner`. The entry of `report_waiting` has `waiting`, and the previous `when`.
         order: The job's sequence number in the order of submission.
         revision: The revision of the job's last change.
         pause: The older name of `retry_delay`.
@@ -139,7 +139,7 @@ class Job:
         starts: The approximate time at which the job will be queued, or 0 if it waits for no time.
         every: The interval between the runs of a recurring job.
         runs: How many runs were created from a recurring job.
-        link: Where to see more, such as the URL of a log, as a worker has reported it.
+        link: Where to see more, such as the URL of a log, as a worker or an executor has reported it.
         returns: How often the job was given back since its last attempt that counts.
         unmet: The dependencies that the job still waited for when it finished.
         follows: The ids of the jobs that must finish first, with or without success.
@@ -333,6 +333,9 @@ class Job:
         history = [*self.history, line]
         if len(history) > HISTORY_MAX:
             history = cut_history(history, HISTORY_MAX)
+        if self.progress and waiting_text(self):
+            # The report was about the wait that is over now. Its link may still explain why the job has failed.
+            changes = {"progress": "", "link": self.link if state == FAILED else "", **changes}
         return replaced(self, state=state, history=history, **changes)
 
     def signed(self, user: str, old: "Job | None") -> "Job":
@@ -560,6 +563,30 @@ def without_workers(job: Job, count: int, alive: Sequence[str]) -> Job:
     # One loss is usually a reboot, after which the job may use the machine again.
     changed = job.given_up(NO_WORKER, note, sorted(lost_machines(job).intersection(lost)))
     return replaced(changed, history=[*changed.history[:-1], {**changed.history[-1], "lost": lost}])
+
+
+def waiting_text(job: Job) -> str:
+    """Why the job waits, if an executor has reported that since its last state change. Otherwise ""."""
+    return job.progress if job.history and "waiting" in job.history[-1] else ""
+
+
+def with_waiting_text(job: Job, who: str, text: str, link: str) -> Job:
+    """The job after `report_waiting`, or the same object if that changes nothing. Raises JobState unless it waits.
+
+    The newest history entry marks `progress` as this text. So a state change by a client of any version outdates it.
+    """
+    if job.state not in (SUBMITTED, QUEUED) or job.is_recurring:
+        what = "recurring" if job.state == SUBMITTED else job.state
+        raise JobState(f"job {job.id!r} is {what}, so it does not wait to start", details={"state": job.state})
+    text, link, history = shortened(text, TEXT_BYTES_MAX), shortened(link, TEXT_BYTES_MAX), job.history
+    if waiting_text(job):
+        link, history = link or job.link, history[:-1]
+        if (text, link) == (job.progress, job.link):
+            return job
+    line = {**job._noted(job.state, who, text, {}).history[-1], "waiting": True}
+    if job.history:  # the time of the newest entry says how long the job has waited
+        line["when"] = job.history[-1]["when"]
+    return replaced(job, progress=text, link=link, history=cut_history([*history, line], HISTORY_MAX))
 
 
 def lost_machines(job: Job) -> set[str]:

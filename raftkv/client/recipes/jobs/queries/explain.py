@@ -4,7 +4,7 @@
 further, for its position in the queue and in the pool.
 """
 
-from typing import Callable, Container, Final, Mapping, NamedTuple, Sequence
+from typing import Callable, Final, Mapping, NamedTuple, Sequence
 
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.adapter import runtime_of
@@ -22,6 +22,7 @@ from raftkv.client.recipes.jobs.model.job import (
     as_id,
     machine_of,
     queue_name,
+    waiting_text,
 )
 from raftkv.client.recipes.jobs.model.label_entries import LABEL, is_label_entry
 from raftkv.client.recipes.jobs.model.options import user_resources
@@ -120,6 +121,10 @@ async def silent_workers(table: JobTable, jobs: Sequence[Job]) -> dict[str, list
 
 def why_not_queued(job: Job, clock: Callable[[float], str], shortened: Callable[[str], str]) -> str:
     """What a job in the state "submitted" waits for. `clock` formats a Unix time, and `shortened` a list of ids."""
+    return "; ".join(filter(None, (_awaited(job, clock, shortened), waiting_text(job))))
+
+
+def _awaited(job: Job, clock: Callable[[float], str], shortened: Callable[[str], str]) -> str:
     if job.waits_for:
         return f"{'needs' if {*job.waits_for} <= {*job.needs} else 'waits for'} {shortened(', '.join(job.waits_for))}"
     if job.cron:
@@ -134,6 +139,10 @@ async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
     table = JobTable(kv, prefix)
     if job.state == QUEUED:
         return await _why_queued(table, job)
+    return " ".join(filter(None, (await _why_outside_queue(table, job), waiting_text(job))))
+
+
+async def _why_outside_queue(table: JobTable, job: Job) -> str:
     if job.follows_cron:
         return await why_waiting(table, job)
     if job.state == SUBMITTED and job.every:
@@ -152,7 +161,7 @@ async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
 async def _read_state(table: JobTable) -> _QueueState:
     kv, keys = table.kv, FleetKeys(table.prefix)
     is_paused = await kv.get_kv(table.paused_key) is not None
-    workers, drains = await WorkerTable(table, {}).list(), await read_drained(table)
+    workers, drains = await WorkerTable(table, {}).list(with_holders=False), await read_drained(table)
     machines = await read_machines(kv, table.prefix)
     pools = {record.name: record.pool for record in machines.values()}
     silent = {one.name for one in workers if is_silent(one.name, one.resources, pools)}
@@ -163,7 +172,7 @@ async def _read_state(table: JobTable) -> _QueueState:
 
 
 async def _obstacles(table: JobTable, queued: Sequence[Job], state: _QueueState) -> list[_Obstacle]:
-    """The first obstacle of each job: the queue, its last attempt, the machines, or the pool."""
+    """The first obstacle of each job: the queue, its last attempt, its executor, the machines, or the pool."""
     if state.is_paused:
         return [_Obstacle("the queue is paused", "The queue is paused.")] * len(queued)
     at_work = await _still_at_work(table, [job.id for job in queued if job.has_run])
@@ -174,16 +183,21 @@ async def _obstacles(table: JobTable, queued: Sequence[Job], state: _QueueState)
             by_kind[kind] = _obstacle_of_kind(FleetKeys(table.prefix), kind, state)
             # Each kind is compared with all workers, and the console runs this in the event loop of a member.
             await runtime_of(table.kv).let_tasks_run()
-        found.append(_last_attempt(sorted(at_work[job.id]), state.silent) if job.id in at_work else by_kind[kind])
+        if job.id in at_work:
+            found.append(_last_attempt(sorted(at_work[job.id]), state))
+        else:
+            found.append(_Obstacle(text, text) if (text := waiting_text(job)) else by_kind[kind])
     return found
 
 
-def _last_attempt(workers: Sequence[str], silent: Container[str]) -> _Obstacle:
+def _last_attempt(workers: Sequence[str], state: _QueueState) -> _Obstacle:
     """The obstacle of a job on whose last attempt these workers may still be at work."""
     sentence = f"Its last attempt was told to stop, but has not ended yet on {', '.join(workers[:NAMES_LISTED])}."
-    if lost := [name for name in workers if name in silent]:
+    if lost := [name for name in workers if name in state.silent]:
         words = f"waits for its last attempt; {_not_answering(lost)}"
         return _Obstacle(words, f"{sentence} Not answering: {_machines_of(lost)}.")
+    if not any(one.name in workers for one in state.workers):
+        sentence += " If that process no longer exists, `raftkv job fail-attempt` lets the job start."
     return _Obstacle(f"waits for its last attempt to stop on {_machines_of(workers)}", sentence)
 
 
@@ -276,7 +290,8 @@ async def _why_unclaimed(
     # Workers that are set aside poll instead of registering as idle, so the census has only the busy ones.
     polling = sum(worker.is_set_aside and worker.machine not in avoided for worker in idle)
     uncounted = {*silent, *(avoided if job.attempt else ())}
-    workers = await _workers_for(table, job, await registry.census(job.resources, without=uncounted))
+    census = await registry.census(job.resources, uncounted, await registry.mere_holders())
+    workers = await _workers_for(table, job, census)
     workers = workers._replace(total=workers.total + polling)
     index = table.prefix + QUEUED_TABLE
     (before,) = await read(table.kv, Range(index, index + queue_name(job), count_only=True))

@@ -208,8 +208,13 @@ class WorkerTable:
         """The rest of a key behind the queue's prefix and a one-letter table such as `c/`."""
         return entry.key[len(self._table.prefix) + 2 :].decode(errors="replace")
 
-    async def list(self, *, with_expected: bool = True, with_drained: bool = True) -> builtins.list[Worker]:
-        """List the workers, sorted by name. A worker of version 0.1 is visible only while it has a job."""
+    async def list(
+        self, *, with_expected: bool = True, with_drained: bool = True, with_holders: bool = True
+    ) -> builtins.list[Worker]:
+        """List the workers, sorted by name. A worker of version 0.1 is visible only while it has a job.
+
+        The `mere_holders` are left out unless both `with_drained` and `with_holders` are true.
+        """
         parts = WORKER_TABLE, CLAIM_TABLE, MACHINE_FAILURE_TABLE, SET_ASIDE_TABLE, EXPECTED_TABLE, DRAINED_TABLE
         registered, claims, counts, aside, back, drains, failing = await self._read(*parts, FAILING_TABLE)
         drained = drained_among(self._table, drains)
@@ -224,11 +229,9 @@ class WorkerTable:
             jobs.setdefault(claim.lease, []).append(self._name_in(claim).partition("/")[0])
             named[claim.lease] = _WorkerRecord(claim.value.decode(errors="replace"), {})
         records = self._by_lease(registered)
-        if not with_drained and named.keys() - records.keys():
-            # The caller looks for workers that can take another job. The holder of a detached claim or of a claim by id
-            # cannot. It is not registered, but unlike a worker of version 0.1 it has a key in `u/`.
-            for entry in (await self._read(AT_WORK_TABLE))[0]:
-                named.pop(entry.lease, None)
+        if not (with_drained and with_holders) and named.keys() - records.keys():
+            for lease in await self.mere_holders():
+                named.pop(lease, None)
         named |= records
         if {machine_of(name) for name, *_ in named.values()} - drained.keys() <= set_aside:
             set_aside = set()  # if all usable machines are set aside, none is treated so
@@ -247,6 +250,17 @@ class WorkerTable:
             if with_drained or machine_of(name) not in drained
         )
         return sorted(workers, key=lambda worker: (worker.name, worker.jobs))
+
+    async def mere_holders(self) -> set[int]:
+        """The leases of detached claims and of claims by id, whose holders will take no other job."""
+        # They are not registered, but unlike a worker of version 0.1 they have a key in `u/`.
+        at_work, registered = await self._read(AT_WORK_TABLE, WORKER_TABLE)
+        return {entry.lease for entry in at_work} - self._by_lease(registered).keys()
+
+    async def has_machine_among(self, leases: Iterable[int]) -> bool:
+        """Whether one of these leases is that of a machine of `raftkv job work`."""
+        workers = self._by_lease((await self._read(WORKER_TABLE))[0])
+        return any(lease in workers and workers[lease].queues for lease in leases)
 
     async def registered_on(self, machine: str) -> dict[int, _WorkerRecord]:
         """The registered workers on a machine, by the lease of their claims."""
@@ -273,10 +287,12 @@ class WorkerTable:
         """The leases of the registered workers."""
         return set(self._by_lease((await self._read(WORKER_TABLE))[0]))
 
-    async def census(self, resources: Mapping[str, Any], without: Collection[str] = ()) -> Census:
+    async def census(
+        self, resources: Mapping[str, Any], without: Collection[str] = (), without_leases: Collection[int] = ()
+    ) -> Census:
         """Count the workers with these resources that have a claim, are idle or are expected back.
 
-        The machines in `without` and those that are drained are left out.
+        The machines in `without` and those that are drained are left out, and so are the claims on `without_leases`.
         """
         # Any worker can do a job without resources, also one of version 0.1, which does not register.
         parts = (
@@ -298,6 +314,7 @@ class WorkerTable:
         if left_out:
             names = self._by_lease((registered or await self._read(WORKER_TABLE))[0])
             able = able - {lease for lease, about in names.items() if machine_of(about.name) in left_out}
+        able = able.difference(without_leases)
         expected = [one for one in map(self._expected, back) if one and machine_of(one[1].name) not in left_out]
         return Census(
             [self._name_in(claim).partition("/")[0] for claim in claims if claim.lease in able],
