@@ -107,7 +107,8 @@ test-patroni: $(DEV)
 	@tools/install_packages.sh postgresql
 	$(PYTEST) -rs tests/etcd_clients/test_patroni.py
 
-# examples/slurm on a real Slurm of one node; needs root; two minutes.
+# examples/slurm on a real Slurm of one node; needs root; six minutes.
+# TEST_SLURM_ROUNDS=20 repeats the table of interruptions, and TEST_SLURM_OUTAGE_S=600 makes the outage longer.
 test-slurm: $(DEV)
 	@tools/install_packages.sh slurm
 	$(PYTEST) tests/slurm

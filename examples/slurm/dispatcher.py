@@ -47,7 +47,8 @@ class Batch(NamedTuple):
     comment: str = ""
 
     def __str__(self) -> str:
-        details = [self.reason] if self.reason != "None" else []
+        # A cancelled batch job keeps the reason for which it was pending.
+        details = [self.reason] if self.reason != "None" and self.state != "CANCELLED" else []
         if self.state in ENDED and (self.signal or self.exit_code):
             details.append(f"signal {self.signal}" if self.signal else f"exit code {self.exit_code}")
         text = f"Slurm job {self.id} {'ended as' if self.state in ENDED else 'is'} {self.state}"

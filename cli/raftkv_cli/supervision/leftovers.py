@@ -19,6 +19,7 @@ from raftkv_cli.supervision.supervisor import (
     Supervisor,
     all_pids,
     lease_clock,
+    read_process,
     runs_under_timeout,
 )
 
@@ -146,5 +147,17 @@ class Leftovers:
         self._supervisor.terminate_each([each for each in chosen if not runs_under_timeout(each.pid)])
 
     def _was_missed(self, process: Process, number: int) -> bool:
+        if is_task_of_srun(process):
+            return False
         # A process that a script starts with & ignores SIGINT, and one that it starts with nohup ignores SIGHUP.
         return process.ignores(number) or process.group != self._supervisor.group
+
+
+def is_task_of_srun(process: Process) -> bool:
+    """Whether Slurm has started the process for the command. It looks like an orphan, but srun passes signals on."""
+    try:
+        parent = read_process(process.parent)
+        # An older slurmstepd runs this process itself, and may have adopted a real orphan.
+        return parent.name == "slurmstepd" and parent.started_ticks > read_process(os.getpid()).started_ticks
+    except (OSError, IndexError):  # the parent has exited
+        return False
