@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 from dataclasses import asdict
+from datetime import datetime
 from itertools import takewhile
 from time import time
 from typing import Any, Sequence
@@ -38,7 +39,7 @@ from raftkv_cli.output import (
     write_message,
     write_table,
 )
-from raftkv_cli.spec import Action, Option, UsageError, integer_at_least
+from raftkv_cli.spec import Action, Option, UsageError, age, integer_at_least
 
 ACTIVE_STATES: tuple[State, ...] = (RUNNING, QUEUED, SUBMITTED)
 ACTIVE_HEADINGS = ("queue", "id", "state", "owner", "time", "machine", "resources", "why", "command")
@@ -47,22 +48,40 @@ PAYLOAD_SHOWN_MAX = 2_000
 
 def list_(call: Call) -> None:
     if call.at_most_one("--active", "--summary") == "--active":
+        call.at_most_one("--active", "--newest-first")
         list_active(call)
         return
     if call.flag("--summary"):
-        call.at_most_one("--summary", "--state")
-        call.at_most_one("--summary", "--limit")
+        for option in ("--state", "--limit", "--since", "--newest-first"):
+            call.at_most_one("--summary", option)
         summary = jobs_of(call).summary(labels=labels(call), owner=call.options.get("--owner"))
         line = sweep.with_bar(summary) if terminal_width() else sweep.summary_line(summary)
         call.show(sweep.summary_document(summary), line)
         return
-    found = jobs_of(call).list(**filters(call), limit=call.number("--limit"))
+    found = jobs_of(call).list(
+        **filters(call),
+        limit=call.number("--limit"),
+        since=submitted_since(call),
+        newest_first=call.flag("--newest-first"),
+    )
     headings = ("id", "state", "attempt", "worker", "progress", "payload")
     documents = (asdict(job) | {"owner": job.owner} for job in found)
     if any(job.owner for job in found):  # the last column, so that scripts find the others where they were
         call.show(documents, table=((*headings, "owner"), ((*table_row(job), job.owner) for job in found)))
     else:
         call.show(documents, table=(headings, map(table_row, found)))
+
+
+def past_time(text: str) -> float:
+    """Converts a duration before now, or a date with an optional time and zone, to a Unix time."""
+    try:
+        return datetime.fromisoformat(text).timestamp() if text.count("-") >= 2 else time() - age(text)
+    except (ValueError, OverflowError, OSError):
+        raise ValueError("is not a duration such as 2h, or a time such as 2026-01-31 or 2026-01-31T23:30") from None
+
+
+def submitted_since(call: Call) -> float | None:
+    return call.seconds("--since", 0.0) if "--since" in call.options else None
 
 
 def list_active(call: Call) -> None:
@@ -76,7 +95,10 @@ def list_active(call: Call) -> None:
     for queue in active_queues(call):
         jobs = call.client.jobs(queue)
         # --owner is compared here, because the column also shows local accounts, which the queue's filter ignores.
-        listed = (jobs.list(state=state, labels=chosen["labels"], limit=0 if owner else limit) for state in states)
+        listed = (
+            jobs.list(state=state, labels=chosen["labels"], limit=0 if owner else limit, since=submitted_since(call))
+            for state in states
+        )
         # A job can change its state between two reads, so it can be listed twice.
         active = {job.id: job for each in listed for job in each if owner in (None, shown_owner(job))}
         reasons = tooling.explain_briefly(jobs, [*active.values()])
@@ -214,13 +236,22 @@ LIST = Action(
         Option("--active", "the jobs that have not finished, in all queues that you may read unless --queue names one"),
         QUEUE,
         *FILTERS,
+        Option(
+            "--since",
+            "only jobs submitted since then: a duration before now, or a local time as 2026-01-31T23:30",
+            "WHEN",
+            convert=past_time,
+        ),
+        Option("--newest-first", "begin with the job that was submitted last"),
         Option("--limit", "print only the first NUMBER jobs", "NUMBER", convert=integer_at_least(1)),
         Option("--summary", "print only how many jobs are in each state"),
     ),
-    description="Without --active, it lists the jobs of one queue, the oldest first.",
+    description="Without --active, it lists the jobs of one queue, by default the oldest first. --label, --sweep, "
+    "--owner and --state succeeded have no index: they read jobs until --limit or --since ends the search.",
     examples=(
         ("raftkv job list --active", "what runs, since when and where, and why the others wait"),
         ("raftkv job list --sweep lr --state failed", "the jobs of a sweep that have failed"),
+        ("raftkv job list --newest-first --limit 20 --owner ann --since 7d", "her latest jobs of the last week"),
     ),
 )
 SHOW = Action(

@@ -5,8 +5,9 @@ Its methods check their arguments, and call submitting.py or the folders that `_
 """
 
 import builtins
+import math
 import os
-from datetime import date
+from datetime import date, datetime
 from functools import partial
 from inspect import iscoroutinefunction
 from typing import Any, AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
@@ -43,6 +44,7 @@ from raftkv.client.recipes.jobs.storage.dependencies import (
     recheck_dependencies,
     retried,
 )
+from raftkv.client.recipes.jobs.storage.listing import Filter
 from raftkv.client.recipes.jobs.storage.runs import retry_change
 from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.recipes.jobs.storage.usage import Grouping, Usage, read_usage
@@ -372,30 +374,40 @@ class AsyncJobs(AsyncWorkQueue):
         labels: Mapping[str, str] | None = None,
         owner: str | None = None,
         limit: int = 0,
+        since: datetime | float | None = None,
+        newest_first: bool = False,
     ) -> builtins.list[Job]:
         """List the jobs that match all given filters. Without a filter, list all jobs.
 
-        The cost depends on the number of jobs that are returned, not on the number that are kept. Labels have no index,
-        so give a `state` with them.
+        The cost depends on the number of jobs that are returned, not on the number that are kept. But labels, owners
+        and the state "succeeded" have no index: jobs are read until `limit` or `since` ends the search.
 
         Args:
             state: Only jobs in this state.
             labels: Only jobs that have all of these labels.
             owner: Only jobs with this `owner`.
-            limit: Return only this many jobs, the oldest ones. 0 means no limit. Among submissions that overlapped in
-                time, the one that was stored first may count as the older one.
+            limit: Return only this many jobs, the first ones of the list. 0 means no limit. Among submissions that
+                overlapped in time, the one that was stored first may count as the older one.
+            since: Only jobs that were submitted at this time or later, by the submitter's clock. It is a datetime, or
+                seconds since 1970.
+            newest_first: Begin with the job that was submitted last.
 
         Returns:
-            The jobs, in the order of submission.
+            The jobs in the order of submission, or in the reverse order with `newest_first`.
 
         Raises:
-            InvalidRequest: The state is unknown, or the limit is negative.
+            InvalidRequest: The state is unknown, the limit is negative, or `since` is not a time.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         if limit < 0:
             raise InvalidRequest(f"limit must be 0 (no limit) or more, not {limit}")
         _check_state(state)
+        wanted = Filter(state, labels, owner, _checked_since(since))
         await self._watches.fix_starts()
+        if newest_first:
+            return await self._listing.last(wanted, limit)
+        if since is not None:
+            return (await self._listing.last(wanted, 0))[::-1][: limit or None]
         return await self._listing.first(state, labels, limit, owner)
 
     async def scan(
@@ -1050,6 +1062,16 @@ class AsyncJobs(AsyncWorkQueue):
         return await executor_reports.fail_attempt(
             self._table, job_id, revision, self._worker, as_text(error) or "failed"
         )
+
+
+def _checked_since(since: object) -> float:
+    if since is None:
+        return -math.inf
+    if isinstance(since, datetime):
+        return since.timestamp()
+    if isinstance(since, bool) or not isinstance(since, (int, float)) or math.isnan(since):
+        raise InvalidRequest(f"since must be a datetime or seconds since 1970, not {since!r}")
+    return since
 
 
 def _check_state(state: str | None) -> None:

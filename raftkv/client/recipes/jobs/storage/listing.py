@@ -24,7 +24,7 @@ from raftkv.client.recipes.jobs.model.job import (
     is_excluded,
     is_queue_name,
 )
-from raftkv.client.recipes.jobs.older_clients.indexes import Snapshot, StateIndexRepair
+from raftkv.client.recipes.jobs.older_clients.indexes import SCANNED_JOBS_MAX, Snapshot, StateIndexRepair
 from raftkv.client.recipes.jobs.storage.entries import (
     INDEXED_STATES,
     entries_prefix,
@@ -50,7 +50,6 @@ OVERLAP_JOBS: Final = 64
 WINDOW_ENTRIES: Final = 128
 CLOCK_SKEW_S: Final = 300.0
 """How far a job's time of submission may lie before those of the jobs that were stored earlier."""
-ESTIMATED_JOBS_MAX: Final = 2_000_000
 
 _ORDER: Final = re.compile(rb', "order": (\d{1,20}), "owners": \[')
 
@@ -64,7 +63,9 @@ class Filter(NamedTuple):
     since: float
 
     def matches(self, job: Job) -> bool:
-        return _submitted_at(job) >= self.since and not is_excluded(job, self.state, self.labels, self.owner)
+        # A history has its times rounded to milliseconds.
+        is_recent = _submitted_at(job) >= round(self.since, 3)
+        return is_recent and not is_excluded(job, self.state, self.labels, self.owner)
 
 
 class Listing:
@@ -245,7 +246,7 @@ class Listing:
                 start = after(entries.kvs[-1])
                 continue
             # One priority fills the page, so it is read from its end.
-            group = keys[0][:group_bytes].removesuffix(b"/") + b"/"
+            group = keys[0][:group_bytes]
             while others and others[-1].startswith(group):
                 others.pop()
             windows = self._windows(group, revision)
@@ -259,7 +260,7 @@ class Listing:
         """Find the last jobs by the create revisions of their documents. None if reading all jobs is cheaper."""
         table = self._table
         # Counting the documents would read all their keys. The counter also includes the jobs that were removed.
-        estimate = min(await self._last_order(), ESTIMATED_JOBS_MAX)
+        estimate = min(await self._last_order(), SCANNED_JOBS_MAX)
         # etcd sorts all jobs for each page, so give up if a filter that matches few jobs would take many pages.
         documents_left = max(2 * PAGE_JOBS, estimate // 8)
 
@@ -297,7 +298,7 @@ class Listing:
             last = documents.kvs[-1].create_revision if documents.more else None
             complete = [kv for kv in documents.kvs if kv.create_revision != last]
             if documents.more and not complete and limit < PAGE_JOBS:
-                limit = min(8 * limit, PAGE_JOBS)
+                limit = min(limit + PAGE_JOBS // 4, PAGE_JOBS)  # that is more than a batch of new jobs
                 continue
             # Only another program creates more keys in one revision than the largest page holds.
             complete = complete or [*documents.kvs]

@@ -4,6 +4,7 @@ import asyncio
 import json
 from contextlib import suppress
 from dataclasses import replace
+from datetime import UTC, datetime
 from random import Random
 
 import pytest
@@ -15,7 +16,7 @@ from raftkv.client.recipes.jobs.storage import listing
 from raftkv.client.recipes.jobs.storage.entries import INDEXED_STATES
 from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.sansio.txn import Put
-from raftkv.errors import JobState, NoSpace, NotAcquired, PermissionDenied
+from raftkv.errors import InvalidRequest, JobState, NoSpace, NotAcquired, PermissionDenied
 from raftkv.wire.commands import RANGE, TXN
 
 OLD_STATES = (*INDEXED_STATES, "succeeded")
@@ -91,6 +92,8 @@ async def test_lists_are_right_beside_old_clients(kv, jobs, monkeypatch, seed):
         in_state = [job for job in await stored(kv) if state in (None, job.state)]
         expected = [job for job in in_state if wanted in (None, job.labels)]
         assert await jobs.list(state=state, labels=wanted, limit=limit) == expected[: limit or None]
+        newest = await jobs.list(state=state, labels=wanted, limit=limit, newest_first=True)
+        assert newest == expected[::-1][: limit or None]
         assert sorted([job.id async for job in jobs.scan(state=state)]) == sorted(job.id for job in in_state)
         if state in INDEXED_STATES:
             assert await newest_first(kv, state) == (in_state[::-1], len(in_state))
@@ -110,6 +113,61 @@ async def test_a_list_reads_no_more_in_a_larger_queue(kv, jobs, answered):
             await jobs.list(state=state, limit=10)
             costs[-1].append(sum(answered))
     assert all(large < 1.2 * small for small, large in zip(*costs, strict=True)), costs
+
+
+def submitted_at(job, when, **changes):
+    return replace(job, history=[{"state": "submitted", "who": "w", "when": when, "attempt": 0}], **changes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("state", [None, "succeeded", "queued", "failed"])
+async def test_the_newest_jobs_cost_no_more_in_a_larger_queue(kv, jobs, answered, state):
+    costs = []
+    for first, last in ((1, 360), (361, 1_800)):
+        new = numbered(last + 1 - first, state or "succeeded", first)
+        await write_as_old_client(kv, [submitted_at(job, 60.0 * job.order, tenant="ab"[job.order % 2]) for job in new])
+        await kv.put("jobs/n", str(last))
+        await jobs.list(state="failed", limit=1)  # it catches up
+        costs.append([])
+        for options, orders in (
+            ({"limit": 20}, range(last, last - 20, -1)),
+            ({"limit": 20, "owner": "a"}, range(last, last - 40, -2)),
+            ({"since": 60 * (last - 1)}, [last, last - 1]),
+            ({"since": 60 * (last - 1), "limit": 20, "owner": "nobody"}, []),
+        ):
+            answered.clear()
+            assert [job.order for job in await jobs.list(state=state, newest_first=True, **options)] == [*orders]
+            costs[-1] += len(answered), sum(answered)
+    assert all(large < 1.2 * small for small, large in zip(*costs, strict=True)), costs
+
+
+async def test_the_newest_queued_jobs_of_large_and_small_priorities(kv, jobs, monkeypatch):
+    monkeypatch.setattr(listing, "WINDOW_ENTRIES", 4)
+    chance = Random(1)
+    for _ in range(50):
+        await jobs.submit("x", priority=chance.choice([0, 5, chance.randrange(-9, 9)]))
+    for limit in (1, 7, 60):
+        assert await jobs.list(state="queued", limit=limit, newest_first=True) == (await stored(kv))[::-1][:limit]
+
+
+async def test_the_newest_running_jobs(jobs):
+    for name in "bca":
+        await jobs.submit("x", job_id=name)
+        await jobs.claim(0)
+    assert [job.id for job in await jobs.list(state="running", limit=2, newest_first=True)] == ["a", "c"]
+
+
+async def test_since_finds_jobs_behind_those_of_a_slow_clock(kv, jobs):
+    times = [4_999, 5_000, *[4_800] * 100, 5_001, *[0] * 10, 5_002]
+    await write_as_old_client(kv, [*map(submitted_at, numbered(len(times), "succeeded"), times)])
+    assert [job.order for job in await jobs.list(since=5_000, newest_first=True)] == [114, 103, 2]
+    assert [job.order for job in await jobs.list(since=datetime.fromtimestamp(5_000, UTC), limit=2)] == [2, 103]
+
+
+@pytest.mark.parametrize("since", ["7d", float("nan"), True])
+async def test_since_must_be_a_time(jobs, since):
+    with pytest.raises(InvalidRequest, match="since must be"):
+        await jobs.list(since=since)
 
 
 async def test_jobs_of_this_version_need_no_catching_up(jobs, answered):
@@ -180,6 +238,7 @@ async def test_the_first_jobs_of_a_large_batch(kv, jobs):
     await write_as_old_client(kv, numbered(100, "succeeded", 601))
     for limit in (1, 2, 10):
         assert [job.order for job in await jobs.list(limit=limit)] == [*range(1, limit + 1)]
+    assert [job.order for job in await jobs.list(limit=110, newest_first=True)] == [*range(700, 590, -1)]
 
 
 @pytest.mark.slow
