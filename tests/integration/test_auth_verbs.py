@@ -66,6 +66,8 @@ ROWS: dict[str, tuple[Needs, str]] = {
     "job unblock": (KEYS, "1 --queue a/jobs"),
     "job release": (KEYS, "1 --queue a/jobs"),
     "job nack": (KEYS, "1 2 --queue a/jobs"),
+    "job report-waiting": (KEYS, "1 pending --if-revision 1 --queue a/jobs"),
+    "job fail-attempt": (KEYS, "1 killed --if-revision 1 --queue a/jobs"),
     "job cancel": (KEYS, "1 --queue a/jobs"),
     "job watch": (KEYS, "1 --queue a/jobs"),
     "job wait": (KEYS, "1 --queue a/jobs"),

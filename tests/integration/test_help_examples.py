@@ -140,6 +140,9 @@ def job(shell):
     jobs.submit("true", labels={"sweep": "lr"})
     jobs.submit("x", job_id="model-7", priority=-1)
     shell.run("prioritize", "unblock", "cancel", "retry", "claim")
+    jobs.submit("x", job_id="pod-3")
+    for action in ("report-waiting", "fail-attempt"):
+        assert shell.run(action, REVISION=str(jobs.show("pod-3").revision)) == "queued\n"
     with shell.kv.jobs("own", ttl=60) as own:
         for actions in (["heartbeat", "complete"], ["fail"], ["nack"]):
             own.submit("x")

@@ -129,6 +129,9 @@ def jobs(kv: Client, name: str) -> None:
         work.submit("c", job_id="2", follows_labels={"run": "7"})
         work.claim(5).fail("no")
         assert work.wait_all(labels={"run": "7"}).cancelled == work.summary().queued == 1
+        work.report_waiting("2", "pending", if_revision=work.show("2").revision)
+        work.claim(job_id="2").detach(ttl=TTL_S)
+        work.fail_attempt("2", "killed", if_revision=work.show("2").revision)
         work.drain("machine")
         work.wait_drained("machine", 5)
         work.reinstate("machine")

@@ -98,3 +98,34 @@ async def test_a_machine_that_comes_back_stops_its_attempt_and_works_again(site)
     site.world.cluster.reconnect(kv)
     await site.until(lambda: [run.job.attempt for run in site.running] == [2], 20)
     assert site.runs[0].interruption.is_lost
+
+
+async def fail_attempt(site):
+    return await site.jobs.fail_attempt("j", "killed", if_revision=(await site.jobs.show("j")).revision)
+
+
+@in_virtual_time
+async def test_an_attempt_that_an_executor_fails_stays_with_its_machine_until_it_has_stopped(site):
+    await running(site, "a")
+    await fail_attempt(site)
+    await site.until(lambda: [run.job.attempt for run in site.running] == [2], 15)
+    await site.kill("a")
+    await start(site, "c")
+    await fail_attempt(site)
+    await asyncio.sleep(11)
+    with pytest.raises(JobState, match="declare-gone"):
+        await fail_attempt(site)
+    assert await site.jobs.declare_gone("a") == ["j"]
+    await site.until(lambda: [run.job.attempt for run in site.running] == [3], 5)
+
+
+@in_virtual_time
+async def test_a_job_is_placed_after_reports_on_its_wait(site):
+    await site.kv.pool("gpus").create({"gpu": 1})
+    await start(site, "a")
+    await site.jobs.submit_all([job("first", gpu=1), job("j", gpu=1)])
+    await site.until(lambda: site.running)
+    await site.jobs.report_waiting("j", "pending", if_revision=(await fail_attempt(site)).revision)
+    assert (await in_lists(site)).endswith("; pending")
+    await site.jobs.cancel("first")
+    await site.until(lambda: [(run.job.id, run.job.attempt) for run in site.running] == [("j", 2)], 15)
