@@ -145,7 +145,7 @@ const Job = ({ data, path }) =>
     <${Facts} entries=${[
       ["Waits for", data.waits_for?.length > 0 && html`<${JobLinks} jobs=${data.waits_for} path=${path} />`],
       ["Next run", data.next_run],
-      ["Progress", data.progress],
+      ["Progress", data.progress !== data.why && data.progress],
       ["Owner", data.owner],
       ["Tenant", data.tenant !== data.owner && data.tenant],
       ["Class", data.priority_class],
