@@ -236,7 +236,10 @@ WORK = Action(
             help="time until the jobs of a failed machine run again; they survive an outage of about half of it "
             "(default 300)"
         ),
-        grace_option("")._replace(help="time between SIGTERM and SIGKILL when a job is stopped (default 30)"),
+        grace_option("")._replace(
+            help="time between SIGTERM and SIGKILL when a job is stopped (default 30); it starts again once for a "
+            "child that gets SIGTERM halfway"
+        ),
         duration_option(
             "--idle-timeout",
             "exit when no job has run for this long, but not during an outage. If jobs are queued, wait at least 20 "
