@@ -370,8 +370,11 @@ class World:
         return process
 
     def on_told_to_stop(self, process: Process) -> None:
-        """The process leaves its gang at once, and then saves its state. So another rank may exit first."""
-        self.loop.after(self.chance.choice([0.05, 3, GRACE_S - 5]), process.exit)
+        """The process leaves its gang at once, and then saves its state. So another rank may exit first.
+
+        The longest time is that of a launcher's child, for which the grace period starts again halfway.
+        """
+        self.loop.after(self.chance.choice([0.05, 3, GRACE_S - 5, 1.5 * GRACE_S - 1]), process.exit)
         self._leave(process, STOPPED)
 
     def on_exit(self, process: Process) -> None:
