@@ -2,7 +2,7 @@
 
 import builtins
 import os
-from datetime import date
+from datetime import date, datetime
 from typing import Callable, Iterable, Iterator, Mapping, Sequence
 
 from raftkv.client.blocking.claims import WorkQueue
@@ -299,27 +299,36 @@ class Jobs(WorkQueue):
         labels: Mapping[str, str] | None = None,
         owner: str | None = None,
         limit: int = 0,
+        since: datetime | float | None = None,
+        newest_first: bool = False,
     ) -> builtins.list[Job]:
         """List the jobs that match all given filters. Without a filter, list all jobs.
 
-        The cost depends on the number of jobs that are returned, not on the number that are kept. Labels have no index,
-        so give a `state` with them.
+        The cost depends on the number of jobs that are returned, not on the number that are kept. But labels, owners
+        and the state "succeeded" have no index: jobs are read until `limit` or `since` ends the search.
 
         Args:
             state: Only jobs in this state.
             labels: Only jobs that have all of these labels.
             owner: Only jobs with this `owner`.
-            limit: Return only this many jobs, the oldest ones. 0 means no limit. Among submissions that overlapped in
-                time, the one that was stored first may count as the older one.
+            limit: Return only this many jobs, the first ones of the list. 0 means no limit. Among submissions that
+                overlapped in time, the one that was stored first may count as the older one.
+            since: Only jobs that were submitted at this time or later, by the submitter's clock. It is a datetime, or
+                seconds since 1970.
+            newest_first: Begin with the job that was submitted last.
 
         Returns:
-            The jobs, in the order of submission.
+            The jobs in the order of submission, or in the reverse order with `newest_first`.
 
         Raises:
-            InvalidRequest: The state is unknown, or the limit is negative.
+            InvalidRequest: The state is unknown, the limit is negative, or `since` is not a time.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        return run(self._async.list(state=state, labels=labels, owner=owner, limit=limit))
+        return run(
+            self._async.list(
+                state=state, labels=labels, owner=owner, limit=limit, since=since, newest_first=newest_first
+            )
+        )
 
     def scan(
         self, *, state: State | None = None, labels: Mapping[str, str] | None = None, owner: str | None = None
