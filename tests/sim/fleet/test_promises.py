@@ -220,7 +220,7 @@ def a_turn_stays_with_its_job(patch):
 
 
 def all_lines_wait_for_the_quota(patch):
-    patch(PoolOrder, "_waiting_above", lambda *_: None)
+    patch(PoolOrder, "_lines_first_at_quota", lambda *_: set())
 
 
 def all_priorities_ask_together(patch):

@@ -20,8 +20,9 @@ compete for room in the order in which the pool would grant them:
    its tenant and class that has a higher priority and needs its machines. Within a line, that job takes it over.
    If both have room, the one with the higher priority asks first, because the pool may grant only one of them.
 5. While the pool lets a job wait, the later jobs of its line get no offer. A job that a quota stops, or that the pool
-   passes over for another reason, takes no room either, unless it keeps its precedence. While it waits for the quota,
-   a job of another line that it outranks by rule 4 asks only if the quota has room for that job.
+   passes over for another reason, takes no room either, unless it keeps its precedence.
+6. The pool grants a tenant's quota by age. So a job that is over its quota does not ask while a job of its tenant and
+   class with a higher priority needs that quota, whatever machines the two need.
 """
 
 import math
@@ -46,6 +47,7 @@ KEPT: Final = -1
 """What a job that keeps its precedence has in place of a share."""
 SHARE_SCALE: Final = 10**9
 """The scale of the shares in precedences, which machines compare between the placers of all versions."""
+OVER_QUOTA: Final = "it would exceed the quota of its tenant"
 
 
 def demand_of(kind: Kind, pool: PoolInfo) -> dict[str, int]:
@@ -250,14 +252,19 @@ class PoolOrder(JobOrder):
         if self._asks_at_once(kind):
             self.asking_without_room.add(kind)
             return False
-        if line not in self._closed and self._is_over_quota(kind) and (rival := self._waiting_above(kind, job)):
-            self._closed[line] = rival
         if (first := self._closed.get(line)) is not None:
             # reason.py finds the earlier jobs of the same owner, but cannot know which users are one tenant.
             if first.owner != kind.owner and (self._answers[first].waits or first.id in self.notes):
                 self.notes[kind.id] = "it waits behind another job of its tenant"
-                if answer.is_tenant_old and self._has_room(kind):
-                    self.asking_without_room.add(self.probing.setdefault(kind.owner, kind))
+                self._probe_old_tenant(kind)
+            return False
+        if answer.state is not AnswerState.TENANT_UNKNOWN and (rivals := self._lines_first_at_quota(kind, job)):
+            self.notes[kind.id] = OVER_QUOTA
+            # A job that has kept its precedence comes before the higher priorities of its line, and must not stop them.
+            if not (is_kept(job.precedence) and line in rivals):
+                self._closed[line] = kind
+            if not answer.waits:  # a request that waits has to be withdrawn first
+                self._probe_old_tenant(kind)
             return False
         match answer.state:
             case AnswerState.TENANT_UNKNOWN:
@@ -271,19 +278,31 @@ class PoolOrder(JobOrder):
             case _:
                 if is_kept(job.precedence) or not self._is_stopped_by_quota(kind):
                     return True
-                self.notes[kind.id] = "it would exceed the quota of its tenant"
+                self.notes[kind.id] = OVER_QUOTA
                 takes_room = False
         self._closed[line] = kind
         return takes_room
 
-    def _waiting_above(self, kind: Kind, job: Candidate) -> Kind | None:
-        """A kind of another line that outranks this job and waits for the same quota, which the pool grants by age."""
+    def _probe_old_tenant(self, kind: Kind) -> None:
+        """Let a job that only its tenant holds back ask whether its user still counts for that tenant."""
+        if self._answers[kind].is_tenant_old and self._has_room(kind):
+            self.asking_without_room.add(self.probing.setdefault(kind.owner, kind))
+
+    def _lines_first_at_quota(self, kind: Kind, job: Candidate) -> set[_Line]:
+        """Rule 6: the lines of the higher priorities to which this job leaves the quota of its tenant."""
         line = self._line_of(kind)
-        for other, _ in self._outranking(kind, job.precedence):
-            is_stopped = self._answers[other].state is AnswerState.PASSED_OVER and self._is_over_quota(other)
-            if is_stopped and self._line_of(other) != line and self._line_of(other).resources == line.resources:
-                return other
-        return None
+        limited = line.resources & self._quota_of(kind).keys()
+        if not limited or not self._is_over_quota(kind):
+            return set()
+        return {
+            self._line_of(other)
+            for other, first in self._firsts[line.tenant, line.priority_class]
+            if _priority(first.precedence) > _priority(job.precedence)
+            and other != kind
+            and limited & self._line_of(other).resources
+            and not self._asks_at_once(other)
+            and len(self._fleet.able(other)) >= other.workers
+        }
 
     def _asks_at_once(self, kind: Kind) -> bool:
         """Whether the pool may refuse this kind. It then asks before it takes room, and its owner learns why."""

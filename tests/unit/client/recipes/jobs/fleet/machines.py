@@ -8,7 +8,7 @@ GPUS = {"cpu": 16, "gpu": 8}
 
 
 def job(job_id, seconds=1000, **options):
-    resources = {name: options.pop(name) for name in ("gpu", "cpu", "model") if name in options}
+    resources = {name: options.pop(name) for name in ("gpu", "cpu", "model", "gpu_model") if name in options}
     return NewJob(str(seconds), job_id=job_id, resources=resources, **options)
 
 

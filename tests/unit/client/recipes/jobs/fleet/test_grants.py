@@ -450,3 +450,42 @@ async def test_lists_name_the_job_of_a_request_and_say_in_short_why_jobs_wait(si
         "cores": "no worker has what it needs",
         "two": "needs 2 machines, and only 1 can do it",
     }
+
+
+async def large_job_at_its_quota(site):
+    """The team uses 2 of its 4 GPUs for 20 s, and its job for 4 A100s waits for the quota."""
+    await pool_of(site, {"gpu": 16}, quotas={"team": {"gpu": 4}}, share=True)
+    for model in ("a100", "t4"):
+        await with_machines(site, model, pool="p", resources=GPUS | {"gpu_model": model})
+    await site.jobs.submit_all([job("runs", 20, gpu=2, gpu_model="t4", tenant="team")])
+    await asyncio.sleep(1)
+    await site.jobs.submit_all([job("large", gpu=4, gpu_model="a100", tenant="team")])
+    await asyncio.sleep(2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("priority", "model", "passes"), [(100, "t4", True), (100, "a100", True), (0, "t4", False), (100, "h100", False)]
+)
+def test_only_a_higher_priority_gets_the_quota_that_is_idle_for_a_large_job(monkeypatch, priority, model, passes):
+    async def scenario(site):
+        await large_job_at_its_quota(site)
+        await site.jobs.submit_all([job("small", 5, gpu=1, gpu_model=model, tenant="team", priority=priority)])
+        await asyncio.sleep(3)
+        assert ("small" in site.places()) == passes
+        assert "its request job-" in await site.jobs.explain("large")
+        await site.until(lambda: "large" in site.places(), 20)
+
+    live(monkeypatch, scenario)
+
+
+@pytest.mark.slow
+@in_virtual_time
+async def test_a_higher_priority_without_room_neither_stops_a_large_job_nor_lets_later_ones_pass_it(site):
+    await large_job_at_its_quota(site)
+    await site.jobs.submit_all([job("other", 100, gpu=6, cpu=12, gpu_model="t4", tenant="other")])
+    await site.until(lambda: "other" in site.places(), 2)
+    await site.jobs.submit_all([job("urgent", gpu=1, cpu=12, gpu_model="t4", tenant="team", priority=100)])
+    await site.jobs.submit_all([job("later", 100, gpu=1, gpu_model="a100", tenant="team")])
+    await site.until(lambda: len(site.runs) == 3, 20)
+    assert site.runs[2].id == "large"
