@@ -183,7 +183,7 @@ def show(call: Call) -> None:
     elif why and job.has_ended and job.state != "succeeded" and not job.is_recurring:
         why = f"{why} {run_again(call, job.id)}."
     waits = situation(job) if job.state == "submitted" else ""
-    rows = {"waits": waits, "why": why, "progress": job.progress, "link": job.link}
+    rows = {"waits": waits, "why": why, "progress": "" if job.progress == why else job.progress, "link": job.link}
     if silent:
         rows["not answering"] = (
             f"{', '.join(silent)}; unless it is stopping or comes back, the attempt fails after --ttl. "
