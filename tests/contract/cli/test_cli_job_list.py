@@ -90,3 +90,16 @@ def test_a_variable_names_the_queue_and_a_job_reports_to_its_own(cli, recording_
         assert cli("job", "heartbeat", "b", str(own.token), "--queue", "default").code == 3
         assert cli("job", "complete", "a", str(other.token)).code == 0
         assert cli("job", "fail", "b", str(own.token), "--no-retry").stdout == b"failed\n"
+
+
+def test_jobs_are_listed_from_the_newest_and_since_a_time(cli, recording_cluster):
+    def ids(line):
+        return "".join(job["id"] for job in cli("job", "list", *line.split(), "-o", "json").document)
+
+    for name in "bca":
+        cli("job", "submit", "x", "--id", name)
+    assert ids("") == ids("--since 1h") == ids("--active --since 2001-01-31") == "bca"
+    assert ids("--newest-first --limit 2") == "ac"
+    assert ids("--since 2999-01-31T23:30") == ids("--active --since 2999-01-31T23:30Z") == ""
+    for line in ("--since yesterday", "--since 2026-13-01", "--summary --since 1h", "--active --newest-first"):
+        assert cli("job", "list", *line.split()).code == 2
