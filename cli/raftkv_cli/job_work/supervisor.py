@@ -13,18 +13,17 @@ import queue
 import select
 import signal
 import subprocess
-import sys
 import threading
 import time
 from contextlib import suppress
 from typing import Final, NamedTuple, Sequence
 
 from raftkv_cli.job_work.stopping import supervisor_for
+from raftkv_cli.supervision.adoption import adopt_orphans
 from raftkv_cli.supervision.deadlines import CLOCK_POLL_SECONDS, Deadlines
 from raftkv_cli.supervision.stop_report import StopReport
 from raftkv_cli.supervision.supervisor import NEVER, lease_clock, read_process
 
-PR_SET_CHILD_SUBREAPER: Final = 36
 CHUNK_BYTES: Final = 64 * 1024
 CHUNKS_MAX: Final = 64
 TAIL_BYTES: Final = 32 * 1024
@@ -268,19 +267,6 @@ def identity_of(pid: int) -> str:
     """
     with open("/proc/sys/kernel/random/boot_id") as file:
         return f"{file.read().strip()}/{read_process(pid).started_ticks}"
-
-
-def prctl(option: int, value: int) -> bool:
-    """Sets an option of this process with prctl(2). Returns whether that succeeded; always False except on Linux."""
-    if not sys.platform.startswith("linux"):
-        return False
-    import ctypes
-
-    return bool(ctypes.CDLL(None).prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0))) == 0)
-
-
-def adopt_orphans() -> bool:
-    return os.path.isdir("/proc/self") and prctl(PR_SET_CHILD_SUBREAPER, 1)
 
 
 def raise_oom_score() -> None:

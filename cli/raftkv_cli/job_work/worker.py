@@ -31,8 +31,8 @@ from raftkv_cli.exit_codes import Failed, UsageError
 from raftkv_cli.job_work import guards, hardware, launch, state
 from raftkv_cli.job_work.attempt import Attempt, Setup, can_supervise
 from raftkv_cli.job_work.gpus import Gpus
-from raftkv_cli.job_work.supervisor import prctl
 from raftkv_cli.stop_signals import STOPPING, should_count
+from raftkv_cli.supervision.adoption import prctl
 
 TTL_SECONDS: Final = 300.0
 GRACE_SECONDS: Final = 30.0

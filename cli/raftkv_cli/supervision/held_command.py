@@ -29,6 +29,7 @@ from raftkv_cli.output import is_interactive, write_message
 from raftkv_cli.signals import handled
 from raftkv_cli.spec import Failed
 from raftkv_cli.stop_signals import STOPPING, WARNING, should_count
+from raftkv_cli.supervision.adoption import adopt_orphans
 from raftkv_cli.supervision.exit_cause import (
     SIGNAL_SPREAD_SECONDS,
     Cause,
@@ -175,7 +176,9 @@ class HeldCommand:
         tasks = [partial(terminate_when_lost, self.rules, supervisor, ended, self.lost)]
         if self.time_limit is not None:
             tasks.append(partial(enforce_time_limit, self.time_limit, supervisor, ended, self.lost))
-        if os.getpid() == 1:
+        # Slurm without cgroups kills only the descendants of a batch script. A program whose shell has died of SIGTERM
+        # must remain one, or it would run on beside the next attempt.
+        if os.getpid() == 1 or (self.work and self.work.is_assigned and adopt_orphans()):
             tasks.append(partial(reap_orphans, {group, self.terminal.listener.pid, self.target.listener.pid}, ended))
         for task in tasks:
             threading.Thread(target=task, daemon=True).start()
@@ -231,8 +234,11 @@ def say_overdue(rules: Rules, what: str) -> None:
 
 
 def reap_orphans(spared: set[int], ended: threading.Event) -> None:
-    """Reaps the zombies that process 1 of a container inherits, in a thread. The status of `spared` is needed."""
+    """Reaps the zombies that this process has adopted, in a thread. The status of `spared` is needed."""
     while not ended.wait(REAP_SECONDS):
+        with suppress(ChildProcessError):
+            if sys.platform == "linux" and not os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+                continue  # no child has exited, and a machine can have thousands of processes
         for pid in set(all_pids()) - spared:
             with suppress(ChildProcessError):
                 os.waitpid(pid, os.WNOHANG)
