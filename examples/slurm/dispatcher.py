@@ -20,7 +20,7 @@ from typing import NamedTuple
 from urllib.parse import quote
 
 import raftkv
-from raftkv.errors import JobNotFound, PreconditionFailed, RaftKVError
+from raftkv.errors import JobNotFound, NoSpace, PreconditionFailed, RaftKVError
 
 BATCH_SCRIPT = Path(__file__).with_name("batch.sh")
 RESOURCE_OPTIONS = {"gpu": "--gpus={}", "cpu": "--cpus-per-task={}", "mem_gb": "--mem={}G"}
@@ -192,7 +192,8 @@ class Dispatcher:
 
     async def report(self, job: raftkv.Job, text: str) -> None:
         if text != job.progress or "waiting" not in job.history[-1]:
-            await self.jobs.report_waiting(job.id, text, if_revision=job.revision)
+            with suppress(NoSpace):  # in a full cluster, the other jobs must still be submitted
+                await self.jobs.report_waiting(job.id, text, if_revision=job.revision)
             print(f"job {job.id!r} waits: {text}", file=sys.stderr)
 
     async def fail(self, job: raftkv.Job, error: str) -> None:

@@ -11,6 +11,7 @@ from tests.support.waiting import holds_for
 
 DISPATCH = "exec python examples/slurm/dispatcher.py q --interval 1"
 OUTAGE_S = float(os.environ.get("TEST_SLURM_OUTAGE_S", 15))
+PHASE_S_MAX = 600 + int(OUTAGE_S)
 TTL_S = 15
 # Each run notes its batch job, and lasts until the test creates the file `finish`. A run that overlaps leaves a file.
 PAYLOAD = """\
