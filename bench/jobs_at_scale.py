@@ -311,6 +311,7 @@ async def measure(
         await meter.row("release, claim and complete", claim)
         await meter.row("submit and wait", wait)
         await meter.row("five lists of 10 jobs", list_jobs, 20)
+        await meter.row("the newest 20 jobs", lambda _: jobs.list(newest_first=True, limit=20), 20)
         await meter.row("seven pages of the console", read_pages, 10)
         await meter.row("a change of leader, to that member", change_leader, 1)
         await meter.row("the first five lists after it", list_jobs, 1)
