@@ -56,16 +56,16 @@ def verb_help(verb: Verb) -> str:
     summary = f"{verb.summary[:1].upper()}{verb.summary[1:]}."
     # The description of an action continues its summary. That of a verb stands alone.
     text = f"{summary} {verb.description}" if " " in verb.name else verb.description or summary
-    sections = [f"{filled(['usage:', *words], width())}\n\n{paragraphs(text.strip())}"]
-    if verb.actions:
+    sections = [filled(["usage:", *words], width()), paragraphs(text.strip())]
+    if verb.actions:  # with a compact head, the longest list of actions fits on one screen
+        pointer = paragraphs(f"Arguments, options and examples: raftkv {verb.name} ACTION --help")
+        sections = ["\n".join([*sections, pointer])]
         sections.append(section("actions", [(name, action.summary) for name, action in verb.actions.items()]))
     if verb.arguments:
         sections.append(section("arguments", [(argument.name, argument.help) for argument in verb.arguments]))
     if verb.options and not verb.actions:
         sections.append(section("options", [option_row(option) for option in verb.options]))
-    if verb.actions:  # the help of each action points to the global options
-        sections.append(paragraphs(f"Arguments, options and examples: raftkv {verb.name} ACTION --help"))
-    elif verb.uses_cluster:
+    if verb.uses_cluster and not verb.actions:  # the help of each action points to the global options
         sections.append(paragraphs(GLOBAL_POINTER))
     return page(sections, verb.examples)
 
