@@ -15,6 +15,7 @@ import raftkv
 from tests.slurm.daemons import CPUS, DEADLINE_S, until
 from tests.support.replay import PROJECT
 
+PAGE = (PROJECT / "docs/job-state.md").read_text()
 TRAINER = """\
 import os, pathlib, signal, sys, time
 name, stops = os.environ["RAFTKV_JOB_ID"], []
@@ -26,6 +27,7 @@ pathlib.Path(name + ".started").touch()
 while not stops:
     time.sleep(0.2)
 time.sleep(int(sys.argv[1]))
+print(name, "saves", flush=True)
 pathlib.Path(name + ".saved").touch()
 os._exit(int(sys.argv[2]))
 """
@@ -57,6 +59,12 @@ IN_PODS = [Row("eviction", "", *trainer) for trainer in TRAINERS]
 TABLE = IN_SLURM + IN_PODS
 
 
+def pod_script(queue, job_id, command):
+    (words,) = re.findall(r"command: \[(.*), python, train.py\]", PAGE)
+    claim = words.replace(",", "").replace("fit --queue train", f"{job_id} --queue {queue}")
+    return f"exec {claim} {command}"
+
+
 @pytest.mark.parametrize("number", range(int(os.environ.get("TEST_SLURM_ROUNDS", 1))))
 def test_an_interrupted_job_saves_and_runs_again(slurm, shell, healthy, tmp_path, number):
     def has(row, step):
@@ -64,11 +72,6 @@ def test_an_interrupted_job_saves_and_runs_again(slurm, shell, healthy, tmp_path
 
     def command(row):
         return f"{row.launcher} python -S train.py {row.save_s} {row.exit_code}"
-
-    def start_pod(row):
-        (words,) = re.findall(r"command: \[(.*), python, train.py\]", (PROJECT / "docs/job-state.md").read_text())
-        claim = words.replace(",", "").replace("fit --queue train", f"{row.id} --queue {queue}")
-        return shell(f"exec {claim} {command(row)}")
 
     def outcomes(step):
         found = {job.id: job for job in jobs.list()}
@@ -78,7 +81,7 @@ def test_an_interrupted_job_saves_and_runs_again(slurm, shell, healthy, tmp_path
     (tmp_path / "train.py").write_text(TRAINER)
     with raftkv.Client(healthy.endpoints, timeout=30) as kv, kv.jobs(queue) as jobs:
         jobs.submit_all(raftkv.NewJob(command(row), job_id=row.id, attempts=1) for row in TABLE)
-        pods = [start_pod(row) for row in IN_PODS]
+        pods = [shell(pod_script(queue, row.id, command(row))) for row in IN_PODS]
         submissions = (
             f"sbatch --job-name=raftkv:{queue}:{row.id} --output={row.id}.out --open-mode=append --time=120 "
             f"{EVENTS[row.event][0]} examples/slurm/batch.sh {queue} {row.id} 14400"
@@ -107,3 +110,41 @@ def test_an_interrupted_job_saves_and_runs_again(slurm, shell, healthy, tmp_path
             slurm("scontrol", "update", f"PartitionName={partition}", "State=UP")
         until(lambda: all(job.has_ended for job in jobs.list()), "the second runs")
         assert outcomes("resumed") == {row.id: ("succeeded", 1, True) for row in TABLE}
+
+
+def test_the_script_of_the_page_saves_and_publishes_only_finished_work(slurm, shell, healthy, tmp_path):
+    def reached(step):
+        return {path.stem for path in tmp_path.glob(f"*.{step}")}
+
+    (script,) = re.findall(r"```bash\n(.*?)```", PAGE, re.DOTALL)
+    with_srun = script.replace("train.py", "train.py 8 75")
+    plain = with_srun.replace("srun ", "")
+    (tmp_path / "train.py").write_text(TRAINER)
+    (tmp_path / "publish.py").write_text("import os; open(os.environ['RAFTKV_JOB_ID'] + '.published', 'w')")
+    (tmp_path / "pod.sh").write_text(plain)
+    in_slurm = dict.fromkeys(("preemption", "steps", "warning", "scancel-srun"), with_srun)
+    in_slurm |= dict.fromkeys(("scancel", "cancel", "limit"), plain)
+    in_pods = {"eviction": "bash pod.sh", "warning-script": "bash pod.sh", "warning-pod": "python train.py 8 75"}
+    payloads, queue = in_slurm | in_pods, "page"
+    with raftkv.Client(healthy.endpoints, timeout=30) as kv, kv.jobs(queue) as jobs:
+        for name, payload in payloads.items():
+            jobs.submit(payload, job_id=name, attempts=1, **({"run_limit": 15} if name == "limit" else {}))
+        pods = {name: shell(pod_script(queue, name, command)) for name, command in in_pods.items()}
+        for name in in_slurm:
+            partition = "low" if name == "preemption" else "all"
+            shell(f"sbatch --no-requeue -p {partition} -J {name} examples/slurm/batch.sh {queue} {name} 14400")
+        until(lambda: reached("started") == set(payloads), "the trainers")
+
+        shell(f"sbatch -p urgent -c {CPUS} --wrap true")  # it preempts when the others have exited
+        for name, options in {"steps": "-s TERM", "warning": "-b -s USR1", "scancel": "", "scancel-srun": ""}.items():
+            slurm("scancel", *options.split(), f"--name={name}")
+        jobs.cancel("cancel")
+        for name, pod in pods.items():
+            pod.send(signal.SIGUSR1 if name.startswith("warning") else signal.SIGTERM)
+        until(lambda: not jobs.list(state="running") and not slurm("squeue", "-h"), "the exit of all trainers")
+        assert (reached("saved"), reached("published")) == (set(payloads), set())
+        counted = {job.id: job.state for job in jobs.list() if (job.state, job.attempt) != ("queued", 0)}
+        assert counted == {"cancel": "cancelled", "limit": "timed_out"}
+
+        shell(f"sbatch examples/slurm/batch.sh {queue} steps 14400")
+        assert (jobs.wait("steps", DEADLINE_S).state, reached("published")) == ("succeeded", {"steps"})

@@ -116,15 +116,18 @@ def test_a_killed_job_runs_again_long_before_its_ttl(slurm, shell, healthy, tmp_
         outside_slurm = jobs.claim(job_id="elsewhere")
         slurm("scontrol", "update", "PartitionName=all", "State=DOWN")
         jobs.submit(f"trap '' TERM\n{PAYLOAD}", job_id="shot")
+        jobs.submit(f"trap '' TERM\n{PAYLOAD}", job_id="slow", attempts=1)
         jobs.submit("source /dev/null && exit 3", job_id="broken", attempts=1)
         shell(DISPATCH)
         until(lambda: "Slurm job 1 is PENDING (PartitionDown)" in jobs.explain("shot"), "the reason of Slurm")
         slurm("scontrol", "update", "PartitionName=all", "State=UP")
         until(runs, "the first run")
+        slurm("scancel", *until(partial(runs_in, tmp_path, "slow"), "the run that outlasts KillWait"))
         slurm("scancel", "--full", "--signal=KILL", "1")
         until(lambda: len(runs()) == 2, "the second run")
         slurm("scontrol", "requeue", runs()[1])  # the payload ignores SIGTERM, so Slurm kills it after KillWait
         until(lambda: len(runs()) == 3, "the third run")
+        assert "ended as CANCELLED" in jobs.wait("slow", DEADLINE_S).error
         (tmp_path / "finish").touch()
         job = jobs.wait("shot", DEADLINE_S)
         assert (job.state, job.attempt) == ("succeeded", 3) and not (tmp_path / "overlap").exists()
