@@ -123,7 +123,7 @@ def test_the_script_of_the_page_saves_and_publishes_only_finished_work(slurm, sh
     (tmp_path / "publish.py").write_text("import os; open(os.environ['RAFTKV_JOB_ID'] + '.published', 'w')")
     (tmp_path / "pod.sh").write_text(plain)
     in_slurm = dict.fromkeys(("preemption", "steps", "warning", "scancel-srun"), with_srun)
-    in_slurm |= dict.fromkeys(("scancel", "cancel", "limit"), plain)
+    in_slurm |= {"scancel": plain} | dict.fromkeys(("cancel", "limit"), "python train.py 1 75")  # these have 5 s
     in_pods = {"eviction": "bash pod.sh", "warning-script": "bash pod.sh", "warning-pod": "python train.py 8 75"}
     payloads, queue = in_slurm | in_pods, "page"
     with raftkv.Client(healthy.endpoints, timeout=30) as kv, kv.jobs(queue) as jobs:

@@ -33,11 +33,10 @@ def ttl_option(until: str) -> Option:
     return Option("--ttl", f"time until {until} (default {TTL_SECONDS:g})", "SECONDS", convert=positive_seconds)
 
 
-def grace_option(when: str, other_default: str = "") -> Option:
+def grace_option(when: str) -> Option:
     text = (
         f"time between SIGTERM and SIGKILL for COMMAND when {when}, and for processes that it leaves running "
-        f"(default {GRACE_SECONDS:g}{other_default}; "
-        "after a signal to this process, such processes have no limit by default)"
+        f"(default {GRACE_SECONDS:g}; after a signal to this process, such processes have no limit by default)"
     )
     return Option("--grace", text, "SECONDS", convert=positive_seconds)
 

@@ -56,7 +56,7 @@ from raftkv_cli.spec import (
 )
 from raftkv_cli.stop_signals import StopSignals
 from raftkv_cli.supervision.exit_cause import Outcome, Work
-from raftkv_cli.supervision.held_command import ASSIGNED_GRACE_SECONDS, check_runnable, data_variables
+from raftkv_cli.supervision.held_command import check_runnable, data_variables
 
 RESULT_BYTES_MAX = 1024 * 1024
 REQUEUE = Option(
@@ -169,11 +169,7 @@ def run_job(call: Call, held: JobClaim, signals: StopSignals) -> tuple[Outcome, 
             "RAFTKV_JOB_RANK": str(held.rank),
             "RAFTKV_JOB_RESULT_FILE": result,
         }
-        kind = Work(
-            is_assigned="ID" in call.arguments,
-            requeue_code=call.options.get(REQUEUE.name),
-            lease_valid_for=partial(tooling.lease_valid_for, held),
-        )
+        kind = Work(is_assigned="ID" in call.arguments, requeue_code=call.options.get(REQUEUE.name))
         outcome = run_command(call, held, environment, signals, work=kind, on_stop=lambda: tooling.announce_stop(held))
         try:
             with open(result, "rb") as file:  # the cluster refuses more than RESULT_BYTES_MAX
@@ -265,9 +261,7 @@ CLAIM = Action(
         WAIT._replace(help="maximum time to wait (0: not at all; default: no limit, but with ID not for the job)"),
         CONFLICT,
         ttl_option("the claim expires without a heartbeat, or after this process fails"),
-        grace_option(
-            "the claim is lost", f", or up to {ASSIGNED_GRACE_SECONDS:g} for a lost claim by ID while its lease lasts"
-        ),
+        grace_option("the claim is lost"),
         STOP_BEFORE_EXPIRY,
         LEFTOVERS,
         REQUEUE,

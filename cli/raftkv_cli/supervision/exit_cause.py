@@ -6,7 +6,7 @@ signal. The cause is UNDECIDED while that signal may still arrive. Nothing is re
 
 import signal
 from enum import Enum, auto
-from typing import Callable, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from raftkv_cli import exit_codes
 from raftkv_cli.stop_signals import STOPPING, WARNING
@@ -37,8 +37,6 @@ class Work(NamedTuple):
     """It was claimed by its id, as a pod or a batch script does, and not by a loop that takes the next one."""
     requeue_code: int | None = None
     """The exit code with which the command asks to be run again."""
-    lease_valid_for: Callable[[], float] = lambda: 0.0
-    """The seconds for which its lease cannot expire, even if the work was cancelled."""
 
 
 class Facts(NamedTuple):

@@ -62,7 +62,6 @@ NOT_FOUND, NOT_EXECUTABLE = 127, 126
 CHECK_SECONDS = 0.05
 FORWARD_DELAY_SECONDS = 0.1
 REAP_SECONDS = 0.5
-ASSIGNED_GRACE_SECONDS = 30.0
 
 
 class Exit(NamedTuple):
@@ -174,7 +173,7 @@ class HeldCommand:
             self.target.listener.start(group)
         if os.isatty(0) and not is_piped():
             self.terminal.give(group)
-        tasks = [partial(terminate_when_lost, self.rules, self.work, supervisor, ended, self.lost)]
+        tasks = [partial(terminate_when_lost, self.rules, supervisor, ended, self.lost)]
         if self.time_limit is not None:
             tasks.append(partial(enforce_time_limit, self.time_limit, supervisor, ended, self.lost))
         # Slurm without cgroups kills only the descendants of a batch script. A program whose shell has died of SIGTERM
@@ -245,23 +244,11 @@ def reap_orphans(spared: set[int], ended: threading.Event) -> None:
                 os.waitpid(pid, os.WNOHANG)
 
 
-def grace_after_loss(rules: Rules, work: Work | None) -> float:
-    """A cancelled batch job or pod has time to save, as long as its lease keeps the next attempt from starting.
-
-    --grace cannot serve it, because that would also limit the time that its scheduler gives.
-    """
-    if rules.is_grace_given or not (work and work.is_assigned):
-        return rules.grace_seconds
-    return max(rules.grace_seconds, min(ASSIGNED_GRACE_SECONDS, work.lease_valid_for()))
-
-
-def terminate_when_lost(
-    rules: Rules, work: Work | None, supervisor: Supervisor, ended: threading.Event, lost: threading.Event
-) -> None:
+def terminate_when_lost(rules: Rules, supervisor: Supervisor, ended: threading.Event, lost: threading.Event) -> None:
     """Waits for `lost`, in a thread, and then terminates the command and its descendants."""
     lost.wait()
     if not ended.is_set():
-        supervisor.end(grace_after_loss(rules, work))
+        supervisor.end(rules.grace_seconds)
 
 
 def enforce_time_limit(limit: TimeLimit, supervisor: Supervisor, ended: threading.Event, lost: threading.Event) -> None:

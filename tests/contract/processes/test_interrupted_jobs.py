@@ -7,9 +7,6 @@ from signal import SIGCONT, SIGKILL, SIGTERM, SIGUSR1
 
 import pytest
 
-from raftkv_cli.supervision.exit_cause import Work
-from raftkv_cli.supervision.held_command import grace_after_loss
-from raftkv_cli.supervision.leftovers import Rules
 from raftkv_cli.supervision.supervisor import read_processes, send_each
 from tests.contract.processes.held import thing, training, wait_for_leftovers
 from tests.contract.support import descendants, holds_for, state_of, wait_until
@@ -151,11 +148,3 @@ def test_process_1_of_a_pod_reaps_orphans_and_gives_its_job_back(job, start, sta
     (worker,) = (each.pid for each in read_processes(descendants(outer.pid)) if each.parent == outer.pid)
     os.kill(worker, SIGTERM)
     assert (outer.wait_exit(30), state()) == (0, GIVEN_BACK)
-
-
-def test_only_a_claim_by_id_with_a_valid_lease_has_a_longer_grace():
-    def grace(lease_s, *, is_assigned=True, is_given=False):
-        return grace_after_loss(Rules(5, is_given), Work(is_assigned, lease_valid_for=lambda: lease_s))
-
-    assert [grace(14400), grace(8), grace(0)] == [30, 8, 5]
-    assert grace(14400, is_assigned=False) == grace(14400, is_given=True) == grace_after_loss(Rules(5), None) == 5

@@ -93,11 +93,6 @@ def announce_stop(claim: BlockingClaim) -> None:
     run(claim._async._announce_stop())
 
 
-def lease_valid_for(claim: BlockingClaim) -> float:
-    """The seconds for which the claim's lease cannot expire. A cancellation or a time limit does not change them."""
-    return claim._async._lease.valid_for
-
-
 def note_work_finished(claim: AsyncJobClaim) -> None:
     """Record the present time as the end of the attempt, however late its report is sent."""
     claim._on_work_ended()
