@@ -10,7 +10,7 @@ from pathlib import Path
 import raftkv_cli
 from raftkv_cli.job_work.attempt import SUPERVISOR
 from raftkv_cli.main import main
-from raftkv_cli.supervision.supervisor import MARK_VARIABLE, Supervisor
+from raftkv_cli.supervision.supervisor import MARK_VARIABLE, Supervisor, read_processes, send_each
 from raftkv_cli.supervision.terminal import HANG_UP_SECONDS
 from raftkv_jepsen.machines.cluster import CLUSTER_NAME, Cluster
 from raftkv_jepsen.machines.ports import PortReservations
@@ -28,6 +28,7 @@ from tests.support.recording_cluster import Cluster as RecordingCluster
 from tests.support.relay import Relay
 from tests.support.shell import PROMPT, Shell, descendants, state_of
 from tests.support.slow_cluster import run_slowly, slow_client
+from tests.support.systems import needs_linux
 from tests.support.waiting import until
 
 # ruff: noqa: F401 (the tests import these names from here)

@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+from datetime import timedelta
 from pathlib import Path
 from typing import Any, Callable
 
@@ -10,6 +11,7 @@ from raftkv_jepsen.machines.process import RAFTKV, raftkv_environment
 from raftkv_jepsen.machines.waiting import wait_until
 
 SCRIPTS = Path(__file__).parent / "scripts"
+LONG = timedelta(seconds=60)  # the timeout of calls that should succeed, also on a busy machine
 Start = Callable[..., "subprocess.Popen[str]"]
 
 
@@ -25,6 +27,15 @@ def torch_environment() -> dict[str, str]:
         "GLOO_SOCKET_IFNAME": "lo",
         "TORCH_CPP_LOG_LEVEL": "ERROR",
     }
+
+
+def tcp_store(port, *, serves=False):
+    """A client of TCPStore's protocol; with `serves` the server too, in a thread of torch's own."""
+    import torch.distributed as dist
+
+    store = dist.TCPStore("127.0.0.1", port, None, serves, wait_for_workers=False)
+    store.set_timeout(LONG)
+    return store
 
 
 def output_of(process: Any) -> str:

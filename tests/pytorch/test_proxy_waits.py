@@ -10,8 +10,7 @@ from raftkv_jepsen.machines.process import RAFTKV, raftkv_environment
 from raftkv_jepsen.machines.waiting import wait_until
 
 from .agents import shell  # noqa: F401
-from .programs import finish, output_of, start_proxy
-from .test_store import tcp_store
+from .programs import finish, output_of, start_proxy, tcp_store
 
 LATE_RANK = """
 import os, time

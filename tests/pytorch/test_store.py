@@ -14,19 +14,9 @@ from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .programs import Start, finish, output_of, script, start_proxy
+from .programs import LONG, Start, finish, output_of, script, start_proxy, tcp_store
 
 SHORT = timedelta(milliseconds=300)  # of calls that are in vain
-LONG = timedelta(seconds=60)  # of all others: a busy machine is no reason to end them
-
-
-def tcp_store(port, *, serves=False):
-    """A client of TCPStore's protocol; with `serves` the server too, in a thread of torch's own."""
-    import torch.distributed as dist
-
-    store = dist.TCPStore("127.0.0.1", port, None, serves, wait_for_workers=False)
-    store.set_timeout(LONG)
-    return store
 
 
 def in_vain(call: Callable[[Any], Any]) -> Callable[[Any], Any]:

@@ -7,10 +7,8 @@ from signal import SIGCONT, SIGKILL, SIGTERM, SIGUSR1
 
 import pytest
 
-from raftkv_cli.supervision.supervisor import read_processes, send_each
 from tests.contract.processes.held import thing, training, wait_for_leftovers
-from tests.contract.support import descendants, holds_for, state_of, wait_until
-from tests.support.systems import needs_linux
+from tests.contract.support import descendants, holds_for, needs_linux, read_processes, send_each, state_of, wait_until
 
 __all__ = ["thing", "training"]
 
