@@ -14,7 +14,7 @@ from operator import itemgetter
 from typing import Any, Callable, Final, NamedTuple, Sequence
 
 from raftkv.common.limits import Limits
-from raftkv.common.units import NO_NODE, Index, Milliseconds, NodeId
+from raftkv.common.units import NO_NODE, Milliseconds, NodeId
 from raftkv.errors import (
     LeadershipLost,
     NoQuorum,
@@ -41,6 +41,7 @@ from raftkv.server.replica.leader_wait import LeaderWait
 from raftkv.server.replica.leased_txns import LeasedTxns
 from raftkv.server.replica.lessor import Lessor
 from raftkv.server.replica.no_store import NoStore
+from raftkv.server.replica.pending_changes import PendingChanges
 from raftkv.server.replica.ports import StateMachine
 from raftkv.server.replica.reads import PendingReads, ReadExecutor
 from raftkv.server.replica.reconfiguration import Reconfiguration, Request
@@ -153,8 +154,6 @@ class Service:
         self._answer_limits = answer_limits or AnswerLimits()
         self._has_memory_for_answers: Callable[[], bool] = lambda: True
         self._prefers_deferred = False  # Entries of deferred writes and of new writes alternate.
-        self._moving_index: Index = 0  # The last proposed entry that may move keys.
-        self._deleting_index: Index = 0  # The last one that may delete keys.
         self._forwarding = Forwarding(forwarder, first_read_context, limits, self._answer_limits, state_machine)
         history = AutoCompaction(age_ms_max=limits.history_ms_max, revisions_max=limits.history_revisions_max)
         self.leader_wait = LeaderWait(limits, self.submit)
@@ -691,7 +690,6 @@ class Service:
             groups = queue.pop_within(space.credit_bytes)
             if not groups:
                 return False
-        weight: EntryWeight | None = None
         if queue.deferred or not are_plain_puts(groups):
             weight = self._new_weight()
             deferred_bytes = queue.deferred_bytes
@@ -699,7 +697,7 @@ class Service:
             space.credit_bytes -= queue.deferred_bytes - deferred_bytes  # They are not throttled a second time.
             self._prefers_deferred = True
         if groups:
-            space.credit_bytes -= self._propose(groups, weight)
+            space.credit_bytes -= self._propose(groups)
         return True
 
     def _propose_deferred(self) -> bool:
@@ -708,28 +706,22 @@ class Service:
         groups = self._write_queue.pop_deferred(weight, self._has_memory_for_answers(), self.now_ms, latency_ms)
         self._prefers_deferred = False
         if groups:
-            self._propose(groups, weight)
+            self._propose(groups)
         return bool(groups)
 
     def _new_weight(self) -> EntryWeight:
         store = self._state_machine.store
         is_readable = self._state_machine.refusal is None and not store.is_applying
-        # Unapplied entries of an earlier leader, and those that move keys, can make any key large.
-        is_known = self._clock_base_ms is not None and store.applied_index >= self._moving_index
-        pending_bytes = self._proposed_writes.pending_bytes if is_known else None
-        has_pending_deletes = store.applied_index < self._deleting_index
-        return EntryWeight(store, self._answer_limits, is_readable, pending_bytes, has_pending_deletes)
+        # Unapplied entries of an earlier leader can make any key large.
+        pending = None if self._clock_base_ms is None else PendingChanges(self._proposed_writes.commands())
+        return EntryWeight(store, self._answer_limits, is_readable, pending)
 
-    def _propose(self, groups: list[Group], weight: EntryWeight | None) -> int:
+    def _propose(self, groups: list[Group]) -> int:
         """Propose one entry, and return its size."""
         data = encode_batch(self._clock_ms(), list(map(Group.items, groups)))
         index, term = self._raft.propose(ENTRY_COMMANDS, data)
         self._proposed_writes.add(index, term, groups, self.now_ms)
         self.space.written_bytes += len(data)
-        if weight is not None and weight.moves_keys:
-            self._moving_index = index
-        if weight is not None and weight.may_delete:
-            self._deleting_index = index
         return len(data)
 
     def _clock_ms(self) -> Milliseconds:

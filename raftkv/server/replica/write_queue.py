@@ -10,7 +10,7 @@ from raftkv.server.replica.answer_weights import EntryWeight
 from raftkv.server.replica.groups import NEVER_MS, NOBODY, SINK_STALLED, Group
 from raftkv.server.store.alarms import needs_space
 from raftkv.server.store.tally import Tally
-from raftkv.wire.commands import Answer
+from raftkv.wire.commands import Answer, Command
 
 OnDropped = Callable[[Group, RaftKVError], None]
 """Called for each group of writes that is refused or given up, with the error that its client gets."""
@@ -202,15 +202,20 @@ class WriteQueue:
     def _take_smallest_groups(self) -> list[Group]:
         """Take the smallest groups of writes, so that a single write does not wait behind other clients' large batches.
 
-        The writes of one session, and of one connection, stay in order.
+        The writes of one session, and of one connection, stay in order. Clients take turns, one group at a time.
         """
+        by_client: dict[object, deque[Group]] = {}
+        for group in self._groups[:SMALLEST_GROUPS_AMONG]:
+            by_client.setdefault(_client_of(group), deque()).append(group)
+        turns = deque(sorted(by_client.values(), key=lambda groups: groups[0].size_bytes))
         taken: list[Group] = []
         bytes_left = self._entry_bytes_max // SMALLEST_SHARE_DIVISOR
-        for group in self._first_of_each_client():
-            bytes_left -= group.size_bytes
-            if bytes_left < 0:
-                break
-            taken.append(group)
+        while turns:
+            waiting = turns.popleft()
+            if waiting and waiting[0].size_bytes <= bytes_left:
+                bytes_left -= waiting[0].size_bytes
+                taken.append(waiting.popleft())
+                turns.append(waiting)
         self._remove(taken)
         return taken
 
@@ -338,6 +343,10 @@ class ProposedWrites:
         for group in groups:
             self.pending_bytes += group.size_bytes
             self.pending_commands += len(group.commands)
+
+    def commands(self) -> list[Command]:
+        """All writes in the order of the log, including those whose deadline has passed."""
+        return [command for _, groups, _ in self.by_index.values() for group in groups for command in group.commands]
 
     def on_applied(self, index: Index, term: Term, answers: Sequence[Sequence[Answer]], now_ms: Milliseconds) -> None:
         """The entry at `index` was applied.

@@ -35,7 +35,7 @@ from raftkv.server.store.mvcc.history import read_events
 from raftkv.server.store.mvcc.history_sizes import HistorySizes
 from raftkv.server.store.mvcc.mvcc import Mvcc
 from raftkv.server.store.mvcc.overlay import Overlay
-from raftkv.server.store.mvcc.ranges import RangeCursor
+from raftkv.server.store.mvcc.ranges import RangeCursor, range_bound
 from raftkv.server.store.mvcc.records import key_value, lease_of
 from raftkv.server.store.mvcc.txn_cursor import TxnCursor
 from raftkv.server.store.pools.pools import load_pools
@@ -515,6 +515,11 @@ class Store:
         """The number of keys that all range reads have scanned so far. It differs between members."""
         return self._mvcc.keys_scanned
 
+    @property
+    def work(self) -> int:
+        """The keys and bytes that were read or written so far, in the unit of steps.py. It differs between members."""
+        return self._mvcc.keys_scanned + self._mvcc.work
+
     def ordered_ranges(self) -> list[OrderedRange]:
         """The key ranges that have an in-memory index by create_revision, for locks and elections."""
         indexes = self._mvcc.indexes
@@ -533,6 +538,14 @@ class Store:
     def value_bytes(self, key: bytes) -> int:
         """The size of a key's current value, or 0, without reading the value."""
         return self._mvcc.value_bytes(key)
+
+    def records_at(self, key: bytes, range_end: bytes, revision: Revision, items_max: int) -> tuple[list[bytes], bool]:
+        """The first records of a request's range at a revision that is not compacted, and whether they are all."""
+        if not range_end:
+            record = self._mvcc.get_at(key, revision)
+            return [] if record is None else [record], True
+        records, resume = self._mvcc.scan(key, range_bound(key, range_end), revision, items_max)
+        return records, resume is None
 
     def key_lease_of(self, key: bytes) -> Lease | None:
         """The key lease (wire/key_leases.py) that the leader would expire if this key were overwritten."""

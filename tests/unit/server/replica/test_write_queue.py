@@ -43,6 +43,19 @@ def test_small_writes_of_others_do_not_wait_for_many_large_ones() -> None:
     assert keys_of(waiting.pop_entry(1, 0)) == [b"large 2", b"large 3"]
 
 
+def test_several_small_writes_of_a_client_overtake_in_order_and_clients_take_turns() -> None:
+    waiting, busy, eager, torn = WriteQueue(1_600), ResponseRecorder(), ResponseRecorder(), ResponseRecorder()
+    for number in range(3):
+        waiting.add(put_group(busy, f"large {number}", size_bytes=1_600), 0)
+    for number in range(9):
+        waiting.add(put_group(eager, f"e{number}", size_bytes=15), 0)
+    for number, size_bytes in enumerate((20, 10, 800, 1)):
+        waiting.add(put_group(torn, f"t{number}", size_bytes=size_bytes), 0)
+    assert keys_of(waiting.pop_entry(1, 0)) == [b"large 0", b"e0", b"t0", b"e1", b"t1", b"e2", b"e3"]
+    assert keys_of(waiting.pop_entry(1, 0)) == [b"large 1", b"e4", b"e5", b"e6", b"e7", b"e8"]
+    assert waiting.size_bytes == 1_600 + 801
+
+
 def test_small_writes_are_looked_for_only_at_the_beginning_of_a_long_queue() -> None:
     waiting, busy = WriteQueue(100_000), ResponseRecorder()
     keys = [b"%d" % number for number in range(2 * SMALLEST_GROUPS_AMONG)]
