@@ -14,6 +14,7 @@ import pytest
 
 from raftkv.server.replica.answer_transfer import OutgoingAnswers
 from raftkv.server.replica.write_queue import WriteQueue
+from raftkv.server.store.store import Store
 from raftkv.wire.commands import RANGE, TXN
 
 from .__main__ import replay_of
@@ -65,10 +66,11 @@ def test_two_seeds_with_large_answers():
     with (
         patch.object(OutgoingAnswers, "fetch", autospec=True, side_effect=OutgoingAnswers.fetch) as fetched,
         patch.object(WriteQueue, "pop_deferred", autospec=True, side_effect=WriteQueue.pop_deferred) as deferred,
+        patch.object(Store, "records_at", autospec=True, side_effect=Store.records_at) as measured_past,
     ):
         for seed in (7, 15):
             run(seed, data=True)
-    assert fetched.call_count > 5 and deferred.call_count > 5
+    assert fetched.call_count > 5 and deferred.call_count > 5 and measured_past.call_count > 5
 
 
 @pytest.mark.slow

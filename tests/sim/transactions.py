@@ -156,6 +156,9 @@ class Transactor:
                 operations.append(_range(keys.pop(), b"", 0))
         if random.random() < 0.5:
             operations.append(_range(START, END, 0))
+        elif self._world.knobs.answer_limits is not None:
+            past = max(1, self._world.history.revision_seen - random.randrange(5))
+            operations.append(_range(*random.choice(((START, END), (KEYS[0], b""))), past))
         return operations
 
     # The judge.
@@ -211,7 +214,7 @@ def _wrong_answer(attempt: Attempt, answer: Answer, ledger: Ledger) -> str:
         return f"answered {answer}"
     # It has changed nothing, and read this revision; or it has made it.
     for before in (revision, revision - 1):
-        model = TxnModel(ledger.range_at(START, END, before), before)
+        model = TxnModel(ledger.range_at(START, END, before), before, ledger)
         result = model.run(attempt.command)
         if result == answer[2:] and bool(model.changes) == (before < revision):
             if not model.changes:
@@ -221,7 +224,7 @@ def _wrong_answer(attempt: Attempt, answer: Answer, ledger: Ledger) -> str:
 
 
 def _explains(command: Command, ledger: Ledger, revision: Revision, result: list[Any] | None) -> bool:
-    model = TxnModel(ledger.range_at(START, END, revision - 1), revision - 1)
+    model = TxnModel(ledger.range_at(START, END, revision - 1), revision - 1, ledger)
     told = model.run(command)
     return model.changes == _changes(ledger, revision) and (result is None or told == result)
 

@@ -1,5 +1,5 @@
-"""What a transaction does, said once more and as plainly as possible: on a dictionary, without history, layers or
-sessions.
+"""What a transaction does, said once more and as plainly as possible: on a dictionary, without layers or
+sessions. Past revisions come from the ledger.
 
 The judge of transactions (transactions.py) asks it what an answer should have been at a revision; it shares no code
 with store/mvcc/transactions.py.
@@ -25,7 +25,7 @@ from raftkv.wire.commands import (
     TXN,
 )
 
-from .ledger import Items
+from .ledger import Items, Ledger
 
 COMPARISONS: Final = {EQUAL: operator.eq, GREATER: operator.gt, LESS: operator.lt, NOT_EQUAL: operator.ne}
 FIELDS: Final = {COMPARE_CREATE: 1, COMPARE_MOD: 2, COMPARE_VERSION: 3, COMPARE_LEASE: 4}
@@ -36,7 +36,8 @@ Change = tuple[bytes, Items | None]
 class TxnModel:
     """The keys at one revision, and one transaction upon them."""
 
-    def __init__(self, keys: Sequence[Items], revision: int) -> None:
+    def __init__(self, keys: Sequence[Items], revision: int, history: Ledger) -> None:
+        self._history = history
         self._before = {items[0]: items for items in keys}
         self._keys = dict(self._before)
         self._revision = revision
@@ -77,7 +78,10 @@ class TxnModel:
             inner = self.run(operation)
             return [TXN, self.revision, *inner]
         if kind == RANGE:
-            found = self._select(self._keys, operation[2], operation[3])
+            _, _, key, range_end, _, past, *_ = operation
+            found = self._select(self._keys, key, range_end)
+            if past:
+                found = self._history.range_at(key, range_end or key + b"\0", past)
             return [RANGE, self.revision, found, False, len(found)]
         if kind == DELETE_RANGE:
             doomed = self._select(self._keys, operation[2], operation[3])

@@ -39,7 +39,7 @@ _RANGE_KEYS_MAX: Final = 32  # The keys that the first look at a range lists.
 _WIDE_RANGE_KEYS_MAX: Final = 2_048  # A range with more keys is not measured.
 _LIMITED_RANGE_KEYS_MAX: Final = 512  # The same for a range with a limit or at a past revision.
 _LOOKUPS_MAX: Final = 4_096  # Measuring blocks the event loop, so it stops after this many keys per entry.
-_SAMPLE: Final = -1
+_SAMPLE: Final = -1  # See `_measure`.
 _RANGE_LOOKUPS: Final = 4  # Opening a range takes as long as looking up this many keys.
 _PAST_LOOKUPS: Final = 4  # The same for finding one version in the history.
 
@@ -89,7 +89,7 @@ class EntryWeight:
         self._lookups_left = _LOOKUPS_MAX if is_readable else 0
         self._pending = pending
         self._measured: dict[tuple[bytes, bytes, Revision, int, bool, int, int], int | None] = {}
-        self._weight_bytes = 0
+        self.weight_bytes = 0
         self.is_full = False
         self.has_met_large = False  # Whether the last `add` stopped at an answer that it measured as large.
 
@@ -114,11 +114,11 @@ class EntryWeight:
             weight_bytes = min(self._write_bytes_max, self._weight_of_all(returned))
             if session is not None:  # A retry gets the stored answer, whatever its keys hold now.
                 weight_bytes = max(weight_bytes, session.large.get(command[1], 0))
-            total_bytes = self._weight_bytes + weight_bytes
-            if self._weight_bytes and total_bytes > self._limits.entry_bytes_max:
+            total_bytes = self.weight_bytes + weight_bytes
+            if self.weight_bytes and total_bytes > self._limits.entry_bytes_max:
                 self.is_full = True
                 return count
-            self._weight_bytes = total_bytes
+            self.weight_bytes = total_bytes
         return len(group.commands)
 
     def _returned_by(self, command: Command) -> list[_Returned]:
@@ -154,7 +154,7 @@ class EntryWeight:
         for each in returned:
             bound_bytes = self._bound_by_limits(each)
             # Measuring pays only in a burst. A take usually empties a long queue, which has too many keys to measure.
-            is_burst = self._weight_bytes + weight_bytes + bound_bytes > self._limits.entry_bytes_max // 4
+            is_burst = self.weight_bytes + weight_bytes + bound_bytes > self._limits.entry_bytes_max // 4
             size_bytes = self._bound_by_keys(each) if is_burst and not each.is_take else None
             weight_bytes += bound_bytes if size_bytes is None else min(size_bytes, bound_bytes)
         return weight_bytes

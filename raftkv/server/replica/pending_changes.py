@@ -22,6 +22,7 @@ from raftkv.wire.commands import (
     walk,
 )
 from raftkv.wire.layouts import AppendCommand, DeleteCommand, TakeCommand
+from raftkv.wire.pools import KEY_PREFIX, POOL_WRITES
 
 _NUMBER_BYTES_MAX: Final = 20  # The longest value that INCREMENT stores.
 _SUMMED_KEYS_MAX: Final = 64  # If a range has more written keys, each counts as much as the largest of all writes.
@@ -39,7 +40,8 @@ class PendingChanges:
         self._written: list[bytes] = []  # This list and the next are sorted.
         self._deleted: list[bytes] = []
         self._may_delete_any = False
-        self._move_prefixes: set[bytes] = set()
+        # Takes that move keys, and commands of pools, store values whose size the command does not show.
+        self._unknown_prefixes: set[bytes] = set()
 
     def add(self, command: Command) -> None:
         """Append a write. The order must be that of the log."""
@@ -48,7 +50,7 @@ class PendingChanges:
     def growth_bytes(self, key: bytes, range_end: bytes, limit: int) -> int | None:
         """The most that the writes add to an answer with `limit` keys of a range (0: all), or None if it is unknown."""
         self._index()
-        for prefix in self._move_prefixes:  # A take does not say how large the values are that it moves.
+        for prefix in self._unknown_prefixes:
             end = range_bound(key, range_end)
             if key.startswith(prefix) or (key < prefix and (end is None or prefix < end)):
                 return None
@@ -81,7 +83,9 @@ class PendingChanges:
                 elif kind not in _CHANGE_NO_KEY:
                     self._may_delete_any = True
                     if kind == TAKE and (new_prefix := TakeCommand(*operation).new_prefix):
-                        self._move_prefixes.add(new_prefix)
+                        self._unknown_prefixes.add(new_prefix)
+                    elif kind in POOL_WRITES:
+                        self._unknown_prefixes.add(KEY_PREFIX)
         self._unread.clear()
 
     def _grow(self, key: bytes, value_bytes: int, is_appended: bool) -> None:

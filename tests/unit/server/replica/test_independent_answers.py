@@ -9,7 +9,7 @@ from raftkv.server.replica.answer_weights import AnswerLimits
 from raftkv.server.replica.groups import SINK_READY, SINK_STALLED, Group
 from raftkv.server.store import answer_size
 from raftkv.wire.builders import append, delete, lease_grant, put, range_, take, txn
-from raftkv.wire.commands import IGNORE_VALUE, OK, PREV_KV, SORT_DESCEND, command_bytes
+from raftkv.wire.commands import IGNORE_VALUE, OK, PREV_KV, SORT_DESCEND, command_bytes, error_of
 from tests.unit.server.replica.teams import Teams
 
 pytestmark = pytest.mark.plain_build
@@ -146,6 +146,27 @@ def test_a_follower_of_0_6_gets_one_message_for_writes_in_several_entries():
     cluster.settle()
     assert len(messages) == 1 and client.codes[2] == "ok"
     assert set(client.codes) <= {"ok", "answer_dropped"}
+
+
+@pytest.mark.parametrize("read", [(KEYS[0], b""), (b"k/", b"k0")], ids=["key", "range"])
+def test_large_values_of_the_past_arrive_although_their_keys_are_deleted(read):
+    cluster, leader, follower = start()
+    past = range_(*read, revision=leader.storage.store.revision)
+    Client(leader).send(delete(b"k/", b"k0"))
+    cluster.settle()
+    client = Client(follower).send(*[txn([], [put(b"mark", b""), past])] * 20)
+    cluster.settle()
+    assert client.codes == ["ok"] * 20
+    assert all(answer[3][1][2][0][5] == VALUE for answer in client.answers.values())
+
+
+def test_a_write_that_times_out_waiting_for_memory_is_certainly_not_applied():
+    cluster, leader, _ = start()
+    leader.service.hold_back_large_answers(lambda: False)
+    client = Client(leader).send(delete(KEYS[0], flags=PREV_KV))
+    cluster.pass_time(3_500)
+    assert not error_of(client.answers[0]).may_have_happened
+    assert leader.storage.store.value_bytes(KEYS[0]) == len(VALUE)
 
 
 def test_writes_that_read_many_small_keys_share_an_entry():
