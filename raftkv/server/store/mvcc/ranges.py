@@ -266,7 +266,7 @@ class RangeCursor:
         # The number of records that the answer still needs. One record beyond the limit is read, to find out whether
         # there are more.
         left = None
-        if self._limit and self._sorter is None and self._bounds is None:
+        if self._limit and not self._full and self._sorter is None and self._bounds is None:
             left = self._limit + 1 - self._budget.count
         window = items_max if left is None else min(items_max, left)
         revision, wanted, covered = None if self._live else self._revision, window, window

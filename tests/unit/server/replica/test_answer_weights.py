@@ -23,7 +23,7 @@ SMALL_READS = {
     "different past keys": lambda n: [range_(key, revision=PAST) for key in QUEUE[3 * n : 3 * n + 3]],
     "past range": lambda n: [range_(b"s/", b"s0", revision=PAST)],
     "different revisions": lambda n: [range_(b"s/", b"s0", revision=PAST - n)],
-    "past head": lambda n: [range_(b"q/", b"q0", limit=5, revision=PAST, counted=False)],
+    "past head": lambda n: [range_(b"q/", b"q0", limit=5, revision=PAST)],
     "same keys": lambda n: [range_(key) for key in SETTINGS],
     "same ranges": lambda n: [range_(b"s/", b"s0")] * 5,
     "different ranges": lambda n: [range_(key, key + b"~") for key in QUEUE[3 * n : 3 * n + 3]],
