@@ -732,11 +732,13 @@ class Retry:
         return self._first_unvisited(self._cluster_view.ways_to_leader(now, self._attempt_timeout_s))
 
     def _has_no_faster_way(self, now: float, address: str) -> bool:
-        """Whether another attempt would only make the same leader begin the request again.
+        """Whether another attempt would only make the same member begin the request again.
 
         A member that loses its leadership or its leader says so by refusing the request.
         """
         view = self._cluster_view
+        if self._kind in (READ, STALE_READ):
+            return view.candidates(now) == [address] and not view.may_be_balancer(address)
         is_at_leader = view.leader_id in (view.member_at(address), NO_NODE)
         return self._kind in _FOR_LEADER and (is_at_leader or view.candidates(now) == [address])
 

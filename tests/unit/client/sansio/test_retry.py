@@ -318,6 +318,17 @@ def test_deadlines_of_attempts():
     assert default_attempt_timeout_s(60.0) == 1.0
 
 
+@pytest.mark.parametrize("kind", [READ, STALE_READ])
+def test_a_slow_read_is_not_sent_again_to_the_only_member(kind):
+    view = ClusterView([A])
+    view.on_handshake(A, Handshake(1, "n1", 7, "prod", PEERS[0], PEERS[:1], "0.1.0", 1, 1, 1, 600.0), 0.0)
+    call = retry(view, kind)
+    call.start(100.0)
+    assert call.on_silence(103.0, is_alive=True) == ExtendAttempt(104.0)
+    assert type(call.on_silence(104.0, is_alive=False)) is not ExtendAttempt
+    assert call.leaves_connection
+
+
 def test_a_member_that_answers_pings_gets_half_of_the_call_s_time():
     call = retry(known_cluster(), READ)
     call.start(100.0)
