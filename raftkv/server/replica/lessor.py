@@ -18,6 +18,7 @@ from typing import Callable, Final, Iterable, Sequence
 from raftkv.common.units import Milliseconds, Term
 from raftkv.errors import DeadlineExceeded, RaftKVError
 from raftkv.server.replica.groups import NEVER_MS, SINK_READY, Group
+from raftkv.server.replica.lease_queues import DueLeases, TimingWheel
 from raftkv.server.replica.ports import StateMachine
 from raftkv.server.replica.reads import PendingReads
 from raftkv.server.replica.replica import LEASES, READ_ROUNDS, RunQueue
@@ -33,14 +34,14 @@ from raftkv.wire.commands import (
     error_of,
     failure,
 )
+from raftkv.wire.key_leases import has_key_lease_tag
 from raftkv.wire.layouts import KeepAliveCommand
 from raftkv.wire.protocol import KEEP_ALIVE
 
-SLOT_MS: Final = 100
 # A lease gets no checkpoint (a log record of its remaining time) if less than this would remain by then.
 CHECKPOINT_REMAINING_MS_MIN: Final = 1_000
 CHECKPOINT_INTERVAL_MS = 300_000  # An unrenewed lease's remaining time is logged at least this often, as in etcd.
-LEASES_PER_STEP_MAX = 2_000  # The most leases in one log entry, and the most that one tick checks.
+LEASES_PER_STEP_MAX = 2_000  # The most leases in one log entry, and the most of each kind that one tick checks.
 RETRY_MS: Final = 200  # The pause after a refused proposal, for example on a full disk.
 ROW_BYTES: Final = 24
 # A pause of this member is short for a lease if this many fit into its TTL, and it is below the next limit.
@@ -82,13 +83,11 @@ class Lessor:
         self._prolonged: set[int] = set()  # Leases extended after this process stalled, and not renewed since.
         self._pauses: list[tuple[Milliseconds, Milliseconds]] = []  # The length and the end of each pause.
         self._pauses_applied: dict[int, int] = {}  # How many of them a lease's deadline accounts for; by default none.
-        self._slots: dict[int, dict[int, None]] = {}
-        self._slot_of: dict[int, int] = {}
-        self._last_slot_done = now_ms // SLOT_MS
+        self._wheels = [TimingWheel(now_ms), TimingWheel(now_ms)]  # The second one has the key leases.
         self._unscheduled: list[int] = []
-        self._expired: dict[int, None] = {}
-        self._to_checkpoint: dict[int, None] = {}
-        self._to_reset: dict[int, None] = {}
+        self._expired = DueLeases()
+        self._to_checkpoint = DueLeases()
+        self._to_reset = DueLeases()
         self._proposal_kind = ""
         self._last_kind = ""
         self._proposed_ids: frozenset[int] = frozenset()
@@ -124,7 +123,7 @@ class Lessor:
             self._forget(lease_id)
             lease = self._state_machine.store.leases.get(lease_id) if granted else None
             if lease is not None and lease.has_lost_key:
-                self._expired[lease_id] = None
+                self._expired.add(lease_id)
                 self._run_queue.schedule(LEASES)
             elif lease is not None:
                 self._set_deadline(lease_id, now_ms + lease.ttl_ms)
@@ -249,12 +248,12 @@ class Lessor:
         self._set_deadline(lease_id, now_ms + lease.ttl_ms)
         self._prolonged.discard(lease_id)
         if lease_id in self._expired or lease_id in self._to_checkpoint:
-            self._expired.pop(lease_id, None)
-            self._to_checkpoint.pop(lease_id, None)
+            self._expired.discard(lease_id)
+            self._to_checkpoint.discard(lease_id)
             self._schedule_check(lease_id)
         if lease.remaining_ms < lease.ttl_ms:
             if lease_id not in self._proposed_ids:
-                self._to_reset[lease_id] = None
+                self._to_reset.add(lease_id)
             return None
         return lease.ttl_ms
 
@@ -287,30 +286,8 @@ class Lessor:
             return
         for _ in range(min(LEASES_PER_STEP_MAX, len(self._unscheduled))):
             self._schedule_check(self._unscheduled.pop())
-        self._advance_wheel(now_ms)
-
-    def _advance_wheel(self, now_ms: Milliseconds) -> None:
-        """Check the leases in past time slots. The number per call is limited, as all leases may be in one slot."""
-        current = now_ms // SLOT_MS
-        checks_left = LEASES_PER_STEP_MAX
-        while self._last_slot_done < current:
-            number = self._last_slot_done + 1
-            slot = self._slots.get(number)
-            if slot is None and current - number > len(self._slots):
-                # Jump to the next occupied slot. After a long stall, visiting each empty slot would take too long.
-                self._last_slot_done = (
-                    min((taken for taken in self._slots if taken <= current), default=current + 1) - 1
-                )
-                continue
-            while slot:
-                if not checks_left:
-                    return
-                checks_left -= 1
-                lease_id, _ = slot.popitem()
-                del self._slot_of[lease_id]
-                self._check_lease(lease_id, now_ms)
-            self._slots.pop(number, None)
-            self._last_slot_done = number
+        for wheel in self._wheels:
+            wheel.advance(now_ms, self._check_lease, LEASES_PER_STEP_MAX)
 
     def step(self, now_ms: Milliseconds) -> None:
         """Answer the requests that have waited, and propose what is due."""
@@ -324,11 +301,16 @@ class Lessor:
         due, leases = self.due, self._state_machine.store.leases
         if due == RESET:
             rows = [
-                [lease_id, lease.ttl_ms] for lease_id in _pop_first(self._to_reset) if (lease := leases.get(lease_id))
+                [lease_id, lease.ttl_ms]
+                for lease_id in self._to_reset.take(LEASES_PER_STEP_MAX)
+                if (lease := leases.get(lease_id))
             ]
             self._propose_command(RESET, builders.checkpoint_leases(self._term, rows), [row[0] for row in rows])
         elif due == CHECKPOINT:
-            rows = [[lease_id, self.remaining_ms(lease_id, now_ms)] for lease_id in _pop_first(self._to_checkpoint)]
+            rows = [
+                [lease_id, self.remaining_ms(lease_id, now_ms)]
+                for lease_id in self._to_checkpoint.take(LEASES_PER_STEP_MAX)
+            ]
             for lease_id, remaining_ms in rows:
                 self._set_deadline(lease_id, now_ms + remaining_ms)
             self._propose_command(CHECKPOINT, builders.checkpoint_leases(self._term, rows), [row[0] for row in rows])
@@ -431,40 +413,25 @@ class Lessor:
             return
         deadline_ms = self._deadline_ms(lease_id)
         if deadline_ms <= now_ms:
-            self._expired[lease_id] = None
+            self._expired.add(lease_id)
         elif self._checkpoint_at_ms(lease_id, deadline_ms) <= now_ms:
-            self._to_checkpoint[lease_id] = None
+            self._to_checkpoint.add(lease_id)
         else:
             self._schedule_check(lease_id)
 
     def _schedule_check(self, lease_id: int) -> None:
         """Put the lease into the timing wheel slot that ends at or right after its next checkpoint or expiry."""
-        if lease_id in self._slot_of or lease_id not in self._state_machine.store.leases:
-            return
-        check_at_ms = self._checkpoint_at_ms(lease_id, self._deadline_ms(lease_id))
-        # `_advance_wheel` may be emptying time slot `_last_slot_done + 1` right now, so the lease goes into a later
-        # one.
-        number = max(-(-check_at_ms // SLOT_MS), self._last_slot_done + 2)
-        self._slots.setdefault(number, {})[lease_id] = None
-        self._slot_of[lease_id] = number
+        wheel = self._wheel_of(lease_id)
+        if lease_id not in wheel and lease_id in self._state_machine.store.leases:
+            wheel.add(lease_id, self._checkpoint_at_ms(lease_id, self._deadline_ms(lease_id)))
+
+    def _wheel_of(self, lease_id: int) -> TimingWheel:
+        return self._wheels[1 if has_key_lease_tag(lease_id) else 0]
 
     def _forget(self, lease_id: int) -> None:
         self._deadlines.pop(lease_id, None)
         self._pauses_applied.pop(lease_id, None)
         self._prolonged.discard(lease_id)
         for table in (self._expired, self._to_checkpoint, self._to_reset):
-            table.pop(lease_id, None)
-        number = self._slot_of.pop(lease_id, None)
-        if number is not None:
-            slot = self._slots[number]
-            del slot[lease_id]
-            if not slot:
-                del self._slots[number]
-
-
-def _pop_first(table: dict[int, None]) -> list[int]:
-    """Remove and return the oldest keys of the table."""
-    taken = list(islice(table, LEASES_PER_STEP_MAX))
-    for lease_id in taken:
-        del table[lease_id]
-    return taken
+            table.discard(lease_id)
+        self._wheel_of(lease_id).discard(lease_id)

@@ -50,7 +50,7 @@ def keep_alive_before_the_reset() -> Iterator[None]:
         ttl_ms = renew(self, lease_id, now_ms)
         lease = self._state_machine.store.leases.get(lease_id)
         if ttl_ms is None and lease is not None and lease_id not in self._proposed_ids:
-            self._to_reset.pop(lease_id, None)
+            self._to_reset.discard(lease_id)
             return lease.ttl_ms
         return ttl_ms
 

@@ -239,6 +239,14 @@ class MiniCluster:
                 return
         raise AssertionError("the cluster does not come to rest")
 
+    def turn_once(self) -> None:
+        """Deliver the messages that are on the way, and give each member one turn."""
+        for _ in range(len(self._wire)):
+            _, target, deliver = self._wire.popleft()
+            deliver(self.members[target])
+        for member in self.members.values():
+            member.turn()
+
     @staticmethod
     def _is_busy(member: Member) -> bool:
         unreported = member.journal.automatic and len(member.journal.saves) > member.journal.reported

@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.common.limits import Limits
 from raftkv.errors import NoSpace, NotLeader
-from raftkv.server.replica import lessor
+from raftkv.server.replica import lease_queues, lessor
 from raftkv.server.replica.groups import Group
 from raftkv.wire.commands import (
     CHECKPOINT_LEASES,
@@ -20,13 +20,14 @@ from raftkv.wire.commands import (
     WITH_KEYS,
     decode_batch,
 )
+from raftkv.wire.key_leases import key_lease_id
 from raftkv.wire.protocol import KEEP_ALIVE
 from tests.support.cases import first_quick
 from tests.unit.server.replica.minicluster import TICK_MS, Member, MiniCluster
 from tests.unit.server.replica.response_sinks import ResponseRecorder, get_group, put_group
 
 TTL_MS = 10_000
-LATE_MS = lessor.SLOT_MS + 3 * TICK_MS  # how long after its time a lease may end here
+LATE_MS = lease_queues.SLOT_MS + 3 * TICK_MS  # how long after its time a lease may end here
 
 
 def write(cluster: MiniCluster, leader: Member, *commands: list[Any]) -> list[Any]:
@@ -162,7 +163,7 @@ def test_a_revoked_lease_is_forgotten_by_the_lessor(mini_cluster: MiniCluster, l
         grant(mini_cluster, leader)
         write(mini_cluster, leader, [LEASE_REVOKE, 0, 7])
     kept = leader.service._lessor
-    assert not (kept._slots or kept._slot_of or kept._deadlines)
+    assert not (kept._deadlines or any(wheel._slots or wheel._slot_of for wheel in kept._wheels))
     assert keep_alive(mini_cluster, leader, 7) == [0]
 
 
@@ -447,6 +448,26 @@ def test_leases_that_end_together_share_an_entry_and_leftovers_get_another(
     assert 2 <= len(entries_of(leader, EXPIRE_LEASES)) <= 8
 
 
+@pytest.mark.parametrize("ttl_ms", [2_000, 6_000])
+@pytest.mark.parametrize("crowd", ["keys", "locks"])
+def test_locks_and_keys_with_a_ttl_do_not_wait_for_each_other_to_expire(crowd, ttl_ms, monkeypatch):
+    monkeypatch.setattr(lessor, "LEASES_PER_STEP_MAX", 4)
+    cluster = MiniCluster(size=1)
+    leader = cluster.elect()
+    keys, locks = [key_lease_id(b"k", number.to_bytes(3)) for number in range(600)], list(range(1, 601))
+    many, one = (keys, locks[0]) if crowd == "keys" else (locks, keys[0])
+    write(cluster, leader, *([LEASE_GRANT, 0, lease, ttl_ms] for lease in many))
+    grant(cluster, leader, one, ttl_ms + 500)
+    for _ in range((ttl_ms + 1_000) // TICK_MS):  # The member is so busy that it has only one turn per tick.
+        cluster.now_ms += TICK_MS
+        leader.tick()
+        cluster.turn_once()
+    assert not lives(leader, one)
+    assert len(leader.storage.store.leases) > 300
+    cluster.pass_time(5_000)
+    assert not len(leader.storage.store.leases)
+
+
 def test_a_new_leader_takes_over_more_leases_than_it_checks_in_one_tick(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(lessor, "LEASES_PER_STEP_MAX", 3)
     cluster = MiniCluster()
@@ -476,7 +497,7 @@ def test_after_a_long_stall_and_with_all_leases_in_one_slot_nothing_is_forgotten
     assert all(lives(leader, lease) for lease in range(1, 12))
     cluster.pass_time(10_000 + 20 * LATE_MS)
     assert not any(lives(leader, lease) for lease in range(1, 12))
-    assert not leader.service._lessor._slot_of
+    assert not any(wheel._slot_of for wheel in leader.service._lessor._wheels)
 
 
 @pytest.mark.slow
