@@ -3,6 +3,7 @@
 Admin requests, such as status and backups, are in admin.py. Waiting for changes of keys is in event_waiter.py.
 """
 
+import asyncio
 from typing import Any, Callable, Final, Sequence
 
 from raftkv.common.limits import Limits
@@ -13,7 +14,7 @@ from raftkv.server.api.status import MemberStatusView
 from raftkv.server.api.usage import Usage
 from raftkv.server.member.answer_waiter import AnswerWaiter
 from raftkv.server.member.member import Member
-from raftkv.server.replica.groups import LEADER_ONLY, Group
+from raftkv.server.replica.groups import GONE_MS, LEADER_ONLY, NEVER_MS, Group
 from raftkv.server.replica.reconfiguration import read_request
 from raftkv.server.replica.service import Service
 from raftkv.wire.commands import READS, Answer, Command, command_bytes, failure
@@ -55,19 +56,28 @@ class LocalApi:
         return self.service.limits_in_force.any_protocol
 
     async def execute(self, command: Command, caller: Caller = ANONYMOUS, timeout_ms: Milliseconds = 0) -> Answer:
-        """Carry out one command; a follower forwards it to the leader. Raises RaftKVError."""
+        """Carry out one command; a follower forwards it to the leader. Raises RaftKVError.
+
+        The timeout limits the wait for the leader. A confirmed read runs until it finishes or this call is cancelled.
+        """
         try:
             check_command(command, self.limits)
         except RaftKVError as error:
             audit.refused(command, caller, error)
             raise
-        waiter = _PatientWaiter(self.service, audit.begin(self.service, command, caller))
+        on_answer = audit.begin(self.service, command, caller)
+        waiter = _PatientWaiter(self.service, on_answer)
         deadline_ms = self.service.deadline(self.timeout_ms(timeout_ms))
         size_bytes = 0 if command[0] in READS or command[0] in _NO_ENTRY else command_bytes(command)
-        self.service.submit(
-            Group(waiter, [0], [command], size_bytes=size_bytes, deadline_ms=deadline_ms, caller=caller)
-        )
-        return await waiter.answer()
+        group = Group(waiter, [0], [command], size_bytes=size_bytes, deadline_ms=deadline_ms, caller=caller)
+        group.caller_deadline_ms = lambda _: GONE_MS if waiter.is_done else NEVER_MS
+        self.service.submit(group)
+        try:
+            return await waiter.answer()
+        except asyncio.CancelledError:
+            if size_bytes and on_answer is None:  # The audit log still waits for the outcome of an audited write.
+                group.abandon(self.service.now_ms)
+            raise
 
     async def change_members(self, wanted: Any, caller: Caller) -> Answer:
         """Apply the membership change `wanted` (the argument of CHANGE_MEMBERS). A follower does not forward it.

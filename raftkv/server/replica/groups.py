@@ -6,7 +6,7 @@ lists that the client sent (wire/commands.py).
 """
 
 from enum import Enum, auto
-from typing import Final, Protocol, Sequence
+from typing import Callable, Final, Protocol, Sequence
 
 from raftkv.common.units import Milliseconds
 from raftkv.errors import RaftKVError
@@ -19,6 +19,8 @@ from raftkv.wire.protocol import KEEP_ALIVE
 BATCH_COMMANDS_MAX: Final = 2048
 LEADER_ONLY: Final = frozenset({KEEP_ALIVE, LEASE_TTL})  # The lease requests. They are not written to the log.
 NEVER_MS: Final = 1 << 62  # The deadline of requests that never time out.
+GONE_MS: Final = -NEVER_MS  # The deadline of a caller who has cancelled the request.
+ABANDONED_WRITE_MS: Final = 1_000  # A write may stay queued this long after its caller has gone.
 
 
 class SinkState(Enum):
@@ -77,6 +79,7 @@ class Group:
     __slots__ = (
         "ack_below",
         "caller",
+        "caller_deadline_ms",
         "commands",
         "deadline_ms",
         "register",
@@ -105,6 +108,9 @@ class Group:
         self.request_ids: list[int] = [] if request_ids is None else request_ids
         self.commands: list[Command] = [] if commands is None else commands
         self.deadline_ms = deadline_ms
+        # For reads: until when the caller of a request id waits, if that is not `deadline_ms`. The latter is shared by
+        # the whole group, and may be the member's own limit on waiting for a leader.
+        self.caller_deadline_ms: Callable[[int], Milliseconds | None] | None = None
         self.timeout_ms: Milliseconds = 0  # The longest timeout of the requests added by `add` or `add_all`.
         self.size_bytes = size_bytes  # The size is tracked only for write requests.
         self.caller = caller
@@ -141,7 +147,12 @@ class Group:
             ack_below=self.ack_below,
         )
         part.since_ms = self.since_ms
+        part.caller_deadline_ms = self.caller_deadline_ms
         return part
+
+    def abandon(self, now_ms: Milliseconds) -> None:
+        """The callers of these writes have gone. They are still carried out, unless they have to wait in a queue."""
+        self.deadline_ms = min(self.deadline_ms, now_ms + ABANDONED_WRITE_MS)
 
     def _bytes_before(self, end: int | None) -> int:
         # The sizes of the parts must add up to `size_bytes`, even if a member of another version has computed that.

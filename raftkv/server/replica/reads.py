@@ -8,16 +8,25 @@ and its cost is shared by all that waited for it.
 
 import heapq
 from collections import deque
-from typing import Callable, Sequence
+from typing import Callable, Iterable, Sequence
 
 from raftkv.common.units import Index, Milliseconds
 from raftkv.errors import Corruption, DeadlineExceeded, RaftKVError, Unreachable
-from raftkv.server.replica.groups import LEADER_ONLY, SINK_DISCONNECTED, SINK_READY, SINK_STALLED, Group, ResponseSink
+from raftkv.server.replica.groups import (
+    LEADER_ONLY,
+    NEVER_MS,
+    SINK_DISCONNECTED,
+    SINK_READY,
+    SINK_STALLED,
+    Group,
+    ResponseSink,
+)
 from raftkv.server.replica.ports import StateMachine
 from raftkv.server.store.mvcc.txn_cursor import TxnCursor
 from raftkv.server.store.pools.reads import QueueCursor, listing_bytes
 from raftkv.server.store.store import Cursor
 from raftkv.wire.commands import FAILED, GET, LEASES, RANGE, READ_TXN, TXN, Answer, Command, failure
+from raftkv.wire.identity import MEMBER
 from raftkv.wire.layouts import LeasesAnswer
 from raftkv.wire.pools import POOL_QUEUE, POOL_QUEUE_HEAD, POOL_READS
 from raftkv.wire.protocol import KEEP_ALIVE
@@ -195,6 +204,12 @@ _RANGES = (RANGE, READ_TXN)
 _LISTINGS = (POOL_QUEUE, POOL_QUEUE_HEAD)
 CURSORS_MAX = 8  # At most this many range reads may be half finished at a time. Each holds up to 10 MiB.
 CURSOR_BYTES = 10 * 1024 * 1024  # Only one of them may hold more. It is a transaction, which has its own limit.
+# Deadlines count from the member's last turn before the request arrived, so they are a little early. A read is dropped
+# only this long after its deadline. After a longer pause of the member, the length of that pause applies for a while.
+GRACE_MS = 500
+LONGER_GRACE_FOR_MS = 10_000
+SWEEP_INTERVAL_MS = 500
+OVERLOADED_FOR_MS = 5_000  # The member counts as overloaded for this long after it has dropped a read.
 
 
 class _Unfinished:
@@ -227,12 +242,21 @@ class ReadExecutor:
     started, however many portions it takes. While a large entry is applied, all reads wait.
 
     While `has_room` returns False, reads with large answers are held back. The size of an answer is known only after
-    reading it, so a large answer is dropped and read again later.
+    reading it, so a large answer is dropped and read again later. So is a long range while CURSORS_MAX others run.
+
+    A read is neither begun nor continued once its caller has cancelled it, or the caller's own deadline has passed.
     """
 
     __slots__ = (
         "_clock_ms",
+        "_grace_ms",
+        "_grace_until_ms",
+        "_held_back",
         "_keys_left",
+        "_next_sweep_ms",
+        "_now_ms",
+        "_overloaded_until_ms",
+        "_prefers_held_back",
         "_read_in_part",
         "_state_machine",
         "_waiting",
@@ -245,32 +269,65 @@ class ReadExecutor:
         self._state_machine = state_machine
         # Each client has its own queue, keyed by its sink (the receiver of its answers). So all reads of a client that
         # does not read its answers are skipped at once. Some protocols use one sink, and so one queue, for all clients.
-        # A read that waits for memory for a large answer would block them all, so it gets a separate queue.
+        # A read that waits for memory would block them all, so it is held back, and then continues in its own queue.
         self._waiting: dict[ResponseSink | _Unfinished, deque[_Unfinished]] = {}
+        self._held_back: dict[_Unfinished, None] = {}  # The oldest comes first.
+        self._prefers_held_back = False  # It is False after a held-back read has begun, so that the others go on.
+        self._now_ms: Milliseconds = 0
+        self._grace_ms: Milliseconds = GRACE_MS
+        self._grace_until_ms: Milliseconds = 0
+        self._next_sweep_ms: Milliseconds = 0
+        self._overloaded_until_ms: Milliseconds = 0
         self._read_in_part: list[_Unfinished] = []  # The items of `_waiting` that have a cursor, at most CURSORS_MAX.
         self._keys_left = TURN_KEYS_MAX
         self.pending_commands = 0
         # Whether there is memory for another large answer. Memory is freed as clients read their answers.
         self.has_room: Callable[[], bool] = lambda: True
 
-    def _next_place(self) -> "ResponseSink | _Unfinished | None":
-        """The key in `_waiting` of the first queue that can be served, or None.
+    def tick(self, now_ms: Milliseconds) -> None:
+        """Advance the time, and drop the held-back reads whose callers have gone. Others are dropped in their turn."""
+        if self._now_ms and now_ms - self._now_ms > self._grace_ms:
+            self._grace_ms, self._grace_until_ms = now_ms - self._now_ms, now_ms + LONGER_GRACE_FOR_MS
+        elif now_ms >= self._grace_until_ms:
+            self._grace_ms = GRACE_MS
+        self._now_ms = now_ms
+        if self._held_back and now_ms >= self._next_sweep_ms:
+            self._next_sweep_ms = now_ms + SWEEP_INTERVAL_MS
+            for unfinished in list(self._held_back):
+                group = unfinished.group
+                if group.sink.sink_state is SINK_DISCONNECTED or self._has_caller_gone(group, 0):
+                    del self._held_back[unfinished]
+                    self._enqueue(unfinished)
 
-        A queue is skipped if its client does not read its answers, or if it still waits for memory for a large answer.
-        """
-        has_room: bool | None = None
+    def _has_caller_gone(self, group: Group, position: int) -> bool:
+        return _caller_deadline_ms(group, position) < self._now_ms - self._grace_ms
+
+    def _take_waiting(self) -> _Unfinished | None:
+        """Remove and return the next reads of the first client that reads its answers."""
         for place, queue in self._waiting.items():
-            first = queue[0]
-            sink_state = first.group.sink.sink_state
-            if sink_state is SINK_STALLED:
-                continue
-            if sink_state is SINK_READY and first.is_held_back and first.cursor is None:
-                if has_room is None:
-                    has_room = self._may_keep_cursor() and self.has_room()
-                if not has_room:
-                    continue
-            return place
+            if queue[0].group.sink.sink_state is not SINK_STALLED:
+                unfinished = queue.popleft()
+                del self._waiting[place]
+                if queue:
+                    self._waiting[place] = queue  # The client moves to the end of the round-robin order.
+                return unfinished
         return None
+
+    def _take_held_back(self) -> _Unfinished | None:
+        """Remove and return a held-back read, if there is memory for it."""
+        chosen = _first_unstalled(self._held_back)
+        if chosen is None:
+            return None
+        needs_memory = chosen.group.sink.sink_state is not SINK_DISCONNECTED
+        if needs_memory and not (self._may_keep_cursor() and self.has_room()):
+            return None
+        if needs_memory and self._now_ms < self._overloaded_until_ms:
+            # In the order of arrival, each read would begin just before its deadline, and none would finish.
+            newest = _first_unstalled(reversed(self._held_back)) or chosen
+            if _caller_deadline_ms(newest.group, 0) > _caller_deadline_ms(chosen.group, 0):
+                chosen = newest
+        del self._held_back[chosen]
+        return chosen
 
     def _may_keep_cursor(self) -> bool:
         """Whether one more partly read range may keep its cursor.
@@ -278,10 +335,9 @@ class ReadExecutor:
         At CURSORS_MAX, this first drops the cursors of clients that do not read their answers.
         """
         if len(self._read_in_part) >= CURSORS_MAX:
-            for unfinished in self._read_in_part:
+            for unfinished in list(self._read_in_part):
                 if unfinished.group.sink.sink_state is SINK_STALLED:
-                    unfinished.cursor = None
-            self._read_in_part = [unfinished for unfinished in self._read_in_part if unfinished.cursor is not None]
+                    self._drop_cursor(unfinished)
         return len(self._read_in_part) < CURSORS_MAX
 
     def _may_grow(self, unfinished: _Unfinished) -> bool:
@@ -294,8 +350,7 @@ class ReadExecutor:
                 if other.built_bytes > CURSOR_BYTES:
                     if other.group.sink.sink_state is SINK_READY:
                         return False
-                    other.cursor = None  # Its client does not read, so it might never finish.
-                    self._read_in_part.remove(other)
+                    self._drop_cursor(other)  # Its client does not read, so it might never finish.
                     break
         return True
 
@@ -319,18 +374,20 @@ class ReadExecutor:
 
     def step(self) -> bool:
         """Answer some waiting reads of the next client, round-robin. Returns False if no waiting read can proceed."""
-        place = None if self._state_machine.store.is_applying else self._next_place()
-        if place is None:
+        if not self.pending_commands or self._state_machine.store.is_applying:
+            return False
+        if self._prefers_held_back:
+            unfinished = self._take_held_back() or self._take_waiting()
+        else:
+            unfinished = self._take_waiting() or self._take_held_back()
+        if unfinished is None:
             return False
         self._state_machine.store.keyspace.may_be_changed = True
         self.begin_turn()  # Reset the limit on scanned keys, so that new reads cannot starve the waiting ones.
-        groups = self._waiting.pop(place)
-        unfinished = groups.popleft()
+        self._prefers_held_back = not unfinished.is_held_back or unfinished.cursor is not None
         if unfinished.cursor is not None:
             self._read_in_part.remove(unfinished)
         self.pending_commands -= len(unfinished.group.commands)
-        if groups:
-            self._waiting[place] = groups  # The client moves to the end of the round-robin order.
         self._serve_portion(unfinished, 1)
         return True
 
@@ -344,9 +401,23 @@ class ReadExecutor:
                 if len(unfinished.group.commands) == 1:
                     return
                 unfinished.group = unfinished.group.part(1, None)
+        self.pending_commands += len(unfinished.group.commands)
+        if unfinished.is_held_back and unfinished.cursor is None:
+            self._held_back[unfinished] = None
+        else:
+            self._enqueue(unfinished)
+
+    def _enqueue(self, unfinished: _Unfinished) -> None:
         place = unfinished if unfinished.is_held_back else unfinished.group.sink
         self._waiting.setdefault(place, deque()).append(unfinished)
-        self.pending_commands += len(unfinished.group.commands)
+
+    def _drop_cursor(self, unfinished: _Unfinished) -> None:
+        """Free the memory of a partly read range. It will be read again from its start."""
+        unfinished.cursor = None
+        self._read_in_part.remove(unfinished)
+        if unfinished.is_held_back:
+            del self._waiting[unfinished]
+            self._held_back[unfinished] = None
 
     def _hold_back(self, group: Group, position: int) -> None:
         """Queue the read at `position` to be executed again once there is memory for its large answer."""
@@ -356,7 +427,8 @@ class ReadExecutor:
         """Refuse all queued and partly answered reads, because the store is being replaced."""
         assert not error.may_have_happened, "a read changes nothing"
         waiting, self._waiting, self.pending_commands, self._read_in_part = self._waiting, {}, 0, []
-        for queue in waiting.values():
+        held_back, self._held_back = deque(self._held_back), {}
+        for queue in [*waiting.values(), held_back]:
             for unfinished in queue:
                 unfinished.group.refuse(error)
 
@@ -394,12 +466,19 @@ class ReadExecutor:
         size_bytes = 0
         store = self._state_machine.store
         is_guarded = store.auth.enabled
-        if not is_guarded:  # This is the hot path: with authentication off, GETs are read in bulk.
+        # This is the hot path: with authentication off, GETs are read in bulk.
+        if not is_guarded and not self._has_caller_gone(group, 0):
             answers, size_bytes = store.read_gets(group.commands[:PORTION_READS_MAX], PORTION_BYTES)
         for command in group.commands[len(answers) : PORTION_READS_MAX]:
             if size_bytes >= PORTION_BYTES:
                 break
             try:
+                if self._has_caller_gone(group, len(answers)):
+                    self._overloaded_until_ms = self._now_ms + OVERLOADED_FOR_MS
+                    raise DeadlineExceeded(
+                        "the read did not finish in time: send fewer reads at once, or use a longer timeout",
+                        may_have_happened=False,
+                    )
                 # Permissions are checked each time a range read resumes, so it fails if they are revoked.
                 if is_guarded:
                     store.access.check(command, *group.caller)
@@ -407,9 +486,7 @@ class ReadExecutor:
                     if self._keys_left <= 0:
                         break
                     scanned = store.keys_scanned
-                    cursor = unfinished.cursor = unfinished.cursor or store.range_cursor(command)
-                    while steps > 0 and not cursor.step():
-                        steps -= 1
+                    cursor, steps = self._advance_range(unfinished, command, steps)
                     self._keys_left -= store.keys_scanned - scanned + (TXN_KEYS if command[0] == READ_TXN else 0)
                     if steps <= 0:
                         break
@@ -430,6 +507,20 @@ class ReadExecutor:
             size_bytes += _size_of(command, answer)
             answers.append(answer)
         return answers, size_bytes
+
+    def _advance_range(self, unfinished: _Unfinished, command: Command, steps: int) -> tuple[Cursor, int]:
+        """Begin or continue a range read. Returns its cursor and the steps that are left, or 0 if it is incomplete."""
+        store, cursor = self._state_machine.store, unfinished.cursor
+        assert not isinstance(cursor, QueueCursor), "the cursor belongs to this command"
+        # Without memory for a cursor, the read gets full steps. So one of medium length finishes now, and does not have
+        # to wait for the long ones.
+        may_continue = cursor is not None or (len(self._read_in_part) < CURSORS_MAX and self.has_room())
+        if cursor is None:
+            cursor = store.range_cursor(command)
+            unfinished.cursor = cursor
+        while steps > 0 and not (store.step_briefly(cursor) if may_continue else cursor.step()):
+            steps -= 1
+        return cursor, steps
 
     def _read_pools(self, unfinished: _Unfinished, command: Command) -> Answer | None:
         """The answer to a read of pools, as far as the caller may see it. None if its listing needs further steps."""
@@ -470,6 +561,23 @@ class ReadExecutor:
         if done < len(group.commands):
             unfinished.group = group.part(done, None)
             self._wait(unfinished)
+
+
+def _caller_deadline_ms(group: Group, position: int) -> Milliseconds:
+    """Until when somebody waits for the answer to the read at `position`."""
+    deadline_of = group.caller_deadline_ms
+    own_ms = None if deadline_of is None else deadline_of(group.request_ids[position])
+    if own_ms is not None:
+        return own_ms
+    # The deadline of the member's own read, such as the barrier of watches, limits only its confirmation.
+    return NEVER_MS if group.caller is MEMBER else group.deadline_ms
+
+
+def _first_unstalled(reads: Iterable[_Unfinished]) -> _Unfinished | None:
+    for unfinished in reads:
+        if unfinished.group.sink.sink_state is not SINK_STALLED:
+            return unfinished
+    return None
 
 
 def _size_of(command: Command, answer: Answer) -> int:

@@ -450,6 +450,7 @@ class Service:
         self.now_ms = now_ms
         self.run_queue.schedule()
         self._lessor.tick(now_ms)
+        self._read_executor.tick(now_ms)
         self.space.tick(now_ms, self._proposed_writes.pending_bytes + self._write_queue.deferred_bytes)
         self.watch_service.tick(now_ms)
         self._forwarding.expire_old_leader(now_ms)

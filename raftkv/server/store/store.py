@@ -510,6 +510,14 @@ class Store:
         self._cursors.add(cursor)
         return cursor
 
+    def step_briefly(self, cursor: Cursor) -> bool:
+        """Like `cursor.step`, but a scan reads fewer keys, so that other requests wait less."""
+        self._mvcc.is_step_short = True
+        try:
+            return cursor.step()
+        finally:
+            self._mvcc.is_step_short = False
+
     @property
     def keys_scanned(self) -> int:
         """The number of keys that all range reads have scanned so far. It differs between members."""

@@ -31,7 +31,9 @@ from raftkv.server.protocols.etcd.translate.long_ranges import (
 from raftkv.server.protocols.etcd.translate.methods import Method
 from raftkv.server.replica.groups import (
     BATCH_COMMANDS_MAX,
+    GONE_MS,
     LEADER_ONLY,
+    NEVER_MS,
     SINK_DISCONNECTED,
     SINK_READY,
     SINK_STALLED,
@@ -57,6 +59,9 @@ from raftkv.wire.etcd.statuses import Status, status_of
 from raftkv.wire.identity import ANONYMOUS, Caller
 from raftkv.wire.layouts import RangeAnswer
 from raftkv.wire.validate import is_plain_put, plain_value_bytes_max
+
+# A batch of writes has the longest timeout of its calls, so only calls with similar timeouts share one.
+TIMEOUT_SPREAD_MS_MAX = 500
 
 
 class ResponseWriter(Protocol):
@@ -92,8 +97,9 @@ class _Pending:
 
     method: Method
     request: Any
-    deadline_ms: Milliseconds
+    deadline_ms: Milliseconds  # This is the client's own deadline, regardless of the member's request timeout.
     caller: Caller
+    writes: Group | None = None  # The batch that has the call's command, if that is a write.
     long_range: LongRange | None = None  # The pages of a long range response that were read so far.
     # A member builds only one range response of several pages at a time. The call holds this lock while it does so.
     permit: ListPermit | None = None
@@ -175,14 +181,16 @@ class CommandBatcher:
         if caller != self._caller:
             self.flush()
             self._caller = caller
+        call = _Pending(method, request, self._service.deadline(timeout_ms) if timeout_ms else NEVER_MS, caller)
+        self._pending[tag] = call
         timeout_ms = self._server.api.timeout_ms(timeout_ms)
-        self._pending[tag] = _Pending(method, request, self._service.deadline(timeout_ms), caller)
         if operation in READS:
             (self._serializable_reads if command[1] & SERIALIZABLE else self._reads).add(tag, command, timeout_ms)
         elif operation in LEADER_ONLY:
             self._lease_requests.add(tag, command, timeout_ms)
         else:
             self._add_write(tag, command, timeout_ms)
+            call.writes = self._writes
 
     def _add_write(self, tag: int, command: Command, timeout_ms: Milliseconds) -> None:
         size_bytes = command_bytes(command)
@@ -190,6 +198,7 @@ class CommandBatcher:
         if writes.request_ids and (
             writes.size_bytes + size_bytes > self._limits.entry_bytes_max
             or len(writes.request_ids) >= BATCH_COMMANDS_MAX
+            or abs(timeout_ms - writes.timeout_ms) > TIMEOUT_SPREAD_MS_MAX
         ):
             self._writes = Group()
             self._submit_group(writes)
@@ -213,19 +222,33 @@ class CommandBatcher:
             self._submit_group(reads)
 
     def close(self) -> None:
-        """The connection is closed. Submitted writes are still carried out, and their responses dropped."""
+        """The connection is closed, which cancels all calls."""
         self._responses = None
-        self._pending.clear()
+        for tag in list(self._pending):
+            self.forget(tag)
 
     def forget(self, tag: int) -> None:
-        """The client cancelled the call. Its command may still be carried out."""
-        self._pending.pop(tag, None)
+        """The client cancelled the call. A read stops, but a write may still be carried out."""
+        call = self._pending.pop(tag, None)
+        if call is None or call.writes is None:
+            return
+        writes = call.writes
+        # Calls are mostly cancelled in their order, so the search for one that still waits begins at the end.
+        if any(other in self._pending for other in reversed(writes.request_ids)):
+            return
+        if not any(id(command) in self._audited for command in writes.commands):  # The audit log needs the outcome.
+            writes.abandon(self._service.now_ms)
+
+    def _caller_deadline_ms(self, tag: int) -> Milliseconds:
+        call = self._pending.get(tag)
+        return GONE_MS if call is None else call.deadline_ms
 
     def _submit_group(self, group: Group) -> None:
         self.in_flight_bytes += group.size_bytes
         if group.size_bytes:
             self._service.writers.count(self._caller.user, self.host, group.size_bytes, len(group.commands))
         group.deadline_ms = self._service.deadline(group.timeout_ms)
+        group.caller_deadline_ms = self._caller_deadline_ms
         group.caller = self._caller
         group.sink = self
         self._service.submit(group)
@@ -347,7 +370,9 @@ class CommandBatcher:
 
     def _read_page(self, tag: int, call: _Pending, command: Command) -> None:
         """Read a page of a range from the local store. ReadIndex is skipped, because the call's first read did it."""
-        self._service.read_now(Group(self, [tag], [command], deadline_ms=call.deadline_ms, caller=call.caller))
+        page = Group(self, [tag], [command], caller=call.caller)
+        page.caller_deadline_ms = self._caller_deadline_ms
+        self._service.read_now(page)
 
     def _encode_page(self, tag: int, call: _Pending, long_range: LongRange, following: Command | None) -> None:
         if self._pending.get(tag) is not call or self._responses is None:

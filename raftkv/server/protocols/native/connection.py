@@ -204,6 +204,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._writes = Group()
         self._reads = Group()
         self._serializable_reads = Group()
+        self._read_deadlines_ms: dict[int, int] = {}  # By request id. Plain gets are cheap, and share one deadline.
         self._lease_requests = Group()
         self._watches: NativeWatches | None = None  # created by the first watch or wait
 
@@ -544,7 +545,10 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         except RaftKVError as error:
             self._answer_now(request_id, failure(error))
             return
-        (self._serializable_reads if command[1] & SERIALIZABLE else self._reads).add(request_id, command, timeout_ms)
+        reads = self._serializable_reads if command[1] & SERIALIZABLE else self._reads
+        reads.add(request_id, command, timeout_ms)
+        self._read_deadlines_ms[request_id] = self._service.deadline(timeout_ms)
+        reads.caller_deadline_ms = self._read_deadlines_ms.get
 
     def _receive_other(self, request_id: int, timeout_ms: int, command: Command) -> None:
         operation = command[0]
@@ -701,6 +705,8 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
 
     def _submit(self) -> None:
         service = self._service
+        if self._read_deadlines_ms:
+            self._read_deadlines_ms = {}
         if self._writes.commands:
             self._submit_writes()
         if self._reads.commands:

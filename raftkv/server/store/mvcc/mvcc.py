@@ -99,6 +99,7 @@ class Mvcc:
         "frozen",
         "indexes",
         "is_applying",
+        "is_step_short",
         "keys_per_step",
         "keys_scanned",
         "keyspace",
@@ -132,6 +133,7 @@ class Mvcc:
         self.keys_scanned = 0  # The keys that range reads have scanned so far. It approximates the time they took.
         self.work = 0  # All other work of commands so far, in the same unit (steps.py).
         self._step_began_at = 0
+        self.is_step_short = False  # True during `Store.step_briefly`.
         # The size of the committed records that scans have moved past so far, whether they returned them or not.
         self.bytes_scanned = 0
         # The events of the log entry that is being applied. They are added to the store's digest, the running checksum

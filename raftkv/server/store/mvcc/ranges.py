@@ -110,6 +110,7 @@ class Sorter:
 HEAD_ITEMS_PER_STEP: Final = 2048
 RECENT_ITEMS_PER_STEP: Final = 512
 PAST_ITEMS_PER_STEP: Final = 256
+ITEMS_PER_SHORT_STEP: Final = 256
 EVENTS_PER_STEP: Final = 1024
 EVENT_BYTES_PER_STEP: Final = 1024 * 1024
 # A read at most this many revisions in the past derives its count from the current count and the events since. A read
@@ -254,6 +255,8 @@ class RangeCursor:
             items_max = HEAD_ITEMS_PER_STEP
         else:
             items_max = RECENT_ITEMS_PER_STEP if mvcc.is_recent(self._revision) else PAST_ITEMS_PER_STEP
+        if mvcc.is_step_short:
+            items_max = min(items_max, ITEMS_PER_SHORT_STEP)
         records = self._scan(self._next, items_max)
         self._count += len(records)
         if not self._full:

@@ -28,7 +28,8 @@ from raftkv.server.store.watch.watcher import Batch, Event, Watcher, WatchSink, 
 from raftkv.wire.identity import MEMBER_USER
 from raftkv.wire.watching import NO_DELETE, NO_PUT, WATCH_PREV_KV, WATCH_PROGRESS_NOTIFY
 
-DELIVERIES_PER_STEP = 256
+# Each delivery may write to a socket, and a put waits for one step in each of the loop iterations that it needs.
+DELIVERIES_PER_STEP = 32
 LAGGING_PER_STEP = 256
 LAGGING_EXAMINED_PER_STEP = 1024
 HISTORY_EVENTS_PER_STEP = 512

@@ -153,6 +153,16 @@ def test_watchers_waiting_for_delivery_also_get_newer_events(bench: Bench, monke
     assert [bench.sink.revisions(tag) for tag in (first, second, third)] == [[2, 3, 4]] * 3
 
 
+def test_an_event_for_many_watchers_is_delivered_in_short_steps(bench: Bench) -> None:
+    bench.hub._limits = Limits()
+    for _ in range(1_000):
+        bench.watch(b"k", sink=RecordingSink())
+    bench.driver.apply(put(b"k"))
+    while (before := bench.hub.events_delivered) < 1_000:
+        bench.hub.step()
+        assert 0 < bench.hub.events_delivered - before <= 32
+
+
 def test_a_slow_watcher_reads_history_and_delays_no_others(bench: Bench) -> None:
     slow = RecordingSink()
     slow.open = False
