@@ -490,18 +490,22 @@ def test_keys_that_only_look_like_those_of_recipes(kv, browser):
     kv.lease_revoke(lease)
 
 
-def test_a_page_that_shows_keys_is_no_watcher(kv, browser):
-    kv.put("console/watched", "x")
+def test_a_page_that_shows_keys_is_no_watcher(make_cluster):
+    # A member counts only its own watchers, and among several members an election would move the watch.
+    browser = Browser(make_cluster(size=1).start().leader())
     path = f"keys/{to_id('console/watched')}"
-    connection = http.client.HTTPConnection(browser.endpoint, timeout=20)
-    connection.request("GET", "/api/v1/events?prefix=")
-    response = connection.getresponse()
-    while response.readline() != b"event: change\n":  # then its watch is open
+    with (
+        raftkv.Client(browser.endpoint) as kv,
+        closing(http.client.HTTPConnection(browser.endpoint, timeout=20)) as connection,
+    ):
         kv.put("console/watched", "x")
-    assert browser.get(path)["watchers"] == 0
-    with raftkv.Client(browser.endpoint) as other, other.watch("console/watched"):
-        wait_until(lambda: browser.get(path)["watchers"] == 1, "the watch of a program")
-    connection.close()
+        connection.request("GET", "/api/v1/events?prefix=")
+        response = connection.getresponse()
+        while response.readline() != b"event: change\n":  # then its watch is open
+            kv.put("console/watched", "x")
+        assert browser.get(path)["watchers"] == 0
+        with kv.watch("console/watched"):
+            assert browser.get(path)["watchers"] == 1
 
 
 @pytest.mark.parametrize("query", ["prefix=" + to_id("console/live/"), "of=jobs"])

@@ -54,7 +54,10 @@ def test_a_backup_is_restored_onto_one_member_of_a_running_cluster(real_cluster)
     save_former_addresses(victim.data_directory, [])
     victim.start()
     others = real_cluster.others(victim)
-    wait_until(lambda: "expect their member here" in errors_of(victim), "the second cluster to be named", deadline_s=20)
+    # Only both outnumber it. Their own errors do not prove that they have connected since its last start.
+    both = ", ".join(sorted(node.name for node in others))
+    wait_until(lambda: f"{both} of cluster" in errors_of(victim), "both members of the other cluster to be named")
+    assert "expect their member here" in errors_of(victim)
     for node in others:
         wait_until(lambda node=node: "both clusters are called" in errors_of(node), "the others to name it")
         assert node.is_ready()
