@@ -12,6 +12,7 @@ the client's address.
 
 import asyncio
 import logging
+import socket
 from dataclasses import replace
 from http import HTTPMethod
 from typing import TYPE_CHECKING, Any, Callable, Final, cast
@@ -25,7 +26,7 @@ from raftkv.server.protocols.http.cors import DEFAULT_POLICY, BrowserPolicy
 from raftkv.server.protocols.http.server import HttpServer, build_health_server, refusal_bytes
 from raftkv.server.support.logs import LogLimiter
 from raftkv.server.transport.addresses import remote_host
-from raftkv.server.transport.listening import accept_all, bound_address, inherited_socket, listen
+from raftkv.server.transport.listening import accept_pending, bound_address, inherited_socket, listen
 from raftkv.server.transport.tls import TlsContexts, TlsHandshakes
 from raftkv.wire import causes
 from raftkv.wire.commands import failure
@@ -43,7 +44,10 @@ TLS_HANDSHAKE: Final = b"\x16\x03"
 # If the request line and headers exceed this size, the port stops waiting for their end. It passes the connection to
 # the HTTP handler, which refuses the request.
 HTTP_HEAD_BYTES_MAX: Final = 64 * 1024
-BACKLOG: Final = 1024
+BACKLOG: Final = 4096  # A client that does not fit into the listen backlog tries again only after a second.
+# One iteration of the event loop accepts this many further connections. A TLS handshake costs several times as much.
+ACCEPTS_MAX: Final = 128
+TLS_ACCEPTS_MAX: Final = 32
 HANDSHAKES_MAX: Final = 512  # At most this many TLS handshakes run at the same time.
 FIRST_BYTES_DEADLINE_MS: Final = 5_000
 CLOSE_DEADLINE_S: Final = 0.5
@@ -127,8 +131,38 @@ class ClientPort:
     async def start(self, *addresses: str) -> str:
         """Listen on each HOST:PORT; port 0 takes a free one. Returns one bound address. Raises ConfigError."""
         assert not self._servers, "started once"
-        self._servers = await listen(self._factory, addresses, BACKLOG, inherited_socket())
+        self._servers = await listen(self._on_accepted, addresses, BACKLOG, inherited_socket())
         return bound_address(self._servers[0])
+
+    def _on_accepted(self) -> asyncio.Protocol:
+        """Make the protocol of a new connection, and accept those that wait behind it.
+
+        uvloop accepts only one connection in each iteration. The iterations of a busy member are long, so a crowd of
+        clients would time out in the backlog, and fill it again with their next attempts.
+        """
+        # Near a limit, connections are left to the event loop. A batch would take the reserved file descriptors, or
+        # abort handshakes in progress.
+        room = self._limits.client_connections_max - len(self._transports)
+        count_max = ACCEPTS_MAX
+        if isinstance(self._factory, TlsHandshakes):
+            room = min(room, HANDSHAKES_MAX) // 2 - len(self._factory.running)  # A handshake has two descriptors.
+            count_max = TLS_ACCEPTS_MAX
+        for server in self._servers:
+            for listening in server.sockets:
+                self._accept(listening.fileno(), min(count_max, room - len(self._accepting) - 1))
+        return self._factory()
+
+    def _accept(self, descriptor: int, count_max: int) -> None:
+        for sock in accept_pending(descriptor, count_max):
+            accepting = asyncio.get_running_loop().create_task(self._serve(sock))
+            self._accepting.add(accepting)
+            accepting.add_done_callback(self._accepting.discard)
+
+    async def _serve(self, sock: socket.socket) -> None:
+        try:
+            await asyncio.get_running_loop().connect_accepted_socket(self._factory, sock)
+        except OSError:  # The client has reset the connection meanwhile.
+            sock.close()
 
     async def begin_shutdown(self) -> None:
         """Accept no new connections, so that clients go to other members, and ask gRPC clients to open new calls there.
@@ -156,14 +190,10 @@ class ClientPort:
 
         Connections in the listen backlog are accepted first and served, because the kernel would otherwise reset them.
         """
-        loop = asyncio.get_running_loop()
         for server in self._servers:
-            waiting = [sock for listening in server.sockets for sock in accept_all(listening.fileno())]
+            for listening in server.sockets:
+                self._accept(listening.fileno(), BACKLOG)
             server.close()
-            for sock in waiting:
-                accepting = loop.create_task(loop.connect_accepted_socket(self._factory, sock))
-                self._accepting.add(accepting)
-                accepting.add_done_callback(self._accepting.discard)
 
     async def close(self) -> None:
         """Stop accepting, let HTTP requests finish, then close all connections.
@@ -172,6 +202,8 @@ class ClientPort:
         """
         for server in self._servers:
             server.close()
+        if self._accepting:
+            await asyncio.wait(self._accepting)
         if isinstance(self._factory, TlsHandshakes):
             await self._factory.close()
         for _ in range(FINAL_WRITE_TURNS):

@@ -4,6 +4,7 @@ import asyncio
 import errno
 import os
 import socket
+from contextlib import suppress
 from typing import Any, Callable, Final, Sequence
 
 from raftkv.errors import ConfigError
@@ -118,14 +119,13 @@ def inherited_socket() -> socket.socket | None:
     return sock
 
 
-def accept_all(descriptor: int) -> list[socket.socket]:
-    """Accept all pending connections of a non-blocking listening socket that is about to be closed."""
+def accept_pending(descriptor: int, count_max: int) -> list[socket.socket]:
+    """Accept up to `count_max` pending connections of a non-blocking listening socket."""
     accepted: list[socket.socket] = []
-    with socket.socket(fileno=os.dup(descriptor)) as listening:
-        while True:
-            try:
-                sock, _ = listening.accept()
-            except OSError:  # BlockingIOError means that no more connections are pending.
-                return accepted
+    # BlockingIOError means that no more connections are pending.
+    with suppress(OSError), socket.socket(fileno=os.dup(descriptor)) as listening:
+        while len(accepted) < count_max:
+            sock, _ = listening.accept()
             sock.setblocking(False)
             accepted.append(sock)
+    return accepted

@@ -5,11 +5,13 @@ import contextlib
 import json
 import random
 import socket
+import struct
 from collections.abc import AsyncIterator
 from typing import Any, Callable, Coroutine
 
 import msgpack
 import pytest
+import uvloop
 
 import raftkv
 from raftkv.common.limits import DEFAULT_LIMITS, Limits
@@ -840,3 +842,72 @@ def test_close_ends_every_connection(run: Run, monkeypatch: pytest.MonkeyPatch) 
         assert rig.natives[0].lost
 
     run(scenario())
+
+
+# Many clients connect at once.
+
+
+async def iterations(count: int) -> None:
+    for _ in range(count):
+        await asyncio.sleep(0)
+
+
+def crowd(rig: PortRig, count: int, stack: contextlib.ExitStack) -> list[socket.socket]:
+    """Connections that wait in the listen backlog, because the event loop does not run meanwhile."""
+    return [stack.enter_context(socket.create_connection(rig.address, timeout=30)) for _ in range(count)]
+
+
+def test_a_crowd_is_served_within_a_few_iterations_of_the_event_loop(run):
+    async def scenario():
+        async with opened() as rig:
+            with contextlib.ExitStack() as stack:
+                for gone in crowd(rig, 20, stack):
+                    gone.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                    gone.close()
+                clients = crowd(rig, 100, stack)
+                for client in clients:
+                    client.sendall(b"RKV1")
+                await iterations(20)
+                transports = [native.transport for native in rig.natives]
+                assert {each.get_extra_info("peername") for each in transports} == {c.getsockname() for c in clients}
+                for transport in transports:
+                    assert transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
+
+    run(scenario())
+
+
+def test_a_crowd_begins_its_tls_handshakes_within_a_few_iterations(run, tmp_path):
+    contexts = TlsContexts(Authority(tmp_path).files("localhost"))
+
+    async def scenario():
+        async with opened(tls=contexts) as rig:
+            with contextlib.ExitStack() as stack:
+                for client in crowd(rig, 100, stack):
+                    client.sendall(request("/livez"))  # Each handshake fails at once, and is counted.
+                await iterations(40)
+                assert rig.port.connections_unrecognized == 100
+
+    run(scenario())
+
+
+def test_a_crowd_is_not_accepted_in_batches_beyond_the_connection_limit():
+    async def scenario():
+        async with opened(limits=Limits(client_connections_max=10)) as rig:
+            with contextlib.ExitStack() as stack:
+                crowd(rig, 100, stack)
+                await iterations(10)
+                assert rig.port.connections_open == 10
+                assert rig.port.connections_refused <= 10
+
+    uvloop.run(scenario())
+
+
+def test_closing_the_port_closes_a_crowd_that_is_being_accepted(tmp_path):
+    async def scenario():
+        with contextlib.ExitStack() as stack:
+            async with opened(tls=TlsContexts(Authority(tmp_path).files("localhost"))) as rig:
+                crowd(rig, 20, stack)
+                await iterations(1)
+            assert asyncio.all_tasks() == {asyncio.current_task()}
+
+    uvloop.run(scenario())

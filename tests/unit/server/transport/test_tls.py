@@ -18,7 +18,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from raftkv.client.tls import Tls, make_context
 from raftkv.errors import ConfigError
 from raftkv.server.transport import tls
-from raftkv.server.transport.listening import accept_all, listen
+from raftkv.server.transport.listening import accept_pending, listen
 from raftkv.server.transport.peer_tls import PeerTls
 from raftkv.server.transport.tls import TlsContexts, TlsHandshakes, matches_host
 from tests.support.cases import first_quick
@@ -157,7 +157,7 @@ def test_connections_that_were_made_before_the_end_are_served(run: Run, authorit
         contexts = TlsContexts(authority.files("localhost"))
         async with Port(contexts) as port:
             with socket.create_connection(("127.0.0.1", port.port)) as sock:  # accepted by the kernel only
-                (waiting,) = accept_all(port.server.sockets[0].fileno())
+                (waiting,) = accept_pending(port.server.sockets[0].fileno(), 10)
                 port.server.close()
                 await asyncio.get_running_loop().connect_accepted_socket(port.handshakes, waiting)
                 with pytest.raises(ConnectionRefusedError):
