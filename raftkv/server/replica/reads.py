@@ -210,6 +210,9 @@ GRACE_MS = 500
 LONGER_GRACE_FOR_MS = 10_000
 SWEEP_INTERVAL_MS = 500
 OVERLOADED_FOR_MS = 5_000  # The member counts as overloaded for this long after it has dropped a read.
+# A write needs several loop iterations, and waits for a step of a scan in each. But short steps make a scan more
+# expensive, so it takes them only for this long after a write.
+SHORT_STEPS_FOR_MS = 1_000
 
 
 class _Unfinished:
@@ -248,6 +251,7 @@ class ReadExecutor:
     """
 
     __slots__ = (
+        "_applied_index",
         "_clock_ms",
         "_grace_ms",
         "_grace_until_ms",
@@ -258,6 +262,7 @@ class ReadExecutor:
         "_overloaded_until_ms",
         "_prefers_held_back",
         "_read_in_part",
+        "_short_steps_until_ms",
         "_state_machine",
         "_waiting",
         "has_room",
@@ -274,6 +279,8 @@ class ReadExecutor:
         self._held_back: dict[_Unfinished, None] = {}  # The oldest comes first.
         self._prefers_held_back = False  # It is False after a held-back read has begun, so that the others go on.
         self._now_ms: Milliseconds = 0
+        self._applied_index: Index = 0  # As of the last tick.
+        self._short_steps_until_ms: Milliseconds = 0
         self._grace_ms: Milliseconds = GRACE_MS
         self._grace_until_ms: Milliseconds = 0
         self._next_sweep_ms: Milliseconds = 0
@@ -291,6 +298,9 @@ class ReadExecutor:
         elif now_ms >= self._grace_until_ms:
             self._grace_ms = GRACE_MS
         self._now_ms = now_ms
+        applied_index = self._state_machine.store.applied_index
+        if applied_index != self._applied_index:
+            self._applied_index, self._short_steps_until_ms = applied_index, now_ms + SHORT_STEPS_FOR_MS
         if self._held_back and now_ms >= self._next_sweep_ms:
             self._next_sweep_ms = now_ms + SWEEP_INTERVAL_MS
             for unfinished in list(self._held_back):
@@ -514,11 +524,13 @@ class ReadExecutor:
         assert not isinstance(cursor, QueueCursor), "the cursor belongs to this command"
         # Without memory for a cursor, the read gets full steps. So one of medium length finishes now, and does not have
         # to wait for the long ones.
-        may_continue = cursor is not None or (len(self._read_in_part) < CURSORS_MAX and self.has_room())
+        is_short = self._now_ms < self._short_steps_until_ms and (
+            cursor is not None or (len(self._read_in_part) < CURSORS_MAX and self.has_room())
+        )
         if cursor is None:
             cursor = store.range_cursor(command)
             unfinished.cursor = cursor
-        while steps > 0 and not (store.step_briefly(cursor) if may_continue else cursor.step()):
+        while steps > 0 and not (store.step_briefly(cursor) if is_short else cursor.step()):
             steps -= 1
         return cursor, steps
 
@@ -570,7 +582,7 @@ def _caller_deadline_ms(group: Group, position: int) -> Milliseconds:
     if own_ms is not None:
         return own_ms
     # The deadline of the member's own read, such as the barrier of watches, limits only its confirmation.
-    return NEVER_MS if group.caller is MEMBER else group.deadline_ms
+    return NEVER_MS if group.caller is MEMBER else group.deadline_ms or NEVER_MS
 
 
 def _first_unstalled(reads: Iterable[_Unfinished]) -> _Unfinished | None:

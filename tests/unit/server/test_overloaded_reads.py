@@ -141,13 +141,18 @@ def test_steady_overload_keeps_a_goodput_and_starves_no_patient_read():
     assert patient.answers
 
 
-def test_a_scan_takes_short_steps():
+def test_a_scan_takes_short_steps_only_beside_writes():
     member = SlowMember()
     member.scan_by_etcd([1])
     while not member.writer.responses:
         before = member.store.keys_scanned
         member.cluster.turn_once()
         assert member.store.keys_scanned - before <= 1_024
+    member.work(2_000)
+    member.scan_by_etcd([2])
+    for _ in range(5):
+        member.cluster.turn_once()
+    assert 2 in member.writer.responses
 
 
 def test_a_short_list_does_not_wait_until_long_scans_have_finished():

@@ -9,7 +9,7 @@ from raftkv.server.raft.node import Raft
 from raftkv.server.replica.groups import Group
 from raftkv.server.replica.service import Service
 from raftkv.server.replica.system_proposals import BootstrapRecord
-from raftkv.server.store.mvcc.ranges import ITEMS_PER_SHORT_STEP
+from raftkv.server.store.mvcc.ranges import HEAD_ITEMS_PER_STEP
 from raftkv.wire.commands import PUBLISH_MEMBER, RANGE
 from raftkv.wire.settings import Settings
 from tests.unit.server.replica.minicluster import TICK_MS, MemoryStorage
@@ -104,7 +104,7 @@ def with_big_value() -> Bench:
 
 def with_long_range(steps: int) -> Bench:
     """`range_group` takes this many steps."""
-    return Bench().fill({b"r%06d" % number: b"" for number in range((steps - 1) * ITEMS_PER_SHORT_STEP + 1)})
+    return Bench().fill({b"r%06d" % number: b"" for number in range((steps - 1) * HEAD_ITEMS_PER_STEP + 1)})
 
 
 def range_group(sink: ResponseRecorder) -> Group:
