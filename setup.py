@@ -35,7 +35,7 @@ MODULES = {
     "server/store/watch": "delivery watch_index",
     "server/replica": (
         "admission announcer answer_weights digests forwarding groups large_rewrites lessor pending_changes reads "
-        "repeated_scans replica service watch_service write_queue"
+        "repeated_scans replica service watch_service write_pace write_queue"
     ),
     "server/storage": "journal storage",
     "server/member": "loop",

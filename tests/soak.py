@@ -69,6 +69,7 @@ COMPUTING = (
     simulator("--users"),
     simulator(module="tests.sim.networks"),
     simulator(module="tests.sim.slow"),
+    simulator(module="tests.sim.overload"),
     simulator(module="tests.sim.fleet"),
     simulator("--leases", "--data", "--pools", "--users"),
     differential(),

@@ -35,6 +35,9 @@ sim-networks: $(DEV) ## both clients on simulated balancers and slow links (MINU
 sim-slow: $(DEV) ## simulated members with a slow CPU, disk or link (MINUTES=60)
 	$(BIN)/python -m tests.sim.slow --minutes $(MINUTES) $(FLAGS)
 
+sim-overload: $(DEV) ## more writes than simulated members can serve (MINUTES=60)
+	$(BIN)/python -m tests.sim.overload --minutes $(MINUTES) $(FLAGS)
+
 sim-fleet: $(DEV) ## simulated weeks of `job work` on mixed fleets (MINUTES=60)
 	$(BIN)/python -m tests.sim.fleet --minutes $(MINUTES) $(FLAGS)
 

@@ -47,6 +47,7 @@ OTHER_CLUSTER: Final = "other_cluster"
 # A member refuses a connection or a request.
 TOO_MANY_CONNECTIONS: Final = "too_many_connections"
 SHORT_OF_MEMORY: Final = "short_of_memory"
+SHED: Final = "shed"  # A queued write was given up before its deadline (common/shedding.py).
 OVER_QUOTA: Final = "over_quota"
 UNKNOWN_OPERATION: Final = "unknown_operation"
 NO_KEY_PERMISSION: Final = "no_key_permission"

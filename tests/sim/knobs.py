@@ -33,6 +33,7 @@ class Knobs:
     priorities: bool = False  # some members are preferred as leaders
     # The machines.
     turn_us: int = 0  # what arrives while a turn of the loop lasts becomes the next batch
+    write_us: int = 0  # each revision that a turn applies makes it this much longer; needs `turn_us`
     start_us: int = 20_000
     sync_us: tuple[int, int] = (200, 2_000)
     sector_bytes: int = 512  # what of a write survives a power loss as a whole, or not at all

@@ -251,14 +251,17 @@ class Process:
         self._pump()
 
     def _pump(self) -> None:
+        revision = self.storage.store.revision
         self.replica.turn(self.now_ms())
+        writes_us = self.knobs.write_us * (self.storage.store.revision - revision)
+        self.machine.cpu_us += writes_us
         if self.raft.is_leader:
             self._announcer.after_turn(self.now_ms())
         if self.storage.wants_commit:
             self.storage.commit_if_due(self.journal.durable_index)
-        self._busy_until_us = self.world.now_us + self.knobs.turn_us
+        self._busy_until_us = self.world.now_us + self.knobs.turn_us + writes_us
         if self.service.run_queue.due and not self._pump_scheduled and self.alive:
-            self._schedule_pump(max(self.knobs.turn_us, 10))
+            self._schedule_pump(max(self.knobs.turn_us + writes_us, 10))
         if self.world.story is not None:
             self._tell_progress()
         self.world.checks.after_event(self)

@@ -30,6 +30,7 @@ from raftkv.client.sansio.session import ClientSession
 from raftkv.client.sansio.tracing import RetryListener
 from raftkv.errors import RaftKVError
 from raftkv.wire.commands import OK, Answer, Command
+from raftkv.wire.protocol import BACKLOG_ID
 
 
 class AsyncCall:
@@ -241,6 +242,11 @@ class Connection(MemberConnection):
         or suspected to be broken.
         """
         self.draining = False
+        self.served_writes = 0
+        self.last_write: AsyncCall | None = None
+        """During `on_answers`: how many writes have just been served, and the last one that was answered."""
+        self.backlog_at = float("-inf")
+        """When the member has last reported that writes wait for it."""
         self.progress_at = float("-inf")
         """When the transfer of large requests or answers has last made progress."""
         self.timers: list[asyncio.TimerHandle] = []
@@ -342,7 +348,7 @@ class Connection(MemberConnection):
                 suspect.cancel()
                 self._link.on_writable(self)
         failed: list[tuple[AsyncCall, Answer]] | None = None
-        waiters, call, late_s = self.waiters, None, 0.0
+        waiters, call, late_s, served, write = self.waiters, None, 0.0, 0, None
         for message in messages:
             try:
                 request_id, answer = message
@@ -357,12 +363,15 @@ class Connection(MemberConnection):
                     break
                 if request_id == HELLO_ID:
                     self.progress_at = now
+                elif request_id == BACKLOG_ID:
+                    self.backlog_at = now
                 continue  # the answer to a ping, or to a call that has been sent to another member since
             if status == OK:
                 session = call.session
                 if session is not None:
                     session.registered = True
                     session.finish(call.sequence)
+                    served, write = served + 1, call
                 elif now - call.started_at > LATE_READ_S and call.kind == READ:
                     late_s = now - call.started_at
                 if call.retry is not None:
@@ -378,7 +387,9 @@ class Connection(MemberConnection):
             self.route.round_trip_s = now - call.sent_at
         if late_s:
             self._link.on_late_read(late_s)
+        self.served_writes, self.last_write = served, write
         self._link.on_answers(self, failed)
+        self.last_write = None  # It may hold a large value.
         if wire.broken is not None or (self.draining and not waiters):
             self.close()
 

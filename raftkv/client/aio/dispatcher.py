@@ -41,10 +41,14 @@ from raftkv.client.sansio.retry import (
     window_full_error,
 )
 from raftkv.client.sansio.session import ENDS_SESSION, WINDOW, ClientSession, ClientSessions, draw_session_id
+from raftkv.client.sansio.write_window import WriteWindow, is_late
 from raftkv.errors import ClientClosed, ClusterMismatch, RaftKVError, SessionExpired
+from raftkv.wire import causes
 from raftkv.wire.commands import Answer, Command
 
 TICK_S: Final = 0.25
+SWEEP_PAUSE_S_PER_WRITE: Final = 5e-6
+"""A sweep visits every queued write. With this pause, which is at most a tick, that takes little of the loop's time."""
 CLOSE_TIMEOUT_S: Final = 1.0
 
 
@@ -76,6 +80,7 @@ class AsyncNativeDispatcher:
         self._links: dict[str, Link] = {}
         self._fast_connection: Connection | None = None
         """The leader's connection, while it works."""
+        self._window = WriteWindow(window)
         self._window_queue: deque[AsyncCall] = deque()
         """Writes that wait until the session's window has room."""
         self._waiting: dict[AsyncCall, asyncio.TimerHandle] = {}  # calls that wait before their next attempt
@@ -237,7 +242,7 @@ class AsyncNativeDispatcher:
         """Return the call's Retry, and create it if the first attempt was sent on the hot path."""
         if call.retry is None:
             call.retry = self._new_retry(call)
-            call.retry.adopt_attempt(link.address, call.attempt_deadline)
+            call.retry.adopt_attempt(link.address, call.sent_at, call.attempt_deadline)
         return call.retry
 
     def _execute(self, call: AsyncCall, decision: Decision, now: float) -> None:
@@ -295,16 +300,39 @@ class AsyncNativeDispatcher:
         self._execute(call, call.retry.on_wait_over(now), now)
 
     def _send_queued_writes(self) -> None:
-        """Send the queued writes in their order, for as long as the session's window has room."""
-        now = self._time()
-        while self._window_queue:
-            call = self._window_queue[0]
-            if not call.future.done() and self._assign_sequence(call, now) is None:
+        """Send the queued writes in their order while the window has room, and give up those that are in excess."""
+        now, queue = self._time(), self._window_queue
+        while queue:
+            call = queue[0]
+            if call.future.done() or self._window.must_shed(now - call.started_at, call.deadline - now, len(queue)):
+                self._expire([queue.popleft()], now)
+            elif self._assign_sequence(call, now) is None:
                 return
-            self._window_queue.popleft()
-            if not call.future.done():
-                call.retry = self._new_retry(call)
-                self._execute(call, call.retry.start(now), now)
+            else:
+                self._send_queued(queue.popleft(), now)
+
+    def _send_queued(self, call: AsyncCall, now: float) -> None:
+        connection = self._fast_connection
+        if connection is not None and connection.usable and connection.wire.session is call.session:
+            attempt_s = limit_attempt_s(self._options.attempt_timeout_s, WRITE, call.deadline - call.started_at)
+            call.attempt_deadline = min(call.deadline, now + attempt_s)
+            connection.send(call, now)
+            self._timer.arm(now, call.attempt_deadline)
+        else:
+            call.retry = self._new_retry(call)
+            self._execute(call, call.retry.start(now), now)
+
+    def _resize_window(self, connection: Connection, write: AsyncCall) -> None:
+        """Tell the window of the answers that have just arrived. `write` has the last of them."""
+        assert self._sessions is not None, "a WRITE is a write under a session"
+        session, now, served = self._sessions.current, connection.received_at, connection.served_writes
+        is_overloaded = connection.backlog_at == now and is_late(
+            now - write.sent_at, write.deadline - write.started_at, connection.route.round_trip_s
+        )
+        self._window.on_answers(now, write.sent_at, served, session.outstanding + served, is_overloaded=is_overloaded)
+        if not self._window_queue and not is_overloaded:
+            self._window.on_queue_empty(session.outstanding)
+        session.window = self._window.size
 
     # Connections.
 
@@ -428,6 +456,10 @@ class AsyncNativeDispatcher:
             self.cluster_view.on_answer(link.address)
         if failed is not None:
             self._on_failures(link, connection, failed)
+        if connection.last_write is not None and (
+            self._window_queue or not self._window.is_idle or connection.backlog_at == connection.received_at
+        ):
+            self._resize_window(connection, connection.last_write)
         if self._window_queue:
             self._send_queued_writes()
 
@@ -436,6 +468,12 @@ class AsyncNativeDispatcher:
         for call, answer in failed:
             error = with_subject(failure_of(answer), call.command, self._options.user)
             session = call.session
+            if session is not None and causes.cause_of(error) == causes.SHED:
+                # A follower that forwards writes does not know the leader's backlog, so this is the only sign of it.
+                connection.backlog_at, connection.last_write = connection.received_at, call
+            elif session is not None and not error.retryable:
+                connection.served_writes += 1  # A failed guard, for example, has taken its turn like any other write.
+                connection.last_write = call
             if error.code in ENDS_SESSION and self._sessions is not None and session is not None and not session.gone:
                 self._sessions.expire(session)
                 self._retire_links()
@@ -466,7 +504,7 @@ class AsyncNativeDispatcher:
         self._expire(late, now)
         if self._window_queue:
             self._send_queued_writes()
-        return min(earliest, queue_earliest)
+        return max(min(earliest, queue_earliest), now + len(kept) * SWEEP_PAUSE_S_PER_WRITE)
 
     def _ping_silent_members(self) -> None:
         """After a stall of this process, ping the members, so that they can answer before their attempts time out."""
@@ -505,7 +543,11 @@ class AsyncNativeDispatcher:
                 self._avoid(connection)
                 link.retire(connection)
             self._execute(call, decision, now)
-        if connection.draining and not waiters:
+        if not waiters and connection.backlog_at >= due[0][1].sent_at:
+            # The writes that timed out may still be unread in the socket. The member would begin them with new timeouts.
+            self._avoid(connection)
+            link.retire(connection)
+        elif connection.draining and not waiters:
             connection.close()
         return min((call.attempt_deadline for call in waiters.values()), default=NEVER)
 

@@ -22,6 +22,7 @@ from raftkv.client.sansio.debug_log import debug
 from raftkv.client.sansio.endpoints import PATIENCE_S_MAX, ClusterView, Handshake, hint_of
 from raftkv.client.sansio.session import ENDS_SESSION, ClientSession
 from raftkv.client.sansio.tracing import RetryListener
+from raftkv.common.shedding import ADVICE
 from raftkv.common.units import NO_NODE
 from raftkv.errors import (
     ClusterMismatch,
@@ -156,9 +157,10 @@ def outcome_unknown_error(address: str, error: RaftKVError) -> OutcomeUnknown:
 
 
 def window_full_error(timeout_s: float, window: int) -> DeadlineExceeded:
-    """A write was never sent, because the cluster keeps the answers of one window of writes per session."""
+    """A write was never sent, because the client's window had no room for it in time."""
     return DeadlineExceeded(
-        f"not sent within {timeout_s:.3g} s: {window} earlier writes of this client are outstanding",
+        f"not sent within {timeout_s:.3g} s: {window} earlier writes of this client are outstanding; {ADVICE}",
+        details={"cause": causes.SHED},
         may_have_happened=False,
     )
 
@@ -440,8 +442,9 @@ class Retry:
         """The first decision of a call."""
         return self._next_attempt(now)
 
-    def adopt_attempt(self, address: str, attempt_deadline: float) -> None:
+    def adopt_attempt(self, address: str, sent_at: float, attempt_deadline: float) -> None:
         """Record a first attempt that the dispatcher made without a Retry, on the leader's connection."""
+        self._attempted_at = sent_at
         self.reached = True
         self._visited.add(address)
         self.current = Send(address, 0.0, attempt_deadline)
@@ -651,7 +654,10 @@ class Retry:
         return self._next_attempt(now)
 
     def _on_member_timeout(self, now: float, error: RaftKVError) -> Decision:
-        """The member's own timeout passed first."""
+        """The member's own timeout passed first, or the leader has given up a queued write."""
+        has_mostly_waited = self.deadline - now <= now - self._attempted_at
+        if causes.cause_of(error) == causes.SHED and has_mostly_waited and not self.uncertain:
+            return Stop(error)  # Another attempt would wait as long again, and time out with an unknown outcome.
         return self._after_uncertain(now, error) if error.may_have_happened else self._next_attempt(now)
 
     def _on_mismatch(self, now: float, address: str, error: ClusterMismatch) -> Decision:

@@ -308,7 +308,7 @@ class NativeDispatcher:
         if call.retry is None:
             self._leader = ""
             call.retry = self._new_retry(call)
-            call.retry.adopt_attempt(address, attempt_deadline)
+            call.retry.adopt_attempt(address, call.started_at, attempt_deadline)
         return call.retry
 
     def _run(self, call: BlockingCall, retry: Retry | None, command: Command, decision: Decision) -> Answer:

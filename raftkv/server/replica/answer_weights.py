@@ -14,6 +14,7 @@ from raftkv.common.units import Revision
 from raftkv.errors import RaftKVError
 from raftkv.server.replica.groups import Group
 from raftkv.server.replica.pending_changes import PendingChanges
+from raftkv.server.replica.write_pace import OF_UNKNOWN_COST
 from raftkv.server.store.answer_size import ITEM_BYTES, answer_bytes_max
 from raftkv.server.store.mvcc.ranges import RECORD_COST_BYTES, range_bound
 from raftkv.server.store.mvcc.records import HEADER_BYTES, key_of
@@ -80,8 +81,14 @@ def are_plain_puts(groups: Sequence[Group]) -> bool:
 class EntryWeight:
     """Weighs the writes of one entry, in their order."""
 
-    def __init__(self, store: Store, limits: AnswerLimits, is_readable: bool, pending: PendingChanges | None) -> None:
-        """`pending` has the writes of all unapplied entries, or is None if they are not known."""
+    def __init__(
+        self, store: Store, limits: AnswerLimits, is_readable: bool, pending: PendingChanges | None, writes_max: int
+    ) -> None:
+        """`pending` has the writes of all unapplied entries, or is None if they are not known.
+
+        write_pace.py explains `writes_max`.
+        """
+        self._writes_left = writes_max
         self._store = store
         self._limits = limits
         self._settings = store.cluster.settings
@@ -95,16 +102,24 @@ class EntryWeight:
 
     def add(self, group: Group, only_small: bool) -> int:
         """Add the first writes of the group, as many as fit. Returns their number."""
+        count = self._add(group, only_small)
+        self._writes_left -= count
+        return count
+
+    def _add(self, group: Group, only_small: bool) -> int:
         self.has_met_large = False
         session = self._store.sessions.get(group.session) if group.session else None
         for position, command in enumerate(group.commands):
+            # A grant stays with the write after it, so that the TTL of a LEASED_TXN counts from its write.
+            count = position - 1 if position and group.commands[position - 1][0] == LEASE_GRANT else position
+            if count >= self._writes_left and command[0] in OF_UNKNOWN_COST:
+                self.is_full = True
+                return count
             if self._pending is not None:
                 self._pending.add(command)
             returned = self._returned_by(command)
             if not returned:
                 continue
-            # A grant stays with the write after it, so that the TTL of a LEASED_TXN counts from its write.
-            count = position - 1 if position and group.commands[position - 1][0] == LEASE_GRANT else position
             if self.is_full:
                 return count
             could_measure = self._lookups_left > 0

@@ -222,6 +222,11 @@ class Service:
         return self._raft.leader == NO_NODE and self.now_ms >= self._failover_until_ms
 
     @property
+    def is_backlogged(self) -> bool:
+        """Whether more writes wait than the last entry could take."""
+        return self._proposed_writes.pace.is_backlogged
+
+    @property
     def limits_in_force(self) -> LimitsInForce:
         """The limits that requests are checked against. Read them per request, as `raftkv limits set` changes them."""
         return self._state_machine.store.limits_in_force
@@ -399,6 +404,8 @@ class Service:
         """
         if now_ms - self.now_ms >= PAUSE_MS_MIN:
             self._on_pause(now_ms)
+        if self._state_machine.store.is_applying and self._proposed_writes.by_index:
+            self._proposed_writes.pace.on_applying(self.now_ms)
         self.now_ms = now_ms
         due, self.run_queue.due = self.run_queue.due, 0
         if not due:
@@ -674,6 +681,9 @@ class Service:
             and raft.transfer is None
             and self._state_machine.store.has_room
         ):
+            if proposed.pace.is_backlogged:
+                queue.shed(self.now_ms, proposed.commit_latency_ms, proposed.pace.write_ms())
+                proposed.pace.is_backlogged = bool(queue.pending_commands)
             if queue.deferred:
                 if (self._prefers_deferred or not queue.has_new) and self._propose_deferred():
                     continue
@@ -715,13 +725,15 @@ class Service:
         is_readable = self._state_machine.refusal is None and not store.is_applying
         # Unapplied entries of an earlier leader can make any key large.
         pending = None if self._clock_base_ms is None else PendingChanges(self._proposed_writes.commands())
-        return EntryWeight(store, self._answer_limits, is_readable, pending)
+        writes_max = self._proposed_writes.pace.entry_writes_max(self.now_ms)
+        return EntryWeight(store, self._answer_limits, is_readable, pending, writes_max)
 
     def _propose(self, groups: list[Group]) -> int:
         """Propose one entry, and return its size."""
         data = encode_batch(self._clock_ms(), list(map(Group.items, groups)))
         index, term = self._raft.propose(ENTRY_COMMANDS, data)
         self._proposed_writes.add(index, term, groups, self.now_ms)
+        self._proposed_writes.pace.is_backlogged = bool(self._write_queue.pending_commands)
         self.space.written_bytes += len(data)
         return len(data)
 

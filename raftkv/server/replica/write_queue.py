@@ -4,12 +4,15 @@ from collections import OrderedDict, deque
 from operator import attrgetter
 from typing import Callable, Final, Sequence
 
+from raftkv.common.shedding import ADVICE, must_shed
 from raftkv.common.units import Index, Milliseconds, Term
 from raftkv.errors import DeadlineExceeded, LeadershipLost, RaftKVError
 from raftkv.server.replica.answer_weights import EntryWeight
 from raftkv.server.replica.groups import NEVER_MS, NOBODY, SINK_STALLED, Group
+from raftkv.server.replica.write_pace import WritePace
 from raftkv.server.store.alarms import needs_space
 from raftkv.server.store.tally import Tally
+from raftkv.wire import causes
 from raftkv.wire.commands import Answer, Command
 
 OnDropped = Callable[[Group, RaftKVError], None]
@@ -28,12 +31,7 @@ _size_of: Final = attrgetter("size_bytes")
 class WriteQueue:
     """Writes that wait for the leader's next log entry. A batch leaves the queue by `pop_entry` or with an error.
 
-    Under overload, strict FIFO order would serve no write in time. Each would reach the front with almost no time left,
-    be committed after its deadline, and be retried. So the queue refuses a write that has spent most of its time
-    waiting and has only a few commit latencies left. That write was certainly not executed, and the writes behind it
-    gain its time.
-
-    A write whose answer does not fit into the entry, or into memory, is deferred, and so are its client's later writes.
+    A write that does not fit into the entry, by its answer or its cost, is deferred with its client's later writes.
     Deferred writes still count as queued. They get entries of their own, in which their clients take turns.
     """
 
@@ -107,7 +105,7 @@ class WriteQueue:
         groups: list[Group] = []
         too_late: list[Group] = []
         size_bytes = examined = 0
-        needed_until = now_ms + COMMIT_LATENCIES_LEFT_MIN * commit_latency_ms
+        needed_until = now_ms + commit_latency_ms
         for group in self._groups:
             if group.deadline_ms <= needed_until and _has_mostly_waited(group, now_ms):
                 too_late.append(group)
@@ -150,7 +148,7 @@ class WriteQueue:
         taken: list[Group] = []
         too_late: list[Group] = []
         bytes_left = self._entry_bytes_max
-        needed_until = now_ms + COMMIT_LATENCIES_LEFT_MIN * commit_latency_ms
+        needed_until = now_ms + commit_latency_ms
         for client in list(self.deferred):
             waiting, taken_before = self.deferred[client], len(taken)
             # The newest sink decides, because a session may have left a stalled connection for another one.
@@ -186,18 +184,6 @@ class WriteQueue:
     def _count_deferred(self, groups: list[Group], sign: int) -> None:
         self._count(groups, sign)
         self.deferred_bytes += sign * sum(map(_size_of, groups))
-
-    def _remove_deferred(self, until_ms: Milliseconds) -> list[Group]:
-        """Remove and return the deferred writes whose deadline is `until_ms` or earlier."""
-        removed: list[Group] = []
-        for client, waiting in list(self.deferred.items()):
-            removed += [group for group in waiting if group.deadline_ms <= until_ms]
-            self.deferred[client] = deque([group for group in waiting if group.deadline_ms > until_ms])
-            if not self.deferred[client]:
-                del self.deferred[client]
-        self._with_large_answer.clear()
-        self._count_deferred(removed, -1)
-        return removed
 
     def _take_smallest_groups(self) -> list[Group]:
         """Take the smallest groups of writes, so that a single write does not wait behind other clients' large batches.
@@ -254,24 +240,40 @@ class WriteQueue:
 
     def expire(self, now_ms: Milliseconds) -> None:
         """Refuse the queued writes whose deadline has passed."""
-        if self.deferred:
-            self._refuse(self._remove_deferred(now_ms), _deadline_error())
-        late = [group for group in self._groups if group.deadline_ms <= now_ms]
-        if not late:
+        self._with_large_answer.clear()
+        self._drop([group for group in self._all() if group.deadline_ms <= now_ms], _deadline_error())
+
+    def shed(self, now_ms: Milliseconds, commit_latency_ms: Milliseconds, write_ms: float) -> None:
+        """Refuse the writes that are in excess, early enough for their callers to learn it (common/shedding.py)."""
+        excess: list[Group] = []
+        writes, needed_ms = self.pending_commands, COMMIT_LATENCIES_LEFT_MIN * commit_latency_ms
+        for group in [group for group in self._all() if _has_mostly_waited(group, now_ms)]:
+            if must_shed(now_ms - group.since_ms, group.deadline_ms - now_ms, needed_ms, writes * write_ms):
+                excess.append(group)
+                writes -= len(group.commands)
+        self._drop(excess, _deadline_error())
+
+    def _all(self) -> list[Group]:
+        return [group for waiting in self.deferred.values() for group in waiting] + self._groups
+
+    def _drop(self, groups: list[Group], error: RaftKVError) -> None:
+        """Remove these groups from wherever they are in the queue, and refuse them."""
+        if not groups:
             return
-        self._groups = [group for group in self._groups if group.deadline_ms > now_ms]
-        self._count(late, -1)
-        self._refuse(late, _deadline_error())
+        dropped = set(groups)
+        self._groups = [group for group in self._groups if group not in dropped]
+        for client, waiting in list(self.deferred.items()):
+            self.deferred_bytes -= sum([group.size_bytes for group in waiting if group in dropped])
+            self.deferred[client] = deque([group for group in waiting if group not in dropped])
+            if not self.deferred[client]:
+                del self.deferred[client]
+        self._with_large_answer.clear()
+        self._count(groups, -1)
+        self._refuse(groups, error)
 
     def refuse_all(self, error: RaftKVError) -> None:
         """Empty the queue: this member does not lead any more, or is shutting down."""
-        groups, self._groups = self._groups, []
-        self._count(groups, -1)
-        deferred = [group for waiting in self.deferred.values() for group in waiting]
-        self.deferred.clear()
-        self._with_large_answer.clear()
-        self._count_deferred(deferred, -1)
-        self._refuse(deferred + groups, error)
+        self._drop(self._all(), error)
 
     def _refuse(self, groups: list[Group], error: RaftKVError) -> None:
         for group in groups:
@@ -289,7 +291,9 @@ def _has_mostly_waited(group: Group, now_ms: Milliseconds) -> bool:
 
 def _deadline_error() -> DeadlineExceeded:
     return DeadlineExceeded(
-        "the deadline passed while the write was queued; it was not proposed", may_have_happened=False
+        f"the write has waited too long in the leader's queue, and was not proposed: {ADVICE}",
+        details={"cause": causes.SHED},
+        may_have_happened=False,
     )
 
 
@@ -317,6 +321,7 @@ class ProposedWrites:
         "failed_commands",
         "on_dropped",
         "on_latency",
+        "pace",
         "pending_bytes",
         "pending_commands",
     )
@@ -329,6 +334,7 @@ class ProposedWrites:
         self._latencies_ms: deque[Milliseconds] = deque(maxlen=LATENCIES_KEPT)
         # The shortest recent time from proposal to answers, or 0 if it is not known yet.
         self.commit_latency_ms: Milliseconds = 0
+        self.pace = WritePace()
         self.pending_bytes = 0
         self.pending_commands = 0
         self.failed_commands = 0  # The number of commands that failed after they were proposed.
@@ -362,6 +368,7 @@ class ProposedWrites:
             self._refuse(groups, LeadershipLost())
             return
         assert len(answers) == len(groups), "apply answers every group of an entry"
+        self.pace.on_applied(groups, proposed_ms, now_ms)
         self._latencies_ms.append(now_ms - proposed_ms)
         self.on_latency((now_ms - groups[0].since_ms) / 1000)
         self.commit_latency_ms = min(self._latencies_ms) if len(self._latencies_ms) == LATENCIES_KEPT else 0
@@ -373,6 +380,7 @@ class ProposedWrites:
         assert error.may_have_happened, "a proposed write may always have happened"
         waiting, self.by_index = self.by_index, OrderedDict()
         self._latencies_ms.clear()
+        self.pace = WritePace()
         self.commit_latency_ms = 0
         for _, groups, _ in waiting.values():
             self._release(groups)

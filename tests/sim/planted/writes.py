@@ -47,5 +47,5 @@ def first_come_first_served() -> Iterator[None]:
             group.deadline_ms = deadline_ms
         return taken
 
-    with swapped(WriteQueue, "pop_entry", pop_in_order):
+    with swapped(WriteQueue, "pop_entry", pop_in_order), swapped(WriteQueue, "shed", lambda *_: None):
         yield

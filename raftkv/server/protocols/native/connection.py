@@ -63,6 +63,7 @@ from raftkv.wire.identity import ANONYMOUS, Caller, at_address
 from raftkv.wire.protocol import (
     ACK,
     AUTHENTICATE,
+    BACKLOG_ID,
     CHANGE_MEMBERS,
     FORWARD,
     HELLO,
@@ -108,6 +109,7 @@ def _columns(messages: list[Any]) -> tuple[Sequence[int], Sequence[int], Sequenc
 HELLO_TIMEOUT_S: Final = 5.0  # A connection that sends no HELLO in this time is closed, to free its file descriptor.
 CLOSE_TIMEOUT_S = 1.0  # A closing connection is aborted after this time if its client does not read the last answers.
 _PROGRESS_INTERVAL_S: Final = 0.1
+_BACKLOG_NOTICE: Final[bytes] = msgpack.packb((BACKLOG_ID, [OK]))
 # At most this many requests are decoded at once, because decoded requests take more memory than their bytes.
 _DECODED_MAX: Final = 1024
 # After this many requests that were handled one by one, `_receive_all` checks whether it must defer the remaining ones.
@@ -175,6 +177,8 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._part: RequestPart | None = None  # The incomplete request at the end of the last read, if any.
         # The bytes of deferred requests. They wait for a later event loop iteration, or until fewer are in flight.
         self._waiting: bytearray | None = None
+        self._waiting_since_ms = 0
+        self._waited_ms = 0  # While deferred requests are carried out: the part of their timeouts that has passed.
         self._awaits_slice = False  # A call of `_continue` is scheduled.
         self._held_bytes = 0  # The buffered request bytes that count against the shared memory budget.
         self._transport: asyncio.Transport | None = None
@@ -247,6 +251,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         if self._waiting is not None:
             # Route 1: earlier requests are deferred. The new bytes queue behind them, which keeps the order.
             self._waiting += data
+            self._waiting_since_ms = self._service.now_ms  # No request may lose time from before its arrival.
             self._count_held(len(self._waiting))
             return
         buffers, run_queue = self._buffers, self._service.run_queue
@@ -384,6 +389,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
     def _wait(self, data: bytes | bytearray) -> None:
         """Defer these requests. `_continue` carries them out later, when the connection is within its limits."""
         self._waiting = bytearray(data)
+        self._waiting_since_ms = self._service.now_ms - self._waited_ms
         self._count_held(len(data))
 
     def _continue(self) -> None:
@@ -394,7 +400,9 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         data = self._waiting
         self._release()
         began_s = perf_counter()
+        self._waited_ms = self._service.now_ms - self._waiting_since_ms
         self._receive_requests(data)
+        self._waited_ms = 0
         self._buffers.time_slices.use(began_s)
 
     def _count_held(self, size_bytes: int) -> None:
@@ -547,7 +555,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             return
         reads = self._serializable_reads if command[1] & SERIALIZABLE else self._reads
         reads.add(request_id, command, timeout_ms)
-        self._read_deadlines_ms[request_id] = self._service.deadline(timeout_ms)
+        self._read_deadlines_ms[request_id] = self._service.deadline(timeout_ms) - self._waited_ms
         reads.caller_deadline_ms = self._read_deadlines_ms.get
 
     def _receive_other(self, request_id: int, timeout_ms: int, command: Command) -> None:
@@ -663,7 +671,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             [request_id],
             [inner],
             size_bytes=size_bytes,
-            deadline_ms=self._service.deadline(timeout_ms),
+            deadline_ms=self._service.deadline(timeout_ms) - self._waited_ms,
             session=session,
             register=bool(register),
             ack_below=ack_below,
@@ -730,7 +738,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
     def _complete(self, group: Group) -> Group:
         """Prepare a batch for submission: count it as in flight, and set its deadline, user and answer receiver."""
         self._in_flight += len(group.commands)
-        group.deadline_ms = self._service.deadline(group.timeout_ms)
+        group.deadline_ms = self._service.deadline(group.timeout_ms) - self._waited_ms
         group.caller = self._caller
         group.sink = self
         return group
@@ -746,6 +754,8 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             self._update_reading()
         if self._transport is not None:
             data = b"".join(map(self._buffers.pack, zip(group.request_ids, answers, strict=True)))
+            if group.size_bytes and self._progress_id and (self._waiting is not None or self._service.is_backlogged):
+                data = _BACKLOG_NOTICE + data
             write_now(self._transport, self._descriptor, data)
             self._count_answer(len(data))
 

@@ -102,7 +102,7 @@ def test_no_answer_is_larger_than_its_weight(seed):
         ]
         readers, weights = [txn([], [delete(b"0"), read]) for read in reads], []
         for reader in readers:
-            weight = EntryWeight(store, AnswerLimits(entry_bytes_max=0), True, PendingChanges(list(writes)))
+            weight = EntryWeight(store, AnswerLimits(entry_bytes_max=0), True, PendingChanges(list(writes)), 1)
             weight.add(Group(commands=[reader]), False)
             weights.append(weight.weight_bytes)
         answers = members.write(ANONYMOUS, *writes, *readers)[len(writes) :]

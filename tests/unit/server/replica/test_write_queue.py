@@ -124,6 +124,7 @@ def test_at_twice_the_capacity_half_of_the_writes_succeed():
     for _ in range(400):
         for _ in range(arrivals_per_round):
             waiting.add(put_group(refused, "k", deadline_ms=now_ms + TIMEOUT_MS), now_ms)
+        waiting.shed(now_ms, commit_latency_ms, write_ms=commit_latency_ms)
         (group,) = waiting.pop_entry(now_ms, commit_latency_ms)
         now_ms += commit_latency_ms
         answered_ms = now_ms + commit_latency_ms  # its way back, and a round that was slower than the quickest

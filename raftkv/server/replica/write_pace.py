@@ -1,0 +1,75 @@
+"""Measures how fast the leader serves writes: how many fit into an entry, and how long its queue will take.
+
+A proposed write cannot be withdrawn, and all later ones wait for it. The size of a transaction does not show how many
+keys it will visit, so an entry takes only as many writes as were recently applied in APPLY_MS_MAX.
+"""
+
+from collections import deque
+from typing import Final, Sequence
+
+from raftkv.common.units import Milliseconds
+from raftkv.server.replica.groups import Group
+from raftkv.wire.commands import DELETE_RANGE, GUARDED, TAKE, TXN
+
+OF_UNKNOWN_COST: Final = frozenset({TXN, GUARDED, DELETE_RANGE, TAKE})
+"""Only these writes wait for a later entry because of the limit."""
+APPLY_MS_MAX: Final = 100
+FIRST_WRITES_MAX: Final = 32
+"""The limit while there is no recent measurement."""
+GROWTH_MAX: Final = 8
+MEASUREMENT_AGE_MS_MAX: Final = 1_000
+ENTRIES_KEPT: Final = 8
+
+
+class WritePace:
+    """The measurements of one leader."""
+
+    def __init__(self) -> None:
+        self.is_backlogged = False
+        """Whether writes were left in the queue when the last entry was proposed."""
+        self._writes_max = FIRST_WRITES_MAX
+        self._measured_ms: Milliseconds = 0
+        self._applied_ms: Milliseconds = 0
+        self._applying_since_ms: Milliseconds | None = None
+        self._entries: deque[tuple[Milliseconds, int]] = deque(maxlen=ENTRIES_KEPT)  # time and writes, in a backlog
+
+    def entry_writes_max(self, now_ms: Milliseconds) -> int:
+        if not self.is_backlogged and now_ms > self._measured_ms + MEASUREMENT_AGE_MS_MAX:
+            self._writes_max = FIRST_WRITES_MAX
+        return self._writes_max
+
+    def write_ms(self) -> float:
+        """The time per write during the present backlog, or 0 while it is not known."""
+        if len(self._entries) < 3:
+            return 0.0
+        entries = sorted(self._entries)[:-1]  # The slowest one may have included a pause.
+        return sum([took_ms for took_ms, _ in entries]) / sum([writes for _, writes in entries])
+
+    def on_applying(self, since_ms: Milliseconds) -> None:
+        """An entry was not finished by the step that began at this time."""
+        if self._applying_since_ms is None:
+            self._applying_since_ms = since_ms
+
+    def on_applied(self, groups: Sequence[Group], proposed_ms: Milliseconds, now_ms: Milliseconds) -> None:
+        """An entry of this leader was applied."""
+        took_ms = now_ms - max(proposed_ms, self._applied_ms)
+        apply_ms = 0 if self._applying_since_ms is None else min(took_ms, now_ms - self._applying_since_ms)
+        self._applied_ms, self._applying_since_ms = now_ms, None
+        operations = [command[0] for group in groups for command in group.commands]
+        writes = len(operations)
+        if self.is_backlogged:
+            self._entries.append((took_ms, writes))
+        elif self._entries:
+            self._entries.clear()
+        if OF_UNKNOWN_COST.isdisjoint(operations):
+            return
+        self._measured_ms = now_ms
+        # With slow disks or distant members, shorter entries would leave the leader idle until the next commit.
+        allowed_ms = max(APPLY_MS_MAX, 2 * (took_ms - apply_ms))
+        fitting = max(1, writes * allowed_ms // max(1, apply_ms))
+        if 4 * apply_ms > allowed_ms:
+            self._writes_max = fitting
+        else:
+            # A short entry proves little, so the limit moves gradually. One that is not used falls back to the first.
+            unused = min(self._writes_max, max(FIRST_WRITES_MAX, self._writes_max * 7 // 8))
+            self._writes_max = max(unused, min(fitting, GROWTH_MAX * writes))

@@ -1,0 +1,54 @@
+"""The promises about overload hold, and each rule that they need is missed when it is taken out."""
+
+import pytest
+
+from raftkv.client.sansio import write_window
+from raftkv.server.replica import answer_weights, write_queue
+from tests.sim.networks.scenario import Broken
+from tests.sim.overload.scenario import CASES, Scenario
+from tests.support.cases import first_quick
+
+pytestmark = pytest.mark.plain_build
+
+
+@pytest.mark.parametrize(
+    ("load", "kind", "clients"),
+    first_quick(
+        [
+            ("gather", "transactions", 1),
+            ("gather", "puts", 1),
+            ("flood", "transactions", 20),
+            ("retries", "transactions", 1),
+            ("burst", "transactions", 1),
+            ("burst", "puts", 1),
+            ("pause", "puts", 1),
+            ("failover", "puts", 1),
+            ("far", "puts", 1),
+            ("slow disks", "puts", 1),
+        ]
+    ),
+)
+def test_the_promises_hold(load, kind, clients):
+    Scenario(CASES.index((load, kind, clients))).run()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(2 * len(CASES)))
+def test_the_promises_hold_in_all_cases(seed):
+    Scenario(seed).run()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("promise", "case", "change"),
+    [
+        ("goodput|certain", ("flood", "transactions", 1), (write_window, "must_shed", lambda *_: False)),
+        ("goodput|certain", ("threads", "transactions", 1), (write_queue, "must_shed", lambda *_: False)),
+        ("goodput", ("gather", "transactions", 1), (answer_weights, "OF_UNKNOWN_COST", ())),
+        ("patient", ("burst", "puts", 1), (write_window, "must_shed", lambda waited, left, *_: 3 * left < waited)),
+    ],
+)
+def test_a_missing_rule_is_caught(monkeypatch, promise, case, change):
+    monkeypatch.setattr(*change)
+    with pytest.raises(Broken, match=f"^({promise}):"):
+        Scenario(CASES.index(case)).run()

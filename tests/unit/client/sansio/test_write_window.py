@@ -1,0 +1,49 @@
+"""The window of writes shrinks only under overload, and gives up only writes that are in excess."""
+
+import pytest
+
+from raftkv.client.sansio.write_window import SIZE_MIN, WriteWindow, is_late
+
+
+def after(rounds_s, overloaded_rounds=0):
+    window, now = WriteWindow(1024), 0.0
+    for number, took_s in enumerate(rounds_s):
+        for _ in range(2):  # The answers of a round arrive in two parts.
+            window.on_answers(now + took_s, now, 512, window.size, is_overloaded=number < overloaded_rounds)
+        now += took_s
+    return window
+
+
+@pytest.mark.parametrize(
+    ("rounds", "overloaded", "size"), [(9, 0, 1024), (2, 2, 256), (20, 20, SIZE_MIN), (40, 20, 1024)]
+)
+def test_the_size_halves_once_per_overloaded_round_and_recovers(rounds, overloaded, size):
+    assert after([2.0] * rounds, overloaded).size == size
+
+
+def test_the_next_burst_begins_with_the_whole_window():
+    window = after([1.0] * 5, 5)
+    window.on_queue_empty(in_flight=1)
+    assert window.size == 32
+    window.on_queue_empty(in_flight=0)
+    assert window.size == 1024 and window.is_idle
+
+
+@pytest.mark.parametrize(
+    ("rounds_s", "waited_s", "left_s", "queued", "is_shed"),
+    [
+        pytest.param([0.1] * 3, 4.0, 1.0, 80_000, True, id="twice the capacity"),
+        pytest.param([0.1] * 3, 4.85, 0.15, 40_000, True, id="no time for the answer"),
+        pytest.param([0.1] * 3, 4.85, 0.15, 1_000, False, id="the end of a burst"),
+        pytest.param([0.1] * 3, 0.0, 0.05, 80_000, False, id="a short timeout"),
+        pytest.param([0.1, 0.1, 4.0], 4.0, 1.0, 20_000, False, id="after a pause"),
+        pytest.param([4.0], 4.0, 1.0, 80_000, False, id="nothing is measured"),
+    ],
+)
+def test_what_is_given_up(rounds_s, waited_s, left_s, queued, is_shed):
+    assert after(rounds_s).must_shed(waited_s, left_s, queued) == is_shed
+
+
+def test_a_long_round_trip_does_not_make_an_answer_late():
+    assert is_late(0.5, 5, round_trip_s=0.001)
+    assert not is_late(0.5, 5, round_trip_s=0.3)
