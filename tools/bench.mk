@@ -25,6 +25,14 @@ bench-locks: $(DEV) $(VENV)/peers/.installed
 bench-slow-member: $(DEV) network-tools
 	$(BIN)/python bench/slow_member.py $(FLAGS)
 
+# Overload and noisy neighbours, beside etcd (FLAGS="--only scans --systems raftkv"); three minutes for each system.
+bench-overload: $(DEV)
+	$(BIN)/python bench/overload.py $(FLAGS)
+
+# 2,000 clients with leases and watches through a failover (FLAGS=--clients=500); one minute.
+bench-many-clients: $(DEV)
+	$(BIN)/python bench/many_clients.py $(FLAGS)
+
 # Compiled with the optimizations of C, unlike the build for the tests. BASE is compiled once.
 BENCH := $(VENV)/bench
 BASE ?= 4482de43

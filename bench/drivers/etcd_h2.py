@@ -17,6 +17,8 @@ _PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 _DATA, _HEADERS, _RST_STREAM, _SETTINGS, _PING, _GOAWAY, _WINDOW_UPDATE, _CONTINUATION = 0, 1, 3, 4, 6, 7, 8, 9
 _END_STREAM, _ACK, _END_HEADERS = 0x1, 0x1, 0x4
 _WINDOW_BYTES = 1 << 30  # what the server may send: answers are small, never hold it back
+_CANCEL = (8).to_bytes(4, "big")  # the error code of RST_STREAM
+_OK, _RESOURCE_EXHAUSTED = b"0", b"8"  # values of grpc-status
 _STREAM_ID_MAX = (1 << 31) - 1
 # With a header table of size 0 the server's encoder keeps no state, so the trailers of every success are the same
 # bytes: they are judged once and compared from then on.
@@ -28,6 +30,10 @@ _SETTINGS_PAYLOAD = (
 
 class EtcdH2Error(Exception):
     """etcd refused the request, or the connection is gone."""
+
+    def __init__(self, message: str, may_have_happened: bool = True) -> None:
+        super().__init__(message)
+        self.may_have_happened = may_have_happened
 
 
 def _frame(kind: int, flags: int, stream_id: int, payload: bytes) -> bytes:
@@ -52,6 +58,18 @@ def _header_block(path: str, authority: str) -> bytes:
             (b"te", b"trailers"),
         )
     )
+
+
+def _greeting() -> bytes:
+    window_update = _frame(_WINDOW_UPDATE, 0, 0, (_WINDOW_BYTES - 65_535).to_bytes(4, "big"))
+    return _PREFACE + _frame(_SETTINGS, 0, 0, _SETTINGS_PAYLOAD) + window_update
+
+
+def stream_opening(path: str, authority: str, message: bytes) -> bytes:
+    """All bytes of a new connection that starts one streaming call, for a client that only reads afterwards."""
+    headers = _frame(_HEADERS, _END_HEADERS, 1, _header_block(path, authority))
+    data = _frame(_DATA, 0, 1, b"\x00" + len(message).to_bytes(4, "big") + message)
+    return _greeting() + _frame(_SETTINGS, _ACK, 0, b"") + headers + data
 
 
 class _Connection(asyncio.Protocol):
@@ -119,8 +137,7 @@ class _Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)  # uvloop's class is none of asyncio's
-        window_update = _frame(_WINDOW_UPDATE, 0, 0, (_WINDOW_BYTES - 65_535).to_bytes(4, "big"))
-        self.transport.write(_PREFACE + _frame(_SETTINGS, 0, 0, _SETTINGS_PAYLOAD) + window_update)
+        self.transport.write(_greeting())
 
     def data_received(self, data: bytes) -> None:
         buffer = self._buffer + data if self._buffer else data
@@ -155,11 +172,12 @@ class _Connection(asyncio.Protocol):
         if block == self._good_trailers:
             future.set_result(None)
             return
-        if self._good_trailers is None and _is_success(block):
+        if self._good_trailers is None and _has_status(block, _OK):
             self._good_trailers = block
             future.set_result(None)
             return
-        future.set_exception(EtcdH2Error(f"etcd refused the request: {block!r}"))
+        may_have_happened = not _has_status(block, _RESOURCE_EXHAUSTED)
+        future.set_exception(EtcdH2Error(f"etcd refused the request: {block!r}", may_have_happened))
 
     def _on_rare(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
         assert self.transport is not None
@@ -188,11 +206,53 @@ class _Connection(asyncio.Protocol):
         self._held.clear()
 
 
-def _is_success(block: bytes) -> bool:
-    """Does a trailers block say grpc-status 0? The name huffman-coded as Go writes it (RFC 7541 appendix B), or plain;
-    then length 1, "0".
+def _has_status(block: bytes, digit: bytes) -> bool:
+    """Does a trailers block have this grpc-status? The name huffman-coded as Go writes it (RFC 7541 appendix B), or
+    plain; then length 1, and the digit.
     """
-    return b"\x9a\xca\xc8\xb2\x12\x34\xda\x8f\x01\x30" in block or b"\x0bgrpc-status\x010" in block
+    return b"\x9a\xca\xc8\xb2\x12\x34\xda\x8f\x01" + digit in block or b"\x0bgrpc-status\x01" + digit in block
+
+
+class TimedConnection(_Connection):
+    """Calls of one method with a timeout. As in gRPC's own clients, a call that times out is canceled or never sent."""
+
+    def __init__(self, path: str, authority: str) -> None:
+        super().__init__()
+        self._headers = _header_block(path, authority)
+        self._deadlines: dict[asyncio.Future[None], float] = {}
+        self._stream_ids: dict[asyncio.Future[None], int] = {}
+
+    async def call(self, message: bytes, timeout_s: float) -> None:
+        """Raises EtcdH2Error."""
+        if self.closed is not None:
+            raise EtcdH2Error(str(self.closed), may_have_happened=False)
+        future: asyncio.Future[None] = self._loop.create_future()
+        self._deadlines[future] = self._loop.time() + timeout_s
+        timer = self._loop.call_later(timeout_s, self._expire, future)
+        self._held.append((future, self._headers, b"\x00" + len(message).to_bytes(4, "big") + message))
+        self._release_held()
+        try:
+            await future
+        finally:
+            timer.cancel()
+            del self._deadlines[future]
+            self._stream_ids.pop(future, None)
+
+    def _send(self, future: "asyncio.Future[None]", header_block: bytes, body: bytes) -> None:
+        if not future.done() and (left_ms := int(1000 * (self._deadlines[future] - self._loop.time()))) > 0:
+            self._stream_ids[future] = self._next_stream_id
+            super()._send(future, header_block + _literal(b"grpc-timeout", b"%dm" % left_ms), body)
+
+    def _expire(self, future: "asyncio.Future[None]") -> None:
+        if future.done():
+            return
+        stream_id = self._stream_ids.get(future)
+        future.set_exception(EtcdH2Error("the call timed out", may_have_happened=stream_id is not None))
+        if stream_id is not None:
+            del self._waiting[stream_id]
+            if not self._out:
+                self._loop.call_soon(self._flush)
+            self._out.append(_frame(_RST_STREAM, 0, stream_id, _CANCEL))
 
 
 class EtcdH2Target:
