@@ -34,8 +34,8 @@ MODULES = {
     "server/store/pools": "requests",
     "server/store/watch": "delivery watch_index",
     "server/replica": (
-        "admission announcer answer_weights digests forwarding groups large_rewrites lessor pending_changes reads "
-        "repeated_scans replica service watch_service write_pace write_queue"
+        "admission announcer answer_weights digests forwarding groups large_rewrites lease_queues lessor "
+        "pending_changes reads repeated_scans replica service watch_service write_pace write_queue"
     ),
     "server/storage": "journal storage",
     "server/member": "loop",

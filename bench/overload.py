@@ -27,7 +27,7 @@ CORES = sorted(os.sched_getaffinity(0))
 MEMBER_CORES, CLIENT_CORES = CORES[: max(1, len(CORES) // 2)], CORES[len(CORES) // 2 :]
 MANY_CLIENTS = 64
 CAPACITY_S = 1.5
-CAPACITY_IN_FLIGHT = {"puts": 512, "transactions": 64, "scans": 2}
+CAPACITY_IN_FLIGHT = {"puts": 2048, "transactions": 256, "scans": 2}
 QUIET_S = 0.7
 NOISE_S = 3.0
 IDLE_CORES_MAX, IDLE_WINDOW_S, BUSY_S_MAX = 0.12, 0.4, 5.0
@@ -52,7 +52,7 @@ class Row(NamedTuple):
 
     @property
     def is_throttled(self) -> bool:
-        return self.work == "puts" and self.factor > 2
+        return self.work == "puts" and self.factor > 0
 
 
 ROWS = {

@@ -544,7 +544,7 @@ class AsyncNativeDispatcher:
                 link.retire(connection)
             self._execute(call, decision, now)
         if not waiters and connection.backlog_at >= due[0][1].sent_at:
-            # The writes that timed out may still be unread in the socket. The member would begin them with new timeouts.
+            # The writes that timed out may be unread in the socket. The member would begin them with new timeouts.
             self._avoid(connection)
             link.retire(connection)
         elif connection.draining and not waiters:

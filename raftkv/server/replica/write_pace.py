@@ -13,7 +13,7 @@ from raftkv.wire.commands import DELETE_RANGE, GUARDED, TAKE, TXN
 
 OF_UNKNOWN_COST: Final = frozenset({TXN, GUARDED, DELETE_RANGE, TAKE})
 """Only these writes wait for a later entry because of the limit."""
-APPLY_MS_MAX: Final = 100
+APPLY_MS_MAX: Final = 30
 FIRST_WRITES_MAX: Final = 32
 """The limit while there is no recent measurement."""
 GROWTH_MAX: Final = 8

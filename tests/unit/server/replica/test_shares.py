@@ -8,6 +8,7 @@ from raftkv.server.replica import shares
 from raftkv.server.replica.groups import Group
 from raftkv.server.replica.reads import TURN_KEYS_MAX, TXN_KEYS
 from raftkv.server.replica.watch_service import Waiter
+from raftkv.server.replica.write_pace import FIRST_WRITES_MAX
 from raftkv.server.store import quotas
 from raftkv.server.store.keyspace.keyspace import LEASES
 from raftkv.server.store.steps import TXNS_PER_STEP
@@ -302,7 +303,7 @@ def test_transactions_that_have_piled_up_are_applied_in_steps():
     sent = [teams.send(ROOT, builders.txn([], [put(b"a", 1)])) for _ in range(3 * TXNS_PER_STEP)]
     teams.cluster.settle()
     assert [answers.codes for answers in sent] == [["ok"]] * len(sent)
-    assert txns == [TXNS_PER_STEP, 2 * TXNS_PER_STEP, 3 * TXNS_PER_STEP]
+    assert txns == [FIRST_WRITES_MAX, 2 * FIRST_WRITES_MAX, 2 * TXNS_PER_STEP, 3 * TXNS_PER_STEP]
 
 
 def test_a_user_has_a_share_of_sessions_and_of_queued_writes():
