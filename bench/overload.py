@@ -1,6 +1,6 @@
 """Overload and noisy neighbours: what a flood achieves, and what it costs a quiet program, on raftkv and etcd.
 
-    python bench/overload.py                                       all rows, in three minutes for each system
+    python bench/overload.py                                       all rows, in four minutes for each system
     python bench/overload.py --only 'puts-2x-*' large --systems raftkv ../other-checkout
 
 Each row has a fresh cluster. The members get half of the cores and the clients the rest, so that making the flood does
@@ -32,6 +32,7 @@ QUIET_S = 0.7
 NOISE_S = 3.0
 IDLE_CORES_MAX, IDLE_WINDOW_S, BUSY_S_MAX = 0.12, 0.4, 5.0
 THROTTLE_RUN_S, THROTTLE_STOP_S = 0.01, 0.04
+THROTTLED_TIMES = 3  # The flood and its timeout are this much longer, because each answer takes longer.
 GENERATOR_CORES_MAX = 0.9
 
 OVERLOAD_COLUMNS = ("capacity", "offered", "goodput", "ok", "not done", "unknown", "failed, but applied", "busy after")
@@ -128,6 +129,7 @@ def measure(kind: ClusterKind, name: str, seconds: float, timeout_s: float) -> t
             return [], [*neighbour.call("cells", began)[0], achieved]
         if row.is_throttled:
             stack.enter_context(throttled(cluster))
+            seconds, timeout_s = THROTTLED_TIMES * seconds, THROTTLED_TIMES * timeout_s
         [capacity] = flood.call("capacity", CAPACITY_IN_FLIGHT[row.work], CAPACITY_S)
         if not capacity:
             raise BenchError("no call succeeded before the flood")

@@ -11,7 +11,8 @@ from typing import Final
 
 from raftkv.common.shedding import must_shed
 
-SIZE_MIN: Final = 4
+SIZE_MIN: Final = 16
+"""A quiet client gets reports of a backlog too, and stays below this size."""
 QUEUED_S_MAX: Final = 0.25
 """An answer is late after this time, or after an eighth of its timeout, beyond the time for the network."""
 

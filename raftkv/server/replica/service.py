@@ -110,6 +110,10 @@ SWEEP_INTERVAL_MS = 500
 # A member that had no tick for this long counts as paused, and the pause is not counted against leases. A shorter pause
 # is harmless: clients renew a lease after a third of its TTL, so more than a third of even the shortest TTL remains.
 PAUSE_MS_MIN = 500
+# A leader with little CPU time is overloaded before its entries are full. That shows as a gap of this length between
+# two turns. With fewer pending writes the gap has another cause, and smaller batches would only be slower.
+LAG_MS_MIN = 75
+LAG_WRITES_MIN = 256
 # After a leader change, a member waits for the old leader's answers to forwarded requests. It waits for the election
 # timeout divided by this.
 OLD_LEADER_GRACE_DIVISOR = 4
@@ -193,6 +197,7 @@ class Service:
         # at which a leader was known.
         self._failover_until_ms: Milliseconds = 0
         self._next_sweep_ms: Milliseconds = 0
+        self._lags_until_ms: Milliseconds = 0
         # New writes fail with this error. The member's main loop sets it while the disk is full.
         self.write_block: RaftKVError | None = None
         # Linearizable reads fail with this error while a full or stalled disk keeps this member from catching up.
@@ -223,8 +228,8 @@ class Service:
 
     @property
     def is_backlogged(self) -> bool:
-        """Whether more writes wait than the last entry could take."""
-        return self._proposed_writes.pace.is_backlogged
+        """Whether more writes wait than the last entry could take, or so many that the event loop lags."""
+        return self._proposed_writes.pace.is_backlogged or self.now_ms < self._lags_until_ms
 
     @property
     def limits_in_force(self) -> LimitsInForce:
@@ -402,8 +407,8 @@ class Service:
 
         RunQueue explains the order.
         """
-        if now_ms - self.now_ms >= PAUSE_MS_MIN:
-            self._on_pause(now_ms)
+        if now_ms - self.now_ms >= LAG_MS_MIN:
+            self._on_lag(now_ms)
         if self._state_machine.store.is_applying and self._proposed_writes.by_index:
             self._proposed_writes.pace.on_applying(self.now_ms)
         self.now_ms = now_ms
@@ -452,8 +457,8 @@ class Service:
 
     def tick(self, now_ms: Milliseconds) -> None:
         """Check deadlines and leases, and propose the member's own writes. Call it several times a second."""
-        if now_ms - self.now_ms >= PAUSE_MS_MIN:
-            self._on_pause(now_ms)
+        if now_ms - self.now_ms >= LAG_MS_MIN:
+            self._on_lag(now_ms)
         self.now_ms = now_ms
         self.run_queue.schedule()
         self._lessor.tick(now_ms)
@@ -499,14 +504,16 @@ class Service:
                 ends_alarms=self.space.has_majority_with_room,
             )
 
-    def _on_pause(self, now_ms: Milliseconds) -> None:
+    def _on_lag(self, now_ms: Milliseconds) -> None:
         """Account for a period without ticks.
 
         The process was stopped by a signal, the machine was suspended, or the loop was blocked. The first `tick` or
         `step` afterwards calls this before it uses the time.
         """
         pause_ms = now_ms - self.now_ms
-        if self._clock_base_ms is not None:
+        if self._proposed_writes.pending_commands + self._write_queue.pending_commands >= LAG_WRITES_MIN:
+            self._lags_until_ms = now_ms + 2 * min(pause_ms, PAUSE_MS_MIN)
+        if pause_ms >= PAUSE_MS_MIN and self._clock_base_ms is not None:
             # Leave the pause out of replicated time, the cluster's clock that the leader writes into each entry.
             self._leader_since_ms += pause_ms
             self._lessor.on_pause(pause_ms, now_ms)

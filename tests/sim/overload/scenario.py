@@ -29,6 +29,7 @@ CASES = (
     *((load, kind, 1) for load in ("gather", "forwarded", "pause", "failover") for kind in CAPACITIES),
     ("threads", "transactions", 1),
     ("far", "puts", 1),
+    ("far flood", "transactions", 1),
     ("slow disks", "puts", 1),
 )
 IDLE_S = 2
@@ -44,7 +45,7 @@ class Scenario:
         random = self._random = World.stream_of(seed, "scenario")
         self.load, self.kind, self._client_count = CASES[seed % len(CASES)]
         self._capacity = random.randint(*CAPACITIES[self.kind])
-        self._timeout_s = 5.0 if self.load in ("failover", "slow disks") else random.uniform(2, 5)
+        self._timeout_s = 5.0 if self.load in ("failover", "slow disks", "far flood") else random.uniform(2, 5)
         if self.load == "threads":
             self._capacity = CAPACITIES[self.kind][0]  # Each write that waits needs a real thread.
         # These members are 30 times slower than real ones, so an entry of puts takes as long with 32 KiB.
@@ -53,7 +54,7 @@ class Scenario:
         knobs = Knobs(latency_us=(100, 400), turn_us=50, write_us=10**6 // self._capacity, limits=limits)
         self._world = World(seed, knobs, tell)
         way = ("tunnel", "refused") if self.load == "forwarded" else ("direct", "reachable")
-        self._topology = Topology(self._world, Shape(*way, 0.4 if self.load == "far" else 0.001, 1e8, 4096 * KIB, 0))
+        self._topology = Topology(self._world, Shape(*way, 0.4 if "far" in self.load else 0.001, 1e8, 4096 * KIB, 0))
         self._loop = Loop(self._world, self._topology)
         self._clients = []
         self._succeeded_at = []
@@ -93,7 +94,7 @@ class Scenario:
         try:
             for kv in self._clients:
                 await kv.put("first", "", timeout=30)
-            if self.load in ("flood", "retries", "forwarded", "threads", "gather"):
+            if self.load in ("flood", "far flood", "retries", "forwarded", "threads", "gather"):
                 await self._check_overload()
             else:
                 await self._offer_what_fits()

@@ -42,10 +42,10 @@ def test_the_promises_hold_in_all_cases(seed):
 @pytest.mark.parametrize(
     ("promise", "case", "change"),
     [
-        ("goodput|certain", ("flood", "transactions", 1), (write_window, "must_shed", lambda *_: False)),
+        ("goodput|certain", ("far flood", "transactions", 1), (write_window, "must_shed", lambda *_: False)),
         ("goodput|certain", ("threads", "transactions", 1), (write_queue, "must_shed", lambda *_: False)),
         ("goodput", ("gather", "transactions", 1), (answer_weights, "OF_UNKNOWN_COST", ())),
-        ("patient", ("burst", "puts", 1), (write_window, "must_shed", lambda waited, left, *_: 3 * left < waited)),
+        ("patient", ("burst", "puts", 1), (write_window, "must_shed", lambda waited, left, *_: left < waited)),
     ],
 )
 def test_a_missing_rule_is_caught(monkeypatch, promise, case, change):
