@@ -1,4 +1,4 @@
-"""When a queued write is given up. The asyncio client and the leader use the same rule for their queues.
+"""When a queued write is given up. Both clients and the leader use the same rule for their queues.
 
 Under overload, strict FIFO order serves no write in time. Each reaches the front with almost no time left, and is
 applied after its caller has gone. A write that is given up was certainly not done, and later ones gain its time.

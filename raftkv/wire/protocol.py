@@ -72,7 +72,7 @@ REPORT: Final = 126
 # With this option of HELLO, a member repeats [id of the HELLO, [OK]] while a large request arrives. A ping would wait
 # behind that request, so the client has no other sign of life. Older members ignore the option.
 WITH_PROGRESS: Final = "progress"
-# With the same option, [BACKLOG_ID, [OK]] precedes the answers to writes while further ones wait for the member. Older
+# With the same option, [BACKLOG_ID, [OK]] follows the answers to writes while further ones wait for the member. Older
 # clients ignore it, like any answer with an unknown id.
 BACKLOG_ID: Final = -1
 

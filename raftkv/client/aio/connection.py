@@ -349,6 +349,7 @@ class Connection(MemberConnection):
                 self._link.on_writable(self)
         failed: list[tuple[AsyncCall, Answer]] | None = None
         waiters, call, late_s, served, write = self.waiters, None, 0.0, 0, None
+        served_in_backlog = -1
         for message in messages:
             try:
                 request_id, answer = message
@@ -364,7 +365,7 @@ class Connection(MemberConnection):
                 if request_id == HELLO_ID:
                     self.progress_at = now
                 elif request_id == BACKLOG_ID:
-                    self.backlog_at = now
+                    served_in_backlog = served
                 continue  # the answer to a ping, or to a call that has been sent to another member since
             if status == OK:
                 session = call.session
@@ -387,6 +388,9 @@ class Connection(MemberConnection):
             self.route.round_trip_s = now - call.sent_at
         if late_s:
             self._link.on_late_read(late_s)
+        # A report counts only if no later answer lacks one. A busy program reads reports of a backlog that is over.
+        if served_in_backlog == served:
+            self.backlog_at = now
         self.served_writes, self.last_write = served, write
         self._link.on_answers(self, failed)
         self.last_write = None  # It may hold a large value.

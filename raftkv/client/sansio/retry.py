@@ -159,7 +159,8 @@ def outcome_unknown_error(address: str, error: RaftKVError) -> OutcomeUnknown:
 def window_full_error(timeout_s: float, window: int) -> DeadlineExceeded:
     """A write was never sent, because the client's window had no room for it in time."""
     return DeadlineExceeded(
-        f"not sent within {timeout_s:.3g} s: {window} earlier writes of this client are outstanding; {ADVICE}",
+        f"not sent within {timeout_s:.3g} s, or too late for an answer: "
+        f"{window} earlier writes of this client are outstanding; {ADVICE}",
         details={"cause": causes.SHED},
         may_have_happened=False,
     )

@@ -27,6 +27,7 @@ from raftkv.client.sansio.requests import draw
 from raftkv.client.sansio.retry import connect_error, connection_lost_error, no_handshake_error
 from raftkv.client.sansio.session import ClientSession
 from raftkv.client.tls import TlsConnector
+from raftkv.common.shedding import must_shed
 from raftkv.errors import ClientClosed, DeadlineExceeded, RaftKVError
 from raftkv.wire.commands import Answer, Command
 
@@ -314,6 +315,11 @@ class Borrower:
     def __init__(self) -> None:
         self.is_over = False
 
+    @property
+    def may_be_shed(self) -> bool:
+        """Whether the call may fail before its deadline if too many wait for a place (common/shedding.py)."""
+        return False
+
 
 class ConnectionPlace:
     """A slot of the pool, which holds at most one connection to an address."""
@@ -372,6 +378,7 @@ class Pool:
         self._lock = SignalSafeLock()
         self._places: dict[str, list[ConnectionPlace]] = {}
         self._waiters: dict[Waiter, None] = {}  # the oldest first
+        self._borrowed_s: list[float] = []  # how long the last calls kept their places while others waited
         self._closed = False
 
     def take_ready(self, borrower: Borrower, address: str, session: ClientSession | None) -> ConnectionPlace | None:
@@ -444,6 +451,7 @@ class Pool:
                 place.connection = None
             place.borrower = None
             if self._waiters:
+                self._borrowed_s = [self._clock() - place.since, *self._borrowed_s[: 3 * self._connections_max]]
                 self._wake()
 
     def drop_idle(self, address: str | None = None) -> None:
@@ -493,6 +501,8 @@ class Pool:
                         places.append(ConnectionPlace())
                         continue
                     if free and (waiter is None or waiter in self._next_waiters(address)):
+                        if waiter is not None and borrower.may_be_shed:
+                            self._shed_if_in_excess(waiter, deadline)
                         place = ([place for place in free if place.is_ready] or free)[0]
                         place.since, place.thread_id = self._clock(), get_ident()
                         place.borrower = ref(borrower)  # this assignment takes the place
@@ -507,11 +517,25 @@ class Pool:
                     self._waiters.pop(waiter, None)
                     self._wake()  # a place that was reserved for this waiter may now go to the next
 
+    def _shed_if_in_excess(self, waiter: Waiter, deadline: float) -> None:
+        """Raise DeadlineExceeded if a call that has waited for its place should leave it to later ones."""
+        if len(self._borrowed_s) <= 2 * self._connections_max:
+            return  # One pause of the cluster can explain half of these times.
+        call_s, now = sorted(self._borrowed_s)[len(self._borrowed_s) // 2], self._clock()
+        backlog_s = call_s * max(1.0, len(self._waiters) / self._connections_max)
+        if must_shed(now - waiter.since, deadline - now, 2 * call_s, backlog_s):
+            raise DeadlineExceeded(
+                f"no time is left for an answer: {len(self._waiters)} calls wait for the {self._connections_max} "
+                f"connections to {waiter.address}; make fewer calls at once, or give them a longer timeout"
+            )
+
     def _has_overdue_waiter(self) -> bool:
         oldest = next(iter(self._waiters), None)
         return oldest is not None and self._clock() - oldest.since >= OVERTAKE_S
 
     def _add_waiter(self, borrower: Borrower, address: str) -> Waiter:
+        if not self._waiters:
+            self._borrowed_s = []
         waiter = Waiter(borrower, address, self._lock, self._clock())
         self._waiters[waiter] = None
         return waiter

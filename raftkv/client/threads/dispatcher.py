@@ -121,6 +121,11 @@ class BlockingCall(Borrower):
         self.sequence = 0
         self.retry: Retry | None = None
 
+    @property
+    def may_be_shed(self) -> bool:
+        # A wait must last until its deadline, and an uncertain write needs every chance to learn its outcome.
+        return self.kind in (WRITE, WRITE_WITHOUT_SESSION) and not (self.retry and self.retry.uncertain)
+
 
 class NativeDispatcher:
     """Runs all calls of one blocking client, from any thread."""

@@ -103,7 +103,9 @@ class EntryWeight:
     def add(self, group: Group, only_small: bool) -> int:
         """Add the first writes of the group, as many as fit. Returns their number."""
         count = self._add(group, only_small)
-        self._writes_left -= count
+        # The plain puts of one client do not push the transaction of another into the next entry.
+        if not OF_UNKNOWN_COST.isdisjoint([command[0] for command in group.commands[:count]]):
+            self._writes_left -= count
         return count
 
     def _add(self, group: Group, only_small: bool) -> int:

@@ -111,9 +111,9 @@ SWEEP_INTERVAL_MS = 500
 # is harmless: clients renew a lease after a third of its TTL, so more than a third of even the shortest TTL remains.
 PAUSE_MS_MIN = 500
 # A leader with little CPU time is overloaded before its entries are full. That shows as a gap of this length between
-# two turns. With fewer pending writes the gap has another cause, and smaller batches would only be slower.
+# two turns. With fewer pending writes than two clients can have in flight, smaller batches would only be slower.
 LAG_MS_MIN = 75
-LAG_WRITES_MIN = 256
+LAG_WRITES_MIN = 2_048
 # After a leader change, a member waits for the old leader's answers to forwarded requests. It waits for the election
 # timeout divided by this.
 OLD_LEADER_GRACE_DIVISOR = 4

@@ -154,13 +154,21 @@ class Lock:
 
 
 class Condition(threading.Condition):
-    """Polls, for a Thread that waits for a connection of the pool."""
+    """For one Thread that waits for a connection of the pool."""
+
+    _wakeup: Lock | None = None
 
     def wait(self, timeout: float | None = None) -> bool:
+        self._wakeup = wakeup = Lock(threading.current_thread().result.get_loop())
+        wakeup.acquire()
         self.release()
-        sleep(0.05)
+        was_woken = wakeup.acquire(math.inf if timeout is None else timeout)
         self.acquire()
-        return True
+        return was_woken
+
+    def notify(self, n: int = 1) -> None:
+        if self._wakeup is not None:
+            self._wakeup.release()
 
 
 class Socket(asyncio.Protocol):

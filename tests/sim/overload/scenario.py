@@ -28,6 +28,7 @@ CASES = (
     *((load, kind, clients) for load in ("flood", "retries", "burst") for kind in CAPACITIES for clients in (1, 20)),
     *((load, kind, 1) for load in ("gather", "forwarded", "pause", "failover") for kind in CAPACITIES),
     ("threads", "transactions", 1),
+    ("threads of one client", "transactions", 1),
     ("far", "puts", 1),
     ("far flood", "transactions", 1),
     ("slow disks", "puts", 1),
@@ -46,7 +47,8 @@ class Scenario:
         self.load, self.kind, self._client_count = CASES[seed % len(CASES)]
         self._capacity = random.randint(*CAPACITIES[self.kind])
         self._timeout_s = 5.0 if self.load in ("failover", "slow disks", "far flood") else random.uniform(2, 5)
-        if self.load == "threads":
+        self._has_threads = self.load.startswith("threads")
+        if self._has_threads:
             self._capacity = CAPACITIES[self.kind][0]  # Each write that waits needs a real thread.
         # These members are 30 times slower than real ones, so an entry of puts takes as long with 32 KiB.
         entry_bytes = 32 * KIB if self.kind == "puts" and self.load != "slow disks" else 1024 * KIB
@@ -91,19 +93,22 @@ class Scenario:
     async def _program(self):
         endpoints, timeout_s = self._topology.endpoints, self._timeout_s
         self._clients = [raftkv.AsyncClient(endpoints, timeout=timeout_s) for _ in range(self._client_count)]
+        self._blocking = raftkv.Client(endpoints, timeout=timeout_s)
         try:
             for kv in self._clients:
                 await kv.put("first", "", timeout=30)
-            if self.load in ("flood", "far flood", "retries", "forwarded", "threads", "gather"):
+            if self._has_threads or self.load in ("flood", "far flood", "retries", "forwarded", "gather"):
                 await self._check_overload()
             else:
                 await self._offer_what_fits()
                 require(not self._errors, f"patient: {self._errors[:1]}")
             applied = (await self._clients[0].get_kv("count", timeout=60)).version
             require(0 <= applied - len(self._succeeded_at) <= self._unknown, f"once: {applied} were applied")
-            for by_number in self._revisions.values() if self.load not in ("pause", "failover", "threads") else ():
+            has_order = not self._has_threads and self.load not in ("pause", "failover")
+            for by_number in self._revisions.values() if has_order else ():
                 require(sorted(by_number) == sorted(by_number, key=by_number.get), "order: a write has overtaken")
         finally:
+            await self._in_thread(self._blocking.close)
             for kv in self._clients:
                 await kv.close()
 
@@ -179,7 +184,7 @@ class Scenario:
         for _ in range(3 if self.load == "retries" else 1):
             number = self._started = self._started + 1
             try:
-                result = await (self._write_in_thread() if self.load == "threads" else self._send(kv))
+                result = await (self._in_thread(self._send_blocking) if self._has_threads else self._send(kv))
             except RaftKVError as error:
                 self._errors.append(error.with_traceback(None))
             else:
@@ -187,12 +192,14 @@ class Scenario:
                 self._revisions[kv][number] = result.revision
                 return
 
-    def _write_in_thread(self):
-        def program():
-            with raftkv.Client(self._topology.endpoints, timeout=self._timeout_s) as kv:
-                return self._send(kv)
+    def _send_blocking(self):
+        if self.load == "threads of one client":
+            return self._send(self._blocking)
+        with raftkv.Client(self._topology.endpoints, timeout=self._timeout_s) as kv:
+            return self._send(kv)
 
-        thread = Thread(self._loop, program)
+    def _in_thread(self, function):
+        thread = Thread(self._loop, function)
         thread.start()
         return thread.result
 
