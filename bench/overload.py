@@ -26,7 +26,7 @@ from remote import Remote, add_systems
 CORES = sorted(os.sched_getaffinity(0))
 MEMBER_CORES, CLIENT_CORES = CORES[: max(1, len(CORES) // 2)], CORES[len(CORES) // 2 :]
 MANY_CLIENTS = 64
-CAPACITY_S = 1.5
+CAPACITY_SHARE = 0.5  # The capacity is measured for this part of a flood's length, so that it includes commits.
 CAPACITY_IN_FLIGHT = {"puts": 2048, "transactions": 256, "scans": 2}
 QUIET_S = 0.7
 NOISE_S = 3.0
@@ -130,7 +130,9 @@ def measure(kind: ClusterKind, name: str, seconds: float, timeout_s: float) -> t
         if row.is_throttled:
             stack.enter_context(throttled(cluster))
             seconds, timeout_s = THROTTLED_TIMES * seconds, THROTTLED_TIMES * timeout_s
-        [capacity] = flood.call("capacity", CAPACITY_IN_FLIGHT[row.work], CAPACITY_S)
+        with Remote(cluster, "neighbour") as first_neighbour:  # Its share is not available to the flood either.
+            first_neighbour.call("start")
+            [capacity] = flood.call("capacity", CAPACITY_IN_FLIGHT[row.work], CAPACITY_SHARE * seconds)
         if not capacity:
             raise BenchError("no call succeeded before the flood")
         [applied_before] = flood.call("applied")

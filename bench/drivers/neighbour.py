@@ -1,6 +1,7 @@
 """The quiet program of overload.py. It puts 25 times a second, holds one lock, and hands another back and forth."""
 
 import asyncio
+import os
 import random
 from statistics import median
 from time import monotonic
@@ -15,7 +16,7 @@ HOLD_S = 0.08
 class Neighbour:
     def __init__(self, endpoints: str) -> None:
         self._kv, self._other = connect(endpoints), connect(endpoints)
-        self._held = self._kv.lock("held", ttl=HELD_TTL_S)
+        self._held = self._kv.lock(f"held/{os.getpid()}", ttl=HELD_TTL_S)
         self._tasks: list[asyncio.Task[None]] = []
         # Each span has its start and its end. A put that failed counts with the time that it took.
         self._puts: list[tuple[float, float]] = []
@@ -54,7 +55,7 @@ class Neighbour:
         self._puts.append((began, monotonic()))
 
     async def _keep_locking(self, kv: raftkv.AsyncClient) -> None:
-        lock = kv.lock("handed", timeout=10)
+        lock = kv.lock(f"handed/{os.getpid()}", timeout=10)
         while not self._is_stopping:
             try:
                 async with lock:

@@ -547,16 +547,19 @@ class Pool:
         threads: set[int] = set()
         found = []
         for waiter in list(self._waiters) if room else ():
+            if not room and waiter.thread_id not in threads:
+                continue
             borrower = waiter.borrower()
             if borrower is None or borrower.is_over:
                 self._waiters.pop(waiter, None)
-            elif waiter.address == address and (len(threads) < room or waiter.thread_id in threads):
+            elif waiter.address == address:
+                room -= waiter.thread_id not in threads
                 threads.add(waiter.thread_id)
                 found.append(waiter)
         return found
 
     def _wake(self) -> None:
-        for address in list(self._places):
+        for address in sorted({waiter.address for waiter in list(self._waiters)}):
             for waiter in self._next_waiters(address):
                 waiter.woken.notify()
 
