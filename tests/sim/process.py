@@ -316,7 +316,7 @@ class Process:
             self.world.checks.violate(f"{self.machine.name} stops as diverged (5.3): {error.message}")
         self.raft.tick()
         if self.slowness.tick(self.now_ms(), self.machine.cpu_us // 1000):
-            self._unhealthy_leader.on_measured(self.slowness.report.slow)
+            self._unhealthy_leader.on_measured(self.now_ms(), self.slowness.reports())
             self._check_space()
         self.service.tick(self.now_ms())
         if self._shutdown_deadline_us is not None:

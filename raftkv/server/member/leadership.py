@@ -143,7 +143,7 @@ class Leadership:
             log.warning(
                 "the %s of this member is no longer much slower than those of the others", RESOURCE_NAMES[before]
             )
-        self._unhealthy_leader.on_measured(report.slow)
+        self._unhealthy_leader.on_measured(now_ms, self.slowness.reports())
         return bool(before or report.slow)
 
     def check_resources(

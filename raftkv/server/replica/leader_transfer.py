@@ -5,11 +5,11 @@ Time and the state of the disk are arguments, so that the simulator runs the sam
 
 from typing import Final, Mapping
 
-from raftkv.common.units import Index, Milliseconds, NodeId, Term
+from raftkv.common.units import NO_NODE, Index, Milliseconds, NodeId, Term
 from raftkv.errors import TransferRefused
 from raftkv.server.raft.node import Raft
 from raftkv.server.raft.progress import REPLICATE
-from raftkv.server.replica.slowness import RESOURCE_NAMES
+from raftkv.server.replica.slowness import FACTOR, REPORT_MS_MAX, RESOURCE_NAMES, Report
 
 RETRY_MS: Final = 5_000  # An unhealthy leader waits this long before it retries a failed transfer.
 # A member that fails to make a snapshot is unhealthy for this long. If a follower still needs the snapshot, the member
@@ -17,6 +17,44 @@ RETRY_MS: Final = 5_000  # An unhealthy leader waits this long before it retries
 SNAPSHOT_FAILURE_MS: Final = 10_000
 # An unhealthy leader that has tried to transfer leadership to every other voter waits this long before it tries again.
 ALL_TRIED_PAUSE_MS: Final = 30_000
+# The pause between transfers that do not help doubles from the first of these times to the second.
+PAUSE_MS_MIN: Final = 10_000
+PAUSE_MS_MAX: Final = 600_000
+SERIES_GAP_MS_MAX: Final = 2 * PAUSE_MS_MAX  # After this time without a replaced slow leader, the pause starts over.
+
+
+class SlowLeaderPause:
+    """The pause after a slow leader was replaced, which doubles each time.
+
+    If all members have a limit that only a leader's load reaches, such as a CPU quota, each leader becomes slow in
+    turn. Every member counts the slow leaders of the whole cluster, so that more members do not cause more transfers.
+    """
+
+    def __init__(self) -> None:
+        self._leader = self._predecessor = NO_NODE
+        self._changed_ms: Milliseconds = 0  # When the leader last changed.
+        self._began_ms: Milliseconds = 0
+        self._pause_ms: Milliseconds = 0
+        self._worst_ms: dict[str, Milliseconds] = {}  # The longest delay of the replaced leaders, by resource.
+
+    def observe(self, now_ms: Milliseconds, leader: NodeId, reports: Mapping[NodeId, Report]) -> None:
+        """Begin a pause if leadership has just left a slow member."""
+        if leader not in (NO_NODE, self._leader):
+            self._predecessor, self._leader, self._changed_ms = self._leader, leader, now_ms
+        report = reports.get(self._predecessor)
+        # On a thin link, the predecessor's report may arrive after the election.
+        if report is None or not report.slow or now_ms - self._changed_ms > REPORT_MS_MAX:
+            return
+        if now_ms - self._began_ms > SERIES_GAP_MS_MAX:
+            self._pause_ms, self._worst_ms = 0, {}
+        self._predecessor, self._began_ms = NO_NODE, self._changed_ms
+        self._pause_ms = min(max(2 * self._pause_ms, PAUSE_MS_MIN), PAUSE_MS_MAX)
+        self._worst_ms[report.slow] = max(self._worst_ms.get(report.slow, 0), report.delay_ms(report.slow))
+
+    def applies(self, now_ms: Milliseconds, own: Report) -> bool:
+        """Whether a leader with this report waits. It does not if it is much slower than its predecessors were."""
+        is_alike = own.delay_ms(own.slow) < FACTOR * self._worst_ms.get(own.slow, 0)
+        return is_alike and now_ms < self._began_ms + self._pause_ms
 
 
 class UnhealthyLeaderPolicy:
@@ -37,11 +75,18 @@ class UnhealthyLeaderPolicy:
         self._not_before_ms: Milliseconds = 0
         self._no_snapshots_until_ms: Milliseconds = 0
         self._tried: set[NodeId] = set()
-        self._slow = ""
+        self._slow = ""  # The slow resource, if this member should not lead because of it.
+        self._pause = SlowLeaderPause()
 
-    def on_measured(self, slow: str) -> None:
-        """Record in which resource this member is slow, if in any. A learner may be promoted although it is slow."""
-        self._slow = slow if self._raft.is_voter(self._raft.node_id) else ""
+    def on_measured(self, now_ms: Milliseconds, reports: Mapping[NodeId, Report]) -> None:
+        """Decide from `Slowness.reports` whether this member is too slow to lead."""
+        raft = self._raft
+        own = reports[raft.node_id]
+        self._pause.observe(now_ms, raft.leader, reports)
+        # A member that was slow before its election does not wait, because leading is not what has slowed it.
+        is_waiting = raft.is_leader and not self._slow and self._pause.applies(now_ms, own)
+        # A learner may be promoted although it is slow.
+        self._slow = own.slow if raft.is_voter(raft.node_id) and not is_waiting else ""
 
     def on_snapshot_failed(self, now_ms: Milliseconds) -> None:
         """This member could not make the snapshot that a follower needs."""
@@ -103,8 +148,6 @@ LED_MS_MIN: Final = 5_000  # For this long, a new leader starts no transfer to a
 CAUGHT_UP_MS_MIN: Final = 2_000
 # A transfer counts as failed if this member becomes the leader again within this time.
 TRANSFER_HELD_MS_MIN: Final = 60_000
-PAUSE_MS_MIN: Final = 10_000
-PAUSE_MS_MAX: Final = 600_000
 
 
 class LeaderPriorityPolicy:

@@ -14,7 +14,7 @@ from typing import Callable, Final, Mapping, NamedTuple
 import msgpack
 
 from raftkv.common.limits import KIB
-from raftkv.common.units import NO_NODE, Milliseconds, NodeId
+from raftkv.common.units import Milliseconds, NodeId
 from raftkv.server.raft.node import Raft
 from raftkv.server.raft.quorum import has_quorum
 
@@ -44,10 +44,6 @@ STARVED_SHARE: Final = 8
 DISTANCE_MS_MAX: Final = 300  # Up to this, the shortest round trip to a peer is its distance, and no delay.
 PADDING_BYTES: Final = 32 * KIB
 BACKLOG_MS: Final = 30_000  # Pings are padded for this long after a backlog.
-
-# A leader that becomes slow within the first time has the fault of its predecessor, and stays for the second.
-SUCCESSION_MS: Final = 30_000
-STAY_MS: Final = 600_000
 
 PING: Final = 0
 PONG: Final = 1
@@ -117,9 +113,6 @@ class Slowness:
         self._saved_id = 0
         self._in_flight_bytes = self._backlog_bytes = self._backlog_until_ms = 0
         self._confirmations = 0
-        # The last other member that has led, what it reported then, and until when that excuses the same fault here.
-        self._predecessor, self._predecessor_report, self._excused_until_ms = NO_NODE, Report(), 0
-        self._followed_ms: Milliseconds = 0
 
     # Results.
 
@@ -197,9 +190,6 @@ class Slowness:
         if source not in self._peers:
             self._peers[source] = Peer(now_ms)
         self._peers[source].report, self._peers[source].reported_ms = report, now_ms
-        if source == self._raft.leader:
-            self._predecessor, self._predecessor_report = source, report
-            self._followed_ms, self._excused_until_ms = now_ms, now_ms + SUCCESSION_MS
 
     def _on_pong(self, peer: Peer, sent_ms: Milliseconds, round_trip_ms: Milliseconds, *, is_padded: bool) -> None:
         if is_padded:
@@ -260,12 +250,7 @@ class Slowness:
         """The resource in which this member is slow, or an empty string."""
         resource = next((each for each in DELAY_MS_MIN if self._is_much_slower(each, own.delay_ms(each))), "")
         self._confirmations = self._confirmations + 1 if resource else 0
-        if self._confirmations < CONFIRMATIONS:
-            return ""
-        if self._follows_leadership(resource, own.delay_ms(resource)):
-            self._excused_until_ms = self._followed_ms + STAY_MS
-            return ""
-        return resource
+        return resource if self._confirmations >= CONFIRMATIONS else ""
 
     def _is_much_slower(self, resource: str, delay_ms: Milliseconds) -> bool:
         if resource == self.report.slow:
@@ -279,16 +264,6 @@ class Slowness:
             # one. That cannot circle, because 0.6.0 never transfers for slowness.
             faster |= configuration.members() - peers.keys() - {self._raft.node_id}
         return has_quorum(configuration, faster)
-
-    def _follows_leadership(self, resource: str, delay_ms: Milliseconds) -> bool:
-        """Whether the previous leader was about as slow, and recovered as a follower. Then every leader would be.
-
-        That is so if all members have a CPU quota that only a leader reaches.
-        """
-        before, peer = self._predecessor_report, self._peers.get(self._predecessor)
-        if not self._raft.is_leader or self._now_ms >= self._excused_until_ms or peer is None or peer.report.slow:
-            return False
-        return before.slow == resource and delay_ms < FACTOR * before.delay_ms(resource)
 
     def _present(self) -> dict[NodeId, Peer]:
         since_ms = self._now_ms - REPORT_MS_MAX

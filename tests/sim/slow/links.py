@@ -27,6 +27,7 @@ class ThinLinks(Network):
     def __init__(self, world):
         super().__init__(world)
         self.bytes_per_s = defaultdict(lambda: LAN_BYTES_PER_S)
+        self.burst_bytes = 0  # The size of each uplink's token bucket. What fits into it is sent at once.
         self._busy_until_us = defaultdict(int)
         self._queues = defaultdict(deque)
 
@@ -44,7 +45,8 @@ class ThinLinks(Network):
         size_bytes = min(left_bytes, int(self.bytes_per_s[source] * SEGMENT_S))
         began_us = max(world.now_us, self._busy_until_us[source])
         self._busy_until_us[source] = began_us + int(1e6 * size_bytes / self.bytes_per_s[source])
-        world.push(self._busy_until_us[source], self._on_segment_sent, (way, left_bytes - size_bytes))
+        sent_us = self._busy_until_us[source] - int(1e6 * self.burst_bytes / self.bytes_per_s[source])
+        world.push(max(world.now_us, sent_us), self._on_segment_sent, (way, left_bytes - size_bytes))
 
     def _on_segment_sent(self, way, left_bytes):
         (source, target), queue, machines = way, self._queues[way], self._world.machines

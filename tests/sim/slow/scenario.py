@@ -4,10 +4,11 @@ The promises, by the names with which they fail:
     latency  from RECOVERY_S after one member became slow, calls take about their healthy time
     expiry   a lease that is not renewed expires on time, and never early
     lease    a lease that is renewed is kept, if its TTL is 16 round trips
-    leader   leadership changes only to leave a slow member, and does not circle
+    leader   leadership changes only to leave a slow member, and ever more rarely if each leader becomes slow
     elects   members that are all slow replace a killed leader
     commit   every store is committed under steady writes
-    named    no member is reported as slow unless it alone is, and then with the right resource
+    named    no member is reported as slow unless it alone is, and then with the right resource; a starved
+             leader is reported even while it stays
 """
 
 import asyncio
@@ -35,17 +36,22 @@ STRENGTHS = {
     "paused": (0.2, 20.0),  # once
 }
 RESOURCES = {"starved": "cpu", "disk": "disk", "thin": "link", "late": "link"}
-# `any leader` is a limit that only a leader's load reaches, so that the fault follows leadership.
+# `any leader` is a limit that only a leader's load reaches, so that the fault follows leadership: equal CPU
+# quotas, or equal links behind token buckets. `second leader` becomes slow soon after its predecessor has recovered.
 CASES = (
     *((fault, whom) for fault in RESOURCES for whom in ("leader", "preferred", "follower", "all")),
     ("starved", "any leader"),
     ("busy", "leader"),
     ("paused", "all"),
     ("paused", "follower"),
+    ("starved", "second leader"),
+    ("thin", "any leader"),
 )
 RECOVERY_S = 20
 OBSERVED_S = 20
 ELECTION_S = 30
+SERIES_S = 240
+SERIES_CHANGES_MAX = 5  # Pauses of 10, 20, 40 and 80 s fit into SERIES_S.
 TTL_S = 10
 LATENCY_S_MAX = 0.15
 LARGE_S_MAX = 1.0
@@ -55,11 +61,13 @@ LARGE = bytes(1_000_000)
 class Scenario:
     """Everything that one seed decides and does. `len(CASES)` consecutive seeds have each case."""
 
-    def __init__(self, seed, tell=None, *, strength_s=None):
+    def __init__(self, seed, tell=None, *, strength_s=None, case=None):
         random = self._random = World.stream_of(seed, "scenario")
-        self.fault, self.whom = CASES[seed % len(CASES)]
+        self.fault, self.whom = case or CASES[seed % len(CASES)]
         drawn_s = math.exp(random.uniform(*map(math.log, STRENGTHS[self.fault])))
-        if self.whom == "any leader":
+        if (self.fault, self.whom) == ("thin", "any leader"):
+            drawn_s = min(drawn_s, 2.5)  # With thinner links, the followers start elections.
+        elif self.whom == "any leader":
             drawn_s = min(drawn_s, 0.8)  # A leader that pauses for an election timeout counts as failed.
         self.strength_s = strength_s or drawn_s
         knobs = Knobs(
@@ -76,6 +84,7 @@ class Scenario:
         self._calls = []  # when each began, and how long it took
         self._terms = set()  # those that had a leader
         self._victims = []
+        self._recovered = []  # former victims, which may still be reported as slow
         self._has_recovered = False
         self._writes = []  # the same for the other writer
 
@@ -99,7 +108,7 @@ class Scenario:
         tasks = [self._loop.create_task(work) for work in (self._call(kv), self._write(writer), self._observe())]
         try:
             # A thin link does not cost a lock with the default TTL if the other members' links are fast.
-            is_saved_by_others = self.fault == "thin" and self.whom != "all"
+            is_saved_by_others = self.fault == "thin" and self.whom not in ("all", "any leader")
             lease = await holder.lease(TTL_S if is_saved_by_others else max(TTL_S, 16 * self.strength_s)).__aenter__()
             await self._check_promises(kv, lease)
             for task in tasks:
@@ -113,6 +122,8 @@ class Scenario:
 
     async def _check_promises(self, kv, held):
         await asyncio.sleep(3 * self._random.random())
+        if self.whom == "second leader":
+            await self._starve_first_leader()
         abandoned = await self._abandon_lease(kv)
         self._terms.clear()
         self._begin_fault()
@@ -139,6 +150,8 @@ class Scenario:
         require(not has_returned, "leader: the slow member leads again")
         durable = [store.durable_applied_index for store in self._stores()]
         require(all(map(int.__le__, applied, durable)), f"commit: {applied} was applied, and {durable} is committed")
+        if self.whom == "any leader":
+            await self._check_series(held, recovered_at - RECOVERY_S)
         if self.fault in ("disk", "late"):
             await self._check_election(kv)
         elif self.fault in ("starved", "busy"):
@@ -146,7 +159,24 @@ class Scenario:
             self._has_recovered = True
             await asyncio.sleep(RECOVERY_S)
 
+    async def _starve_first_leader(self):
+        self._begin_fault()
+        deadline = self._loop.time() + RECOVERY_S
+        while self._leader() in self._victims and self._loop.time() < deadline:
+            await asyncio.sleep(0.1)
+        self._recovered, self._victims = self._victims, []
+        await asyncio.sleep(self._random.uniform(5, 15))
+
+    async def _check_series(self, held, began_at):
+        await asyncio.sleep(began_at + SERIES_S - self._loop.time())
+        require(len(self._terms) - 1 <= SERIES_CHANGES_MAX, f"leader: the terms {sorted(self._terms)} had one")
+        require(not held.lost.is_set(), "lease: it was lost")
+        if self.fault == "starved" and self.strength_s >= 0.2:
+            require(self._leader().process.slowness.report.slow, "named: the starved leader is not")
+
     def _changes_max(self):
+        if self.whom == "any leader":
+            return 3
         if (self.fault, self.whom) == ("thin", "all"):
             return int(self.strength_s > 2.5)  # The followers try one other leader before they wait longer.
         if self.whom == "preferred":
@@ -194,7 +224,8 @@ class Scenario:
                 if machine.process and machine.process.raft.is_leader:
                     self._terms.add(machine.process.raft.term)
                 if machine.process and (slow := machine.process.slowness.report.slow):
-                    is_right = machine in self._victims and self.whom != "all" and slow == RESOURCES.get(self.fault)
+                    is_victim = machine in self._victims + self._recovered
+                    is_right = is_victim and self.whom != "all" and slow == RESOURCES.get(self.fault)
                     require(is_right, f"named: {machine.name} has {machine.process.slowness.reports()}")
 
     def _stores(self):
@@ -206,9 +237,10 @@ class Scenario:
     def _begin_fault(self):
         world, leader, strength_us = self._world, self._leader(), int(self.strength_s * 1e6)
         follower = self._random.choice([machine for machine in self._machines if machine is not leader])
-        self._victims = {"leader": [leader], "preferred": [leader], "follower": [follower]}.get(
-            self.whom, self._machines
-        )
+        others = {"follower": [follower], "all": self._machines, "any leader": self._machines}
+        self._victims = others.get(self.whom, [leader])
+        if (self.fault, self.whom) == ("thin", "any leader"):
+            world.network.burst_bytes = 256 * KIB
         self._terms.add(leader.process.raft.term)
         world.tell(f"the fault begins: {self}: {[machine.name for machine in self._victims]}")
         for machine in self._victims:
@@ -226,7 +258,7 @@ class Scenario:
                 world.after(self._random.randrange(min(strength_us, 500_000)), self._pause_again, (machine,))
 
     def _pause_again(self, machine):
-        if self._has_recovered:
+        if self._has_recovered or machine not in self._victims:
             return
         pause_us = int(self.strength_s * self._random.uniform(0.8e6, 1e6))
         if self.whom != "any leader" or machine.process.raft.is_leader:

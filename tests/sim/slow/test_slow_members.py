@@ -3,7 +3,7 @@
 import pytest
 
 from raftkv.server.raft import election, sending_limit, state
-from raftkv.server.replica import lessor, slowness
+from raftkv.server.replica import leader_transfer, lessor, slowness
 from tests.sim.networks.scenario import Broken
 from tests.sim.slow.scenario import CASES, Scenario
 from tests.support.cases import first_quick
@@ -18,6 +18,7 @@ NEVER = 10**9
             ("starved", "leader", 0.6),
             ("starved", "all", 0.6),
             ("starved", "any leader", 0.3),
+            ("starved", "second leader", 0.6),
             ("disk", "preferred", 0.3),
             ("disk", "all", 1.5),
             ("thin", "preferred", 8.0),
@@ -36,7 +37,7 @@ def test_the_promises_hold(fault, whom, strength_s):
 
 @pytest.mark.slow
 def test_a_follower_does_not_blame_its_link_before_a_starved_leader_has_measured_itself():
-    Scenario(144876240).run()
+    Scenario(144876240, case=("starved", "leader")).run()
 
 
 @pytest.mark.long
@@ -52,7 +53,9 @@ def test_the_promises_hold_over_the_range_of_strengths(seed):
     [
         ("expiry", ("starved", "leader"), 0.6, [(slowness, "CONFIRMATIONS", NEVER)]),
         ("expiry", ("starved", "all"), 0.6, [(lessor, "LONG_PAUSE_MS", 0)]),
-        ("leader", ("starved", "any leader"), 0.3, [(slowness, "SUCCESSION_MS", 0)]),
+        ("leader", ("starved", "any leader"), 0.3, [(leader_transfer, "PAUSE_MS_MAX", 10_000)]),
+        ("leader", ("thin", "any leader"), 2.0, [(leader_transfer, "PAUSE_MS_MAX", 10_000)]),
+        ("expiry|latency", ("starved", "second leader"), 0.6, [(leader_transfer, "PAUSE_MS_MIN", NEVER)]),
         ("leader|named", ("busy", "leader"), 0.5, [(slowness, "STARVED_SHARE", 0)]),
         ("leader|named", ("thin", "all"), 2.0, [(slowness, "PADDING_BYTES", NEVER)]),
         ("expiry|lease|latency", ("thin", "leader"), 10.0, [(sending_limit, "FIRST_LIMIT", NEVER)]),

@@ -15,11 +15,14 @@ from raftkv.server.replica.leader_transfer import (
     PAUSE_MS_MAX,
     PAUSE_MS_MIN,
     RETRY_MS,
+    SERIES_GAP_MS_MAX,
     SNAPSHOT_FAILURE_MS,
     TRANSFER_HELD_MS_MIN,
     LeaderPriorityPolicy,
+    SlowLeaderPause,
     UnhealthyLeaderPolicy,
 )
+from raftkv.server.replica.slowness import CPU, DISK, Report
 from tests.unit.server.raft.cluster import HEARTBEAT, TIMEOUT
 from tests.unit.server.raft.solo import Solo, of_kind
 
@@ -326,3 +329,39 @@ def test_a_transfer_counts_as_failed_if_leadership_returns_soon():
     begun = leader.pass_time(LED_MS_MIN + 2 * LOOK_MS, SECOND)
     assert begun, "it stayed away for long: no pause"
     assert begun[0][0] - back_ms <= LED_MS_MIN + 2 * LOOK_MS
+
+
+STARVED = Report(cpu_ms=100, slow=CPU)
+
+
+def test_the_pause_between_slow_leaders_doubles_up_to_a_limit_and_starts_over_after_a_quiet_time():
+    pause, leaders, now_ms = SlowLeaderPause(), itertools.cycle((1, 2, 3)), 0
+    reports = dict.fromkeys((1, 2, 3), STARVED)
+    pause.observe(now_ms, next(leaders), reports)
+    for _ in range(2):
+        for seconds in (10, 20, 40, 80, 160, 320, 600, 600):
+            pause.observe(now_ms, next(leaders), reports)
+            now_ms += 1000 * seconds
+            assert (pause.applies(now_ms - 1, STARVED), pause.applies(now_ms, STARVED)) == (True, False)
+        now_ms += SERIES_GAP_MS_MAX
+
+
+@pytest.mark.parametrize(
+    ("predecessor", "as_follower", "as_leader", "waits"),
+    [
+        (STARVED, Report(), STARVED, True),
+        (Report(), Report(), STARVED, False),
+        (STARVED, STARVED, STARVED, False),
+        (STARVED, Report(), Report(cpu_ms=400, slow=CPU), False),
+        (STARVED, Report(), Report(disk_ms=100, slow=DISK), False),
+    ],
+)
+def test_a_leader_waits_only_if_it_became_slow_like_its_predecessor(predecessor, as_follower, as_leader, waits):
+    solo = Solo()
+    policy = UnhealthyLeaderPolicy(solo.raft)
+    solo.step(solo.heartbeat(1))
+    policy.on_measured(0, {1: as_follower, 2: predecessor})
+    solo.lead()
+    policy.on_measured(2_000, {1: as_leader, 2: predecessor})
+    assert bool(policy.reason(2_000, is_full=False, is_stalled=False)) != waits
+    assert policy.reason(2_000, is_full=True, is_stalled=False) == FULL
