@@ -252,6 +252,8 @@ class MemberStatusView:
             "causes": [OVER_QUOTA if error == over_quota else status_code(error) for error in errors],
         }
         self._add_resources(status)
+        if self._service.no_store is None and (behind := raft.catching_up()):
+            status["catching_up"] = [(store.cluster.name_of(peer), text) for peer, text in behind.items()]
         if conflicts := self.limit_conflicts():
             status["limit_conflicts"] = conflicts
         return status

@@ -3,8 +3,8 @@
 A change of at most one voter takes one step, because the majorities before and after it overlap (4.2). Any other change
 goes through a joint configuration (4.3), which the leader leaves automatically. The leader refuses a change before
 appending it if it would stop commits: a promotion of a member that lags or whose disk is full or stalled (4.2.1), or a
-quorum that needs unresponsive members. The leader itself may be removed. It steps down once that is committed (4.2.2);
-to avoid the election, transfer leadership first.
+quorum that needs members that are unresponsive or catching up. The leader itself may be removed. It steps down once
+that is committed (4.2.2); to avoid the election, transfer leadership first.
 """
 
 from dataclasses import dataclass
@@ -81,8 +81,8 @@ def _check_sense(now: Configuration, change: Change, name_of: Callable[[NodeId],
 def check(state: "State", change: Change, *, force: bool) -> Configuration:
     """The configuration that this leader may append for the change.
 
-    `force` allows the change even if too few members of the new configuration answer to form a quorum. Raises NotLeader
-    (also during a leadership transfer), MembershipBusy or MembershipRefused.
+    `force` allows the change even if too few members of the new configuration answer and have caught up. Raises
+    NotLeader (also during a leadership transfer), MembershipBusy or MembershipRefused.
     """
     if not state.is_leader:
         raise NotLeader
@@ -117,8 +117,26 @@ def _check_caught_up(state: "State", node_id: NodeId) -> None:
         )
 
 
+def catching_up(state: "State") -> dict[NodeId, str]:
+    """The followers that answer, but could not acknowledge a new entry soon, each with the reason."""
+    found, limits = {}, state.limits
+    for peer, follower in sorted(state.progress.items()):
+        if follower.state == PROBE or not state.is_active(follower):
+            continue
+        # The lag counts from the commit index, because a burst of writes puts all followers behind the leader's log.
+        lag = state.commit_index - follower.match_index
+        # A few entries take long, too, if they are so large that they do not fit into the window.
+        room_bytes = limits.append_bytes_in_flight_max - follower.inflight.size_bytes
+        is_window_full = follower.inflight.size_bytes > 0 and room_bytes < limits.append_message_bytes_max
+        if follower.state == SNAPSHOT:
+            found[peer] = "is being sent a snapshot"
+        elif lag > limits.promotion_lag_entries_max or (is_window_full and follower.next_index <= state.commit_index):
+            found[peer] = f"is {lag} entries behind"
+    return found
+
+
 def _check_quorum(state: "State", following: Configuration) -> None:
-    """Refuse the change unless the responsive members form a quorum of `following` (of both halves, if it is joint).
+    """Refuse the change unless responsive, caught-up members form a quorum of `following` (of both halves, if joint).
 
     A member in the probe state (etcd: StateProbe) does not count as responsive even if it answered recently, because
     its connection may have broken since. If the quorum lacks only members that have had no time to answer this leader
@@ -126,13 +144,24 @@ def _check_quorum(state: "State", following: Configuration) -> None:
     """
     active = {peer: follower for peer, follower in state.progress.items() if state.is_active(follower)}
     present = {state.node_id} | {peer for peer, follower in active.items() if follower.state != PROBE}
-    if has_quorum(following, present):
+    behind, voters = catching_up(state), state.configuration.voters
+    ready = present - set(behind)
+    # A change that adds no voter and keeps all that are ready, such as the removal of a failed member, delays nothing.
+    is_harmless = voters & ready <= following.voters <= voters
+    counted = present if is_harmless else ready
+    if has_quorum(following, counted):
         return
     votes = following.voters | following.voters_outgoing
     unknown = {peer for peer, follower in active.items() if follower.is_unknown()}
-    if has_quorum(following, present | unknown):
+    if has_quorum(following, counted | unknown):
         raise MembershipBusy(
             f"this leader has no answer from {_listed(state, votes & unknown)} yet: try again in a moment"
+        )
+    if has_quorum(following, present):
+        reasons = ", ".join(f"{_listed(state, [peer])} {text}" for peer, text in behind.items() if peer in votes)
+        raise QuorumWouldBeLost(
+            f"writes would stop, because the new quorum needs a member that is catching up: {reasons}. "
+            "Try again when `raftkv doctor` no longer reports that"
         )
     silent = _listed(state, votes - present)
     raise QuorumWouldBeLost(f"the cluster would lose its quorum: of {len(votes)} voters {silent} would not answer")

@@ -330,6 +330,10 @@ class Raft(State):
         assert first <= last <= self.log.last_index, "what was appended"
         return self.log.slice(first, last, bytes_max)[0] if first > self.log.start_index else []
 
+    def catching_up(self) -> dict[NodeId, str]:
+        """The followers that a membership change cannot rely on yet, with the reasons. Only a leader knows any."""
+        return changes.catching_up(self)
+
     def progress_of(self, peer: NodeId) -> ProgressView | None:
         """A follower as this leader sees it; None when this member does not lead or does not know it."""
         progress = self.progress.get(peer)

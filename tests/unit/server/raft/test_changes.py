@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.errors import MembershipBusy, MembershipRefused, NotLeader, QuorumWouldBeLost
 from raftkv.server.raft.changes import Change, next_configuration
-from raftkv.server.raft.messages import Configuration
+from raftkv.server.raft.messages import ENTRY_COMMANDS, Configuration
 from tests.unit.server.raft.cluster import HEARTBEAT, TIMEOUT, Cluster
 from tests.unit.server.raft.solo import Solo
 
@@ -241,3 +241,40 @@ def test_a_joint_configuration_is_left_after_a_failed_transfer():
     cluster.tick(3 * TIMEOUT)
     leader = next(node_id for node_id in (1, 2, 3, 4, 5) if cluster[node_id].is_leader)
     assert not cluster[leader].configuration.voters_outgoing
+
+
+def with_member_3_behind(entries: int, size_bytes: int = 1) -> Solo:
+    solo = Solo()
+    solo.lead()
+    for _ in range(entries):
+        solo.raft.propose(ENTRY_COMMANDS, bytes(size_bytes))
+        solo.drain()
+        solo.step(solo.accept(2, solo.raft.log.last_index))
+    return solo
+
+
+@pytest.mark.parametrize(("entries", "size_bytes"), [(1_001, 1), (20, 1 << 20)])
+def test_a_change_is_refused_until_the_new_quorum_has_caught_up(entries, size_bytes):
+    solo = with_member_3_behind(entries, size_bytes)
+    with pytest.raises(QuorumWouldBeLost, match=f"member 3 is {entries} entries behind"):
+        solo.raft.check_change(Change(remove=ids(2)))
+    solo.step(solo.accept(3, solo.raft.log.last_index))
+    solo.raft.check_change(Change(remove=ids(2)))
+
+
+def test_an_ordinary_lag_does_not_prevent_a_change():
+    with_member_3_behind(100).raft.check_change(Change(remove=ids(2)))
+
+
+def test_during_a_snapshot_only_changes_that_would_stop_writes_are_refused():
+    raft = with_member_3_behind(1).raft
+    raft.progress[3].become_snapshot()
+    assert list(raft.catching_up()) == [3]
+    for change in (Change(remove=ids(1)), Change(remove=ids(2)), Change(demote=ids(2))):
+        with pytest.raises(QuorumWouldBeLost, match="member 3 is being sent a snapshot"):
+            raft.check_change(change)
+        raft.check_change(change, force=True)
+    raft.check_change(Change(remove=ids(3)))
+    raft.check_change(Change(learn=ids(4)))
+    raft.on_peer_unreachable(2)
+    raft.check_change(Change(remove=ids(2)))
