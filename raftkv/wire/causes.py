@@ -57,6 +57,7 @@ CONDITION_NOT_MET: Final = "condition_not_met"  # A member has served a wait unt
 RESTART_FAILS: Final = "restart_fails"
 PEER_CERTIFICATE_REFUSED: Final = "peer_certificate_refused"
 JOIN_TLS_FAILS: Final = "join_tls_fails"
+JOIN_OUTDATED: Final = "join_outdated"
 JOIN_LOGIN_FAILS: Final = "join_login_fails"
 MEMBERS_MAX_REACHED: Final = "members_max_reached"
 

@@ -111,6 +111,10 @@ OBSTACLES = {
         "correct the files before a member restarts, unless the other members have settings that accept them",
     ),
     causes.JOIN_TLS_FAILS: (NOTICE, JOIN_TLS),
+    causes.JOIN_OUTDATED: (
+        NOTICE,
+        "unless that address leads to those members, correct join and initial_cluster, and restart the member",
+    ),
     causes.JOIN_LOGIN_FAILS: (NOTICE, "correct join_user, or give its user the role root"),
     causes.MEMBERS_MAX_REACHED: (NOTICE, "before you add a member, raise members_max on all members"),
 }
@@ -200,7 +204,7 @@ def diagnose(rows: Sequence[StatusRow], members: Sequence[Member]) -> list[Findi
     answering = [row for row in rows if row["role"] != UNREACHABLE]
     has_majority = _has_healthy_majority(rows, members)
     # Remove duplicates: every member of a younger cluster reports the same older cluster.
-    errors = dict.fromkeys(finding for row in answering for finding in _errors(row, has_majority))
+    errors = dict.fromkeys(finding for row in answering for finding in _errors(row, answering, has_majority))
     slow = slow_members(rows)
     # A slow member that times out here still reports to its peers, so it is neither down nor behind a firewall.
     late = [row for row in rows if row["id"] in slow and _causes(row) & {causes.TIMED_OUT, causes.NO_ANSWER}]
@@ -334,11 +338,26 @@ def _unreachable_members(rows: Sequence[StatusRow], members: Sequence[Member], h
     """Findings for the members and endpoints that did not return a status."""
     # Added members that have not reported yet are left to `_membership`.
     announced = {member.id for member in members if not member.address and not member.voter}
-    return [
-        _standby(row, has_majority) or _refuses_client(row, rows) or _no_answer(row, rows, members, has_majority)
-        for row in rows
-        if row["role"] == UNREACHABLE and row["id"] not in announced
+    failed = [row for row in rows if row["role"] == UNREACHABLE and row["id"] not in announced]
+    silent = [row for row in failed if _causes(row) & {*SILENT, causes.CONNECTION_REFUSED, causes.UNKNOWN_HOST}]
+    # If its peers cannot reach a member either, this client's settings are not the cause.
+    down = [row for row in silent if row["id"] and _links(rows, row["id"]).error]
+    # Endpoints such as the published ports of containers can be matched to members only while those answer.
+    unmatched = [row for row in silent if not row["id"]]
+    if len(unmatched) > len(down):
+        unmatched = []
+    findings = [
+        _standby(row, has_majority)
+        or (None if row in down else _refuses_client(row, rows))
+        or _no_answer(row, rows, members, has_majority)
+        for row in failed
+        if row not in unmatched
     ]
+    if unmatched:
+        endpoints, names = ", ".join(map(_subject, unmatched)), ", ".join(map(_subject, down))
+        text = f"nothing answers at {endpoints} either, which may lead to {names}"
+        findings.append(Finding(NOTICE, "cluster", text, "run `raftkv doctor` again when those members run"))
+    return findings
 
 
 def _refuses_client(row: StatusRow, rows: Sequence[StatusRow]) -> Finding | None:
@@ -605,11 +624,16 @@ def _clusters(answering: Sequence[StatusRow]) -> list[Finding]:
     return [Finding(PROBLEM, "cluster", f"the endpoints belong to different clusters: {text}", ONE_OF_TWO)]
 
 
-def _errors(row: StatusRow, has_majority: bool) -> list[Finding]:
+def _errors(row: StatusRow, answering: Sequence[StatusRow], has_majority: bool) -> list[Finding]:
     """Findings for the errors that a member reports in its own status."""
     repairs = REPAIRS | (REPAIRS_WITH_MAJORITY if has_majority else REPAIRS_WITHOUT_MAJORITY)
     if (read_version(row.get("version") or "") or FIRST_RELEASE) < DUPLICATES_PROVEN_SINCE:
         repairs["duplicate_member"] = REPAIRS["suspected_duplicate"]
+    if leader := next((other for other in answering if other["role"] == "leader"), None):
+        repairs["founding"] = (
+            f"it has not found the cluster that {leader['name']} leads: restart it with {leader['endpoint']} in join, "
+            "and correct initial_cluster. If join has that address already, check that this member reaches it"
+        )
     found = []
     for cause, error in zip(causes.causes_of_row(row), map(str, row["errors"]), strict=True):
         if cause in ("no_leader", "no_quorum"):
@@ -659,22 +683,23 @@ def _cut_off(answering: Sequence[StatusRow], members: Sequence[Member]) -> list[
             "(advertise_peer, initial_cluster)",
         )
         for row in answering
-        if _causes(row) & {"no_leader", "no_quorum"}
+        # A member that waits to bootstrap is not part of the cluster, so the leader does not try to reach it.
+        if _causes(row) & {"no_leader", "no_quorum"} and "founding" not in _causes(row)
     ]
 
 
 def _lag(answering: Sequence[StatusRow]) -> list[Finding]:
-    newest = max((row["commit_index"] for row in answering), default=0)
-    return [
-        Finding(
-            NOTICE,
-            row["name"],
-            f"is {newest - row['applied_index']} entries behind",
-            "wait while it catches up; if the number grows, check its disk and network",
-        )
-        for row in answering
-        if newest - row["applied_index"] > LAG_ENTRIES_MAX
-    ]
+    """Findings for the members that are catching up, by their own indexes or according to the leader."""
+    behind = {}
+    for row in answering:
+        # Indexes are comparable only within a cluster. Those of a restored cluster do not begin at 0.
+        newest = max(each["commit_index"] for each in answering if each.get("cluster_id") == row.get("cluster_id"))
+        if (lag := newest - row["applied_index"]) > LAG_ENTRIES_MAX and "founding" not in _causes(row):
+            behind[row["name"]] = f"is {lag} entries behind" if row["applied_index"] else "has no data yet"
+    for row in answering:
+        behind.update(row.get("catching_up", ()))
+    repair = "wait while it catches up, and stop no other member; if it makes no progress, check its disk and network"
+    return [Finding(NOTICE, name, text, repair) for name, text in behind.items()]
 
 
 def _near_limits(answering: Sequence[StatusRow]) -> list[Finding]:

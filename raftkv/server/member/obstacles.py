@@ -6,7 +6,7 @@ Obstacles are not among the `errors` of the status, because programs take a memb
 
 import os
 import time
-from typing import Final, Mapping
+from typing import Final, Mapping, Sequence
 
 from raftkv.errors import ConfigError
 from raftkv.server.config.config import DaemonConfig
@@ -15,6 +15,7 @@ from raftkv.server.store.store import Store
 from raftkv.server.transport.addresses import split_address
 from raftkv.server.transport.tls import TlsContexts, describe_tls_error
 from raftkv.wire import causes
+from raftkv.wire.rows import MemberRecord
 
 # The checks of TLS can take 0.1 s of the event loop, with the system's CAs. So their result is kept for this long, or
 # until a certificate is reloaded or expires.
@@ -41,6 +42,8 @@ class Obstacles:
         login, members_max = self._config.join_user, self._config.limits.members_max
         if login is not None and store.auth.enabled and not store.auth.has_root_role(login.partition(":")[0]):
             found.append((causes.JOIN_LOGIN_FAILS, "could not join again: join_user names no user with the role root"))
+        if text := outdated_join(self._config.join, self._config.name, store.members()):
+            found.append((causes.JOIN_OUTDATED, text))
         if len(store.members()) >= members_max:
             found.append((causes.MEMBERS_MAX_REACHED, f"lets no further member join: members_max is {members_max}"))
         return found
@@ -95,6 +98,20 @@ class Obstacles:
             if path is not None and not os.access(path, os.R_OK):
                 return f"it cannot read {path}"
         return "" if os.access(self._config.data_dir, os.W_OK) else f"it cannot write to {self._config.data_dir}"
+
+
+def outdated_join(join: Sequence[str], own_name: str, members: Sequence[MemberRecord]) -> str:
+    """What is wrong with a `join` that lists members, but has an unknown address in place of one; otherwise ""."""
+    names = {member["address"]: member["name"] for member in members if member["address"]}
+    unknown = [address for address in join if address not in names]
+    missing = [f"{name} at {address}" for address, name in names.items() if address not in join and name != own_name]
+    # A list without any advertised address may name a load balancer, or the members under other names.
+    if not missing or len(unknown) in (0, len(join)):
+        return ""
+    return (
+        f"may not find the cluster after a restore: its join lacks {', '.join(sorted(missing))}, "
+        f"and has {', '.join(unknown)}, which no member advertises"
+    )
 
 
 def _if_expired(port: str, tls: TlsContexts, error: Exception | None, now: float) -> list[tuple[str, str]]:

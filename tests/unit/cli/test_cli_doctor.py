@@ -590,3 +590,26 @@ def test_a_failing_election_is_blamed_on_slow_disks_if_the_members_reach_each_ot
     found = diagnose([row(n, **fields_of(n)) for n in (1, 2, 3)], MEMBERS)[0]
     assert "has no leader" in found.text
     assert ("n2 (600 ms)" in found.text, "network" not in found.repair) == (names_disks, names_disks)
+
+
+def test_a_member_that_receives_a_snapshot_is_named_once():
+    for applied_index in (0, 100, 4_990):
+        leader = row(1, "leader", commit_index=5_000, applied_index=5_000, catching_up=[["n3", "gets a snapshot"]])
+        (found,) = diagnose([leader, row(3, applied_index=applied_index)], MEMBERS)
+        assert (found.subject, found.text) == ("n3", "gets a snapshot")
+
+
+def test_a_member_that_does_not_find_a_restored_cluster_is_told_to_correct_its_join():
+    leader = row(1, "leader", commit_index=10**15, applied_index=10**15)
+    (found,) = diagnose([leader, row(2, **FOUNDING, commit_index=0, applied_index=0)], [])
+    assert "n1:2379 in join" in found.repair
+
+
+@pytest.mark.parametrize(("ports", "blamed"), [(2, 0), (3, 3)])
+def test_the_published_ports_of_stopped_containers_are_not_blamed(ports, blamed):
+    rows = [row(1, errors=["no_quorum"], peers=peers(2, 3, failed=[2, 3]))]
+    rows += [row(2, **UNKNOWN_HOST), row(3, **UNKNOWN_HOST)]
+    rows += [row(0, **SILENT, name="", endpoint=f"localhost:{port}") for port in range(ports)]
+    found = diagnose(rows, MEMBERS)
+    assert sum("--endpoints" in finding.repair for finding in found) == blamed
+    assert [finding.subject for finding in found if "compose up" in finding.repair] == ["n2", "n3"]
