@@ -130,7 +130,7 @@ class BrowserSession:
         if not isinstance(user, str) or not isinstance(password, str):
             raise InvalidRequest("a login needs user and password as text")
         authenticator = self._api.authenticator
-        self._set_cookie(await authenticator.authenticate(user, password, self._address))
+        self._set_cookie(await authenticator.authenticate_browser(user, password, self._address))
         return await self.describe({}) | {"user": user}
 
     async def log_out(self, body: Json) -> Json:

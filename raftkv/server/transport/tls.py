@@ -30,6 +30,10 @@ REFUSED_RETRY_S: Final = 30.0
 HANDSHAKE_ROUNDS_MAX: Final = 8
 EXPIRY_WARNING_S: Final = 14 * 24 * 3600.0
 EXPIRY_WARNING_INTERVAL_S: Final = 24 * 3600.0
+_USE_HTTPS: Final = b"This port uses TLS. Use https:// instead of http://.\n"
+PLAIN_HTTP_ANSWER: Final = (
+    b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%b"
+) % (len(_USE_HTTPS), _USE_HTTPS)
 
 
 class TlsFiles(NamedTuple):
@@ -459,12 +463,13 @@ class _Accepted(asyncio.Protocol):
 class _ServerSide(ssl.SSLObject):
     """Attaches the unsent TLS alert to the exception of a failed handshake, for `send_alert`."""
 
+    _incoming: ssl.MemoryBIO
     _outgoing: ssl.MemoryBIO
 
     @classmethod
     def _create(cls, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *args: Any, **options: Any) -> "_ServerSide":
         made: _ServerSide = super()._create(incoming, outgoing, *args, **options)  # type: ignore[misc]
-        made._outgoing = outgoing
+        made._incoming, made._outgoing = incoming, outgoing
         return made
 
     def do_handshake(self) -> None:
@@ -473,7 +478,10 @@ class _ServerSide(ssl.SSLObject):
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             raise
         except ssl.SSLError as error:
-            error.alert = self._outgoing.read()  # type: ignore[attr-defined]
+            # A browser or curl that was given http:// gets an answer that it can show. `raftkv health` sends no Accept
+            # header and gets none, because its exit code would then say that the member was reached.
+            is_browser = error.reason == "HTTP_REQUEST" and b"\r\naccept:" in self._incoming.read().lower()
+            error.alert = PLAIN_HTTP_ANSWER if is_browser else self._outgoing.read()  # type: ignore[attr-defined]
             raise
 
 

@@ -19,8 +19,12 @@ from raftkv.errors import (
     AuthFailed,
     AuthNotEnabled,
     AuthOldRevision,
+    DeadlineExceeded,
     InsecurePeers,
     InvalidAuthToken,
+    NoQuorum,
+    NotLeader,
+    OutcomeUnknown,
     Overloaded,
     RaftKVError,
 )
@@ -169,7 +173,22 @@ class Authenticator:
 
     async def authenticate(self, name: str, password: str, address: str = "") -> str:
         """Verify a password and issue a token that is valid on every member. Raises like `log_in`."""
+        return await self._issue_token(await self.log_in(name, password, address))
+
+    async def authenticate_browser(self, name: str, password: str, address: str = "") -> str:
+        """Like `authenticate`, but without a majority the token is valid on this member only.
+
+        Such a token allows what the password allows here, and becomes invalid when a change of its user is applied.
+        """
         caller = await self.log_in(name, password, address)
+        try:
+            return await self._issue_token(caller)
+        except (NoQuorum, NotLeader, DeadlineExceeded, OutcomeUnknown):
+            token = draw_token()
+            self.tokens.keep(digest_of(token), caller)
+            return f"{token}.0"  # No log entry issues it, so no member waits for one.
+
+    async def _issue_token(self, caller: Caller) -> str:
         token = draw_token()
         command = builders.issue_token(caller.user, caller.auth_revision, digest_of(token))
         await ask(self._service.forward, command, self._service.deadline(STEP_TIMEOUT_MS), size_bytes=512)

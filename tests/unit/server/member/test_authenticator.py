@@ -479,3 +479,16 @@ async def test_authentication_over_http(server: Logins) -> None:
     assert isinstance(await judge([CHANGE_MEMBERS, {}], token, ""), PermissionDenied)
     server.do([AUTH_DISABLE, 0])
     assert await judge([CHANGE_MEMBERS, {}], None, "") == ANONYMOUS
+
+
+async def test_without_a_majority_only_a_browser_with_the_right_password_gets_a_token(server: Logins) -> None:
+    server.service.refusal = NoQuorum()
+    with pytest.raises(NoQuorum):
+        await server.authenticator.authenticate("ann", "secret")
+    with pytest.raises(NoQuorum):
+        await server.authenticator.authenticate_browser("ann", "wrong")
+    token = await server.authenticator.authenticate_browser("ann", "secret")
+    assert server.authenticator.caller(token).user == "ann"
+    server.do([USER_DELETE, 0, "ann"])
+    with pytest.raises(InvalidAuthToken):
+        server.authenticator.caller(token)

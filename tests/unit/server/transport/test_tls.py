@@ -128,6 +128,16 @@ def test_data_in_one_packet_with_the_end_of_the_handshake_is_not_lost(run: Run, 
     run(scenario())
 
 
+def test_a_browser_without_tls_is_told_to_use_https(run: Run, authority: Authority) -> None:
+    async def scenario() -> None:
+        async with Port(TlsContexts(authority.files("localhost"))) as port:
+            answer = await plainly(port.port, b"GET / HTTP/1.1\r\nAccept: */*\r\n\r\n")
+            assert answer.startswith(b"HTTP/1.1 400 ")
+            assert b"https://" in answer
+
+    run(scenario())
+
+
 def test_clients_without_certificate_or_tls_and_hanging_ones_are_distinguished(run: Run, authority: Authority) -> None:
     async def scenario() -> None:
         contexts = TlsContexts(authority.files("localhost"))
