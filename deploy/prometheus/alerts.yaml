@@ -167,6 +167,17 @@ groups:
           summary: "The {{ $labels.resource }} of {{ $labels.member }} is much slower than that of the other members of {{ $labels.job }}"
           description: "Run `raftkv doctor` for the repair. Check that member's machine: `top` for the CPU, `iotop` for the disk, bandwidth and packet loss for the link."
 
+      - alert: RaftkvUsersOff
+        # A cluster that has lost all volumes starts empty, and only Prometheus knows that it had users.
+        expr: |
+          max without (instance, pod) (raftkv_auth_enabled) == 0
+            and max without (instance, pod) (max_over_time(raftkv_auth_enabled[7d])) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} had users within the last week, and now asks no client for a login"
+          description: "If the cluster has lost its volumes, mount them or restore a backup. Otherwise run `raftkv auth enable`, or silence this alert if users were turned off on purpose."
+
       - alert: RaftkvDamageFound
         expr: raftkv_damage_found > 0
         labels: {severity: warning}

@@ -54,7 +54,7 @@ def test_alerts_fire_in_their_trouble_and_at_no_other_time(project: Path, tmp_pa
 
 def test_every_alert_has_its_trouble(project: Path) -> None:
     rules = (project / "deploy" / "prometheus" / "alerts.yaml").read_text()
-    assert set(re.findall(r"- alert: Raftkv(\w+)", rules)) == {"LimitNearlyReached"}.union(*FIRING.values())
+    assert set(re.findall(r"- alert: Raftkv(\w+)", rules)) == {"LimitNearlyReached", "UsersOff"}.union(*FIRING.values())
 
 
 def test_one_alert_names_a_nearly_reached_limit(project, tmp_path):
@@ -80,6 +80,17 @@ def test_a_cluster_without_any_backup_is_reported_after_two_hours(project, tmp_p
     }
     firing = {} if last_of_n2 else {'{alertname="RaftkvBackupOld"}': 1.0}
     expectations = [expect(FIRING_NOW, 2 * hour, {}), expect(f"group by (alertname) ({FIRING_NOW})", 3 * hour, firing)]
+    run_rules_on(project, tmp_path, series, expectations)
+
+
+@pytest.mark.parametrize(("before", "after"), [(1, 0), (1, 1), (0, 0), (0, 1)])
+def test_a_cluster_that_comes_back_without_its_users_is_reported(project, tmp_path, before, after):
+    series = {
+        'raftkv_auth_enabled{job="etcd",instance="old"}': f"{before}+0x20 stale",
+        'raftkv_auth_enabled{job="etcd",instance="new"}': f"_x60 {after}+0x20",
+    }
+    firing = {'{alertname="RaftkvUsersOff"}': 1.0} if before > after else {}
+    expectations = [expect(FIRING_NOW, 59, {}), expect(f"group by (alertname) ({FIRING_NOW})", 80, firing)]
     run_rules_on(project, tmp_path, series, expectations)
 
 

@@ -168,6 +168,7 @@ def _add_store(scrape: Scrape, member: Member) -> None:
         gauge("raftkv_db_size_in_use_bytes", "Bytes of the store's pages that are in use", store.db_size_in_use_bytes)
         gauge("raftkv_leases", "Active leases", len(store.leases))
         gauge("raftkv_tokens", "Tokens known to this member", len(member.authenticator.tokens))
+        gauge("raftkv_auth_enabled", "1 while clients have to log in", store.auth.enabled)
         gauge("raftkv_auth_revision", "Revision of users and roles", member.authenticator.auth_revision)
     gauge("raftkv_quota_bytes", "Size of the store above which writes are refused", member.config.limits.quota_bytes)
     gauge("raftkv_waits", "Pending server-side waits", len(watches.waits))
