@@ -36,7 +36,8 @@ def revive_ca(path):
         value = x509.SubjectKeyIdentifier.from_public_key(key.public_key()) if is_of_key else extension.value
         builder = builder.add_extension(value, extension.critical)
     new = builder.sign(key, old.signature_hash_algorithm)
-    path.write_bytes(new.public_bytes(Encoding.PEM))
+    for copy in path.parents[1].rglob("*.pem"):
+        copy.write_bytes(copy.read_bytes().replace(old.public_bytes(Encoding.PEM), new.public_bytes(Encoding.PEM)))
     path.with_stem(f"{path.stem}-key").write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
     return new
 

@@ -11,9 +11,7 @@ from tests.support.secure_life import LOGINS, SecureLife, Shell
 
 from .harness.compose import ComposeCluster
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give the keys to the containers' user")
-
-PHASE_S_MAX = 900  # the first test may have to build the image
+PHASE_S_MAX = 1500  # the first test may have to build the image
 
 
 class ComposeLife(SecureLife):
@@ -24,7 +22,7 @@ class ComposeLife(SecureLife):
         self.cluster = cluster
 
     def _execute(self, script: str) -> CompletedProcess[str]:
-        # The tests run as root, and the machine may lack sudo.
+        # Only root runs the steps with sudo, and the machine may lack it.
         script = 'sudo() { "$@"; }\n' + script.replace("PROJECT", self.cluster.project)
         try:
             return CompletedProcess(script, 0, self.cluster.type(script), "")
@@ -40,10 +38,38 @@ class ComposeLife(SecureLife):
         self.own.type(self.page.join_user, *lines)
 
     def restore(self) -> None:
-        self.own.type(self.page.join_user, *self.page.restore)
+        lines = self.page.restore
+        if "n4" in self.members:
+            lines = [re.sub(r"(\w*)n3", r"\1n3 \1n4", line) for line in lines]
+        self.own.type(self.page.join_user, *lines)
 
-    def renew(self) -> None:
-        self.own.type(self.page.renew)
+    def renew(self, line: str = "") -> None:
+        self.own.type(line or self.page.renew)
+
+    def distribute_cas(self) -> None:
+        """The containers mount the folders."""
+
+    def move_n1(self) -> None:
+        """The address of a member is the name of its service, which does not change."""
+
+    def add_n4(self) -> None:
+        for name in ("docker-compose.yml", "docker-compose.override.yml"):
+            file = self.cluster.context / name
+            text = file.read_text()
+            (service,) = re.findall(r"^  n3:\n(?:    .*\n)+", text, re.MULTILINE)
+            new = service.replace("n3", "n4").replace("N3", "N4").replace("2383", "2385")
+            file.write_text(text.replace(service, service + new).replace("  n3: {}", "  n3: {}\n  n4: {}"))
+        self.own.type(self.page.add_member, self.page.start[1], self.page.join_user, self.page.grow)
+        self.own.type("export RAFTKV_ENDPOINTS=$RAFTKV_ENDPOINTS,127.0.0.1:2385")
+
+    def check_folders_of_uid_10001(self) -> None:
+        """The steps of version 0.7.1 gave the folders to the containers' user."""
+        self.own.type(
+            "chown -R 10001 tls/members/* && chmod 600 tls/members/*/{*key.pem,*.toml} && chmod 755 tls/members"
+        )
+        self._renew(self.page.renew_as_root)
+        self.own.type(self.page.take_over)
+        self._renew()
 
     def peer_address(self, member: str) -> str:
         addresses = '{{range .Containers}}{{.Name}} {{.IPv4Address}}{{"\\n"}}{{end}}'
@@ -54,9 +80,14 @@ class ComposeLife(SecureLife):
 
 @pytest.mark.parametrize("login", LOGINS)
 def test_the_life_of_a_secure_cluster(built: ComposeCluster, login: str) -> None:
+    file = built.context / "docker-compose.yml"
+    original, life = file.read_text(), ComposeLife(built)
     try:
-        ComposeLife(built).check(login)
+        life.check(login)
+        if os.geteuid() == 0:
+            life.check_folders_of_uid_10001()
         built.wait_healthy()
     finally:
         built.compose("down", "--volumes", "--timeout", "0")
-        built.type("rm -rf tls docker-compose.override.yml backup.rkv")
+        file.write_text(original)
+        built.type("rm -rf tls retired docker-compose.override.yml backup.rkv")

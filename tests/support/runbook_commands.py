@@ -75,6 +75,10 @@ class SecureRunbook:
         self.own_certificate = block("Client certificates", page="tls").splitlines()
         self.further_user = [inline("Client certificates", f"raftkv {verb} ", "tls") for verb in ("cert", "user")]
         self.save = inline(self.LIFE, "raftkv snapshot save", "tls")
+        self.add_host = inline("Change an address", "raftkv cert renew", "tls")
+        self.new_cas = block("Replace the CAs", page="tls")
+        self.change_cas = [block("Replace the CAs", after=f"**Step {step}", page="tls") for step in (1, 2, 3)]
+        self.leave = inline("When a person leaves", "raftkv user delete", "tls")
         self.replace, self.restore = plain.replace, plain.restore
 
 
@@ -83,6 +87,10 @@ class SecureComposeRunbook(SecureRunbook):
         super().__init__("With compose", ComposeRunbook())
         self.join_user = block(self.LIFE, after="With compose", page="tls")
         self.renew = block("Renewing", after="With compose", page="tls")
+        self.add_member = inline(self.LIFE, "raftkv cert member n4(?!=)", "tls")
+        self.grow = ComposeRunbook().grow
+        self.renew_as_root = inline("Renewing", "sudo ", "tls")
+        self.take_over = block("Renewing", after="uid 10001", page="tls")
 
 
 class SecureSystemdRunbook(SecureRunbook):
@@ -93,4 +101,8 @@ class SecureSystemdRunbook(SecureRunbook):
         self.join_user = block(self.LIFE, after="With systemd", page="tls")
         self.member_variables = block(self.LIFE, after="these variables", page="tls")
         self.renew = inline("Renewing", "raftkv cert renew", "tls")
+        self.add_member = inline(self.LIFE, "raftkv cert member n4=", "tls")
+        self.prepare_move = block("Change an address", page="tls")
+        self.move = block("Change an address", after="Then correct", page="tls").splitlines()
+        self.install_cas = block("Replace the CAs", after="With systemd", page="tls")
         self.install_renewed = block("Renewing", after="With systemd", page="tls")

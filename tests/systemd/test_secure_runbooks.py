@@ -2,7 +2,7 @@
 
 import shutil
 from pathlib import Path
-from typing import Iterator
+from typing import Iterator, Sequence
 
 import pytest
 
@@ -13,11 +13,11 @@ from .machines import Machine, booted, places
 
 pytestmark = pytest.mark.integration
 
-PHASE_S_MAX = 900  # four systems start, and two install packages
+PHASE_S_MAX = 1500  # four systems start, two install packages, and the cluster is restored four times
 UNINSTALL = """
 systemctl disable --now raftkv || true
 userdel raftkv || true
-rm -rf /etc/raftkv /var/lib/raftkv /usr/local/bin/raftkv n? backup.rkv
+rm -rf /etc/raftkv /var/lib/raftkv n? backup.rkv tls retired
 """
 
 
@@ -39,19 +39,20 @@ class SystemdLife(SecureLife):
 
     def __init__(self, machines: dict[str, Machine]) -> None:
         self.machines = machines
+        self.hosts = {name: machine.address for name, machine in machines.items()}
         self.shells = {name: Shell(machine.ask, self._logs) for name, machine in machines.items()}
         super().__init__(SecureSystemdRunbook(), self.shells["n4"])
 
     def _logs(self) -> str:
-        return "\n".join(self.machines[name].log() for name in MEMBERS)
+        return "\n".join(self.machines[name].log() for name in self.members)
 
-    def _install_folders(self, *lines: str) -> None:
-        for name in MEMBERS:
+    def _install_folders(self, *lines: str, only: Sequence[str] = ()) -> None:
+        for name in only or self.members:
             shutil.copytree(self.machines["n4"].checkout / "tls/members" / name, self.machines[name].checkout / name)
             self.shells[name].type(*(line.replace("n1", name) for line in lines))
 
     def _give_login(self, name: str) -> None:
-        self.shells[name].type(f"sed -i '1i {self.page.join_user.strip()}' /etc/raftkv/raftkv.toml")
+        self.shells[name].type(f"sed -i -e '1i {self.page.join_user.strip()}' -e /^join_user/d /etc/raftkv/raftkv.toml")
 
     def start(self, lines: list[str]) -> None:
         self.own.type(*lines)
@@ -66,15 +67,40 @@ class SystemdLife(SecureLife):
         self._give_login("n3")  # n2 has had it since it was replaced
         self.shells["n1"].type(self.page.member_variables)
         for line in self.page.restore:
-            for name in places(line):
-                self.shells[name].type(line)
+            names = places(line)
+            for name in (*names, *self.members[3:]) if "n3" in names else names:
+                self.shells[name].type(line.replace("10.0.0.1", self.hosts["n1"]))
 
-    def renew(self) -> None:
-        self.own.type(self.page.renew)
+    def renew(self, line: str = "") -> None:
+        self.own.type(line or self.page.renew)
         self._install_folders(self.page.install_renewed)
 
+    def distribute_cas(self) -> None:
+        self._install_folders(self.page.install_cas)
+
+    def move_n1(self) -> None:
+        self.hosts["n1"] = "10.0.0.9"
+        self.shells["n1"].type("ip address replace 10.0.0.9/24 dev $(ip -o address show to 10.0.0.1 | cut -d' ' -f2)")
+        self.own.type(self.page.prepare_move, self.page.prepare_move)
+        self._install_folders(self.page.install_renewed, only=["n1"])
+        for line in self.page.move:
+            for name in places(line):
+                self.shells[name].type(line)
+        self._export_endpoints()
+
+    def add_n4(self) -> None:
+        *install, start = self.page.install[2:]
+        self.own.type(self.page.add_member)
+        self._install_folders(*install, only=["n4"])
+        self._give_login("n4")
+        self.own.type(start)
+        self._export_endpoints()
+
+    def _export_endpoints(self) -> None:
+        self.own.type("export RAFTKV_ENDPOINTS=" + ",".join(f"{self.hosts[name]}:2379" for name in self.members))
+
     def peer_address(self, member: str) -> str:
-        return f"{self.machines[member].address}:2380"
+        return f"{self.hosts[member]}:2380"
 
 
 @pytest.mark.parametrize("login", LOGINS)
@@ -82,6 +108,7 @@ def test_the_life_of_a_secure_cluster(machines: dict[str, Machine], login: str) 
     try:
         SystemdLife(machines).check(login)
     finally:
-        machines["n4"].run("rm -rf tls backup.rkv")
+        for machine in machines.values():
+            machine.run(UNINSTALL)
         for name in MEMBERS:
-            machines[name].run(UNINSTALL)
+            machines[name].run("rm -f /usr/local/bin/raftkv")

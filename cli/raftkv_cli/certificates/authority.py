@@ -29,6 +29,17 @@ def new_ca(purpose: str, days: int) -> Pair:
     return _pair(builder.issuer_name(name).sign(key, hashes.SHA256()), key)
 
 
+def chosen_days(pem: str, ca_pem: str) -> int | None:
+    """The days for which a certificate was made. None if it is unreadable, or if the expiry of its CA shortened it."""
+    try:
+        certificate = x509.load_pem_x509_certificate(pem.encode())
+        ends_of_cas = [ca.not_valid_after_utc for ca in x509.load_pem_x509_certificates(ca_pem.encode())]
+    except ValueError:
+        return None
+    start, end = certificate.not_valid_before_utc + BACKDATED, certificate.not_valid_after_utc
+    return None if end in ends_of_cas else max(1, round((end - start) / timedelta(days=1)))
+
+
 class Authority:
     """Issues certificates for `days`, or until the CA expires. Raises ValueError if the CA is unusable."""
 
@@ -42,7 +53,7 @@ class Authority:
             raise ValueError("its certificate and key are not a pair that `raftkv cert init` has made")
         now, end = datetime.now(UTC), certificate.not_valid_after_utc
         if end <= now:
-            raise ValueError(f"it expired on {end:%Y-%m-%d}; make a new one with `raftkv cert init --dir DIR`")
+            raise ValueError(f"it expired on {end:%Y-%m-%d}; see docs/tls.md#replace-the-cas")
         self.pem = certificate.public_bytes(serialization.Encoding.PEM)
         self.issues_until = min(end, now + timedelta(days=days))
         self.is_shortened = self.issues_until == end

@@ -6,7 +6,7 @@ The parsers raise ValueError with the end of a sentence, as those of converters.
 import json
 import re
 from ipaddress import ip_address
-from typing import NamedTuple
+from typing import Collection, NamedTuple
 
 from raftkv.server.transport.addresses import join_address
 from raftkv.wire.names import NAME_RULE, is_name
@@ -60,6 +60,20 @@ class Cluster(NamedTuple):
         document = json.loads(content)
         return Cluster(**document | {"members": [Member(**member) for member in document["members"]]})
 
+    def with_hosts(self, hosts: list[str], names: Collection[str]) -> "Cluster":
+        """Adds further hosts to the named members. Without names, all members get them, including later ones."""
+
+        def added_to(present: list[str]) -> list[str]:
+            return list(dict.fromkeys([*present, *hosts]))
+
+        if not names:
+            return self._replace(further_hosts=added_to(self.further_hosts))
+        members = [
+            each._replace(further_hosts=added_to(each.further_hosts)) if each.name in names else each
+            for each in self.members
+        ]
+        return self._replace(members=members)
+
     def settings_of(self, member: Member) -> bytes:
         """The member's raftkv.toml."""
         # On its own machine, a host name often resolves to a loopback address, which the others cannot reach.
@@ -85,7 +99,7 @@ class Cluster(NamedTuple):
             "peer_client_cert_auth": True,
         }
         lines = [
-            f"# This folder belongs at {SETTINGS_DIRECTORY}, and the member's user must own its files.",
+            f"# This folder belongs at {SETTINGS_DIRECTORY}, and the member's user must be able to read its files.",
             "# You can edit this file: `raftkv cert` does not write it again.",
             *(f"{name} = {json.dumps(value)}" for name, value in settings.items() if value),
         ]

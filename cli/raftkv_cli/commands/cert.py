@@ -1,10 +1,11 @@
 """`raftkv cert init|member|user|renew`: makes the certificates of a cluster, and the settings that use them."""
 
 import os
+from datetime import datetime
 from importlib.util import find_spec
 from itertools import combinations
 from pathlib import Path
-from typing import TYPE_CHECKING, Iterable, Mapping
+from typing import TYPE_CHECKING, Mapping
 
 from raftkv.errors import MissingExtra
 from raftkv_cli.call import Call
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
 
 CA_DAYS = 3650
 DEFAULT_DAYS = 365
+APPLE_DAYS_MAX = 824  # Apple's limit is 825 days, and certificates are backdated by one.
 RECORD = "ca/cluster.json"
 LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 
@@ -36,7 +38,10 @@ class Issuer:
             self.cluster = Cluster.from_json(self._read(RECORD))
         except (ValueError, TypeError, KeyError) as error:
             raise Failed(f"{self.root / RECORD} is damaged ({error}): restore it from a copy") from None
-        self.client_ca, self.peer_ca = self._authority("client"), self._authority("peer")
+        self._days = call.number("--days", DEFAULT_DAYS)
+        self.client_ca, self.peer_ca = self._authority("client", self._days), self._authority("peer", self._days)
+        self._ends: dict[Path, datetime] = {}
+        self.warnings: list[str] = []
 
     def folder_of(self, member: Member) -> Path:
         return self.root / "members" / member.name
@@ -56,6 +61,11 @@ class Issuer:
         client = self.client_ca.issue(member.name, hosts=hosts)
         # This one has no host that members share, with which one could pass as another.
         peer = self.peer_ca.issue("members", common_name=member.name, hosts=[member.host])
+        self._note_issued(folder, self.client_ca, self.peer_ca)
+        if self._days > APPLE_DAYS_MAX:
+            self.warnings.append(
+                f"Safari and other clients with Apple's TLS refuse a member with --days above {APPLE_DAYS_MAX}"
+            )
         return {
             folder / "key.pem": client.key,
             # A member that joins verifies the others with the CA in its own chain.
@@ -64,27 +74,34 @@ class Issuer:
             folder / "peer-cert.pem": peer.certificate,
         }
 
-    def user_pair(self, folder: Path) -> Files:
-        pair = self.client_ca.issue("users", common_name=folder.name)
+    def user_pair(self, folder: Path, days: int = DEFAULT_DAYS) -> Files:
+        """--days has precedence over `days`."""
+        authority = self._authority("client", self._call.number("--days", days))
+        pair = authority.issue("users", common_name=folder.name)
+        self._note_issued(folder, authority)
         return {folder / "key.pem": pair.key, folder / "cert.pem": pair.certificate}
 
-    def report(self, folders: Iterable[Path]) -> None:
-        end = f"{min(self.client_ca.issues_until, self.peer_ca.issues_until):%Y-%m-%d}"
-        names = [str(folder) for folder in folders]
+    def report(self) -> None:
+        rows = [(str(folder), f"{end:%Y-%m-%d}") for folder, end in self._ends.items()]
         self._call.show(
-            [{"folder": name, "expires": end} for name in names],
-            [f"{name}: valid until {end}" for name in names],
-            table=(("folder", "expires"), [(name, end) for name in names]),
+            [{"folder": name, "expires": end} for name, end in rows],
+            [f"{name}: valid until {end}" for name, end in rows],
+            table=(("folder", "expires"), rows),
         )
-        if self.client_ca.is_shortened or self.peer_ca.is_shortened:
-            write_message("cert", f"warning: the CA expires on {end}, so no certificate is valid for longer")
+        for warning in dict.fromkeys(self.warnings):
+            write_message("cert", f"warning: {warning}")
 
-    def _authority(self, purpose: str) -> "Authority":
+    def _note_issued(self, folder: Path, *authorities: "Authority") -> None:
+        end = self._ends[folder] = min(authority.issues_until for authority in authorities)
+        if any(authority.is_shortened for authority in authorities):
+            self.warnings.append(f"the CA expires on {end:%Y-%m-%d}, so no certificate is valid for longer")
+
+    def _authority(self, purpose: str, days: int) -> "Authority":
         from raftkv_cli.certificates.authority import Authority, Pair
 
         pair = Pair(self._read(f"ca/{purpose}.pem"), self._read(f"ca/{purpose}-key.pem"))
         try:
-            return Authority(pair, self._call.number("--days", DEFAULT_DAYS))
+            return Authority(pair, days)
         except ValueError as error:
             raise Failed(f"cannot use the {purpose} CA in {self.root / 'ca'}: {error}") from None
 
@@ -129,7 +146,7 @@ def init(call: Call) -> None:
         files |= issuer.member_folder(member)
     folders = [issuer.folder_of(member) for member in members]
     write_files(files, new_folders=[root / "ca", *folders], private_folder=root / "ca")
-    issuer.report(folders)
+    issuer.report()
     write_message("cert init", f"clients need {root / 'ca.pem'}; keep {root / 'ca'} secret, and give it to no member")
 
 
@@ -146,8 +163,8 @@ def add_member(call: Call) -> None:
                     f"the member {other.name} has this address: give {member.name} another host or other ports"
                 )
             raise Failed(
-                f"the member {other.name} exists: choose another name, use `raftkv cert renew {other.name}`, "
-                f"or delete {folder} to give it other hosts"
+                f"the member {other.name} exists: choose another name, or add a host for clients with "
+                f"`raftkv cert renew {other.name} --host HOST`. To move it, see docs/tls.md#change-an-address"
             )
     has_host = "=" in call.argument("MEMBER", str)
     if not has_host and all(each.host != each.name.lower() for each in issuer.cluster.members):
@@ -155,7 +172,7 @@ def add_member(call: Call) -> None:
     issuer.cluster = issuer.cluster._replace(members=[*others, member])
     folder = issuer.folder_of(member)
     write_files(issuer.member_folder(member) | {issuer.root / RECORD: issuer.cluster.to_json()}, new_folders=[folder])
-    issuer.report([folder])
+    issuer.report()
 
 
 def add_user(call: Call) -> None:
@@ -165,7 +182,7 @@ def add_user(call: Call) -> None:
     if os.path.lexists(folder):
         raise Failed(f"{folder} exists: `raftkv cert renew {name}` replaces its certificate")
     write_files(issuer.user_pair(folder) | {folder / "ca.pem": issuer.client_ca.pem}, new_folders=[folder])
-    issuer.report([folder])
+    issuer.report()
     if not issuer.cluster.client_cert_auth:
         write_message(
             "cert user",
@@ -175,36 +192,47 @@ def add_user(call: Call) -> None:
 
 
 def renew(call: Call) -> None:
+    from raftkv_cli.certificates.consistency import check_listed, check_trust
+
     issuer = Issuer(call)
+    files: Files = {}
+    if hosts := further_hosts(call):
+        issuer.cluster = issuer.cluster.with_hosts(hosts, call.rest)
+        # The record is written first, so that any renewal completes one that was interrupted.
+        files[issuer.root / RECORD] = issuer.cluster.to_json()
     members = {issuer.folder_of(member): member for member in issuer.cluster.members}
+    check_listed(issuer.root, members, call.rest)
     folders = [folder for folder in (*members, *sorted(issuer.root.glob("users/*"))) if os.path.isdir(folder)]
     if unknown := sorted(set(call.rest) - {folder.name for folder in folders}):
         raise Failed(f"{issuer.root} has no folder of a member or user {unknown[0]!r}")
     if not folders:
         raise Failed(f"{issuer.root} has no folder of a member or user: `raftkv cert member` makes one again")
     folders = [folder for folder in folders if not call.rest or folder.name in call.rest]
-    files: Files = {}
+    if hosts and members.keys().isdisjoint(folders):
+        raise UsageError("--host is for the certificates of members: name a member")
+    issuer.warnings += check_trust(issuer.root, folders)
     for folder in folders:
         if folder in members:
             files |= issuer.member_pairs(members[folder])
-        elif _user_of(folder) == folder.name:
-            files |= issuer.user_pair(folder)
         else:
-            # Otherwise, renaming a folder would give its holder the rights of another user.
-            raise Failed(f"{folder} has no readable certificate of the user {folder.name!r}: move the folder away")
+            files |= _renewed_user(issuer, folder)
     write_files(files)
-    issuer.report(folders)
+    issuer.report()
     if not call.rest and (missing := [folder.name for folder in members if folder not in folders]):
         write_message("cert renew", f"warning: members without a folder were not renewed: {', '.join(missing)}")
 
 
-def _user_of(folder: Path) -> str:
+def _renewed_user(issuer: Issuer, folder: Path) -> Files:
     from raftkv.common.certificate import common_name
+    from raftkv_cli.certificates.authority import chosen_days
+    from raftkv_cli.certificates.consistency import read_pem
 
-    try:
-        return common_name((folder / "cert.pem").read_text())
-    except (OSError, ValueError):
-        return ""
+    old = read_pem(folder / "cert.pem")
+    if common_name(old) != folder.name:
+        # Otherwise, renaming a folder would give its holder the rights of another user.
+        raise Failed(f"{folder} has no readable certificate of the user {folder.name!r}: move the folder away")
+    days = chosen_days(old, read_pem(folder / "ca.pem") + issuer.client_ca.pem.decode())
+    return issuer.user_pair(folder, min(days or DEFAULT_DAYS, DEFAULT_DAYS))
 
 
 def _root(call: Call) -> Path:
@@ -251,7 +279,7 @@ ACTIONS = {
         ),
         description=(
             "Peers and clients get separate CAs, which are valid for ten years. DIR/members/NAME has a member's "
-            "certificates and its raftkv.toml. Install or mount it as /etc/raftkv, owned by the member's user. "
+            "certificates and its raftkv.toml. Install or mount it as /etc/raftkv, readable by the member's user. "
             "DIR must be new or empty."
         ),
         examples=(
@@ -284,12 +312,18 @@ ACTIONS = {
         arguments=(
             Argument("NAME", "a member or user (default: all that have a folder)", required=False, repeats=True),
         ),
-        options=COMMON,
+        options=(HOST, *COMMON),
         description=(
             "The files keep their owners and modes. The CAs and settings do not change. Members load the new files "
-            "without a restart. The old certificates stay valid until they expire."
+            "without a restart. The old certificates stay valid until they expire. Later renewals keep the hosts that "
+            "--host adds. Without --days, a user's certificate that was made for less than a year gets as many days "
+            "again. Nothing is renewed if a folder contradicts DIR/ca."
         ),
-        examples=(("raftkv cert renew", "renews all"), ("raftkv cert renew n1 ann", "renews a member and a user")),
+        examples=(
+            ("raftkv cert renew", "renews all"),
+            ("raftkv cert renew n1 ann", "renews a member and a user"),
+            ("raftkv cert renew --host kv.example", "also adds a name to all members"),
+        ),
     ),
 }
 

@@ -6,6 +6,7 @@ import os
 import shutil
 import ssl
 import sys
+import time
 import tomllib
 from contextlib import suppress
 from pathlib import Path
@@ -169,3 +170,84 @@ def test_without_further_hosts_a_certificate_names_only_its_member_and_loopback(
     certificate = x509.load_pem_x509_certificate(Path("tls/members/n2/cert.pem").read_bytes())
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     assert {str(name.value) for name in names} == {"192.0.2.2", "localhost", "127.0.0.1", "::1"}
+
+
+def test_a_renewal_adds_hosts_and_later_ones_keep_them(cli, made):
+    for line in ("renew --host all.invalid", "renew n1 --host 192.0.2.9", "member n4=192.0.2.4", "renew"):
+        assert cli("cert", *line.split()).code == 0
+    for member, host in (("n1", "192.0.2.9"), ("n1", "kv.invalid"), ("root", "all.invalid"), ("n4", "all.invalid")):
+        assert user_seen(f"members/{member}/", "users/ann/", host)
+    for server, host in (("members/root/", "192.0.2.9"), ("members/n1/peer-", "all.invalid")):
+        with pytest.raises(ssl.SSLCertVerificationError):
+            user_seen(server, server, host)
+    assert cli("cert", "renew", "ann", "--host=a.invalid").code == 2
+    said = cli("cert", "member", "n1=192.0.2.1", "--host=a.invalid").stderr
+    assert "--host" in said and "delete" not in said
+
+
+def append(source, *targets):
+    for target in map(Path, targets):
+        target.write_bytes(target.read_bytes() + Path(source).read_bytes())
+
+
+def refused_renewal(cli):
+    before, done = contents(), cli("cert", "renew", "--host=a.invalid")
+    assert done.code == 1 and contents() == before
+    return done.stderr
+
+
+@pytest.mark.parametrize("file", ["ca.pem", "members/n1/ca.pem", "members/root/peer-ca.pem", "users/ann/ca.pem"])
+def test_a_renewal_refuses_a_ca_file_without_its_ca_and_keeps_a_further_ca(cli, made, file):
+    assert cli("cert", "init", "n1", "--dir=other").code == 0
+    append("other/ca.pem", f"tls/{file}")
+    both, done = Path("tls", file).read_bytes(), cli("cert", "renew")
+    assert done.code == 0 and file in done.stderr and Path("tls", file).read_bytes() == both
+    shutil.copy("other/ca.pem", f"tls/{file}")
+    assert file in refused_renewal(cli)
+
+
+def test_a_folder_may_trust_its_former_ca_only_during_a_change(cli, made):
+    assert cli("cert", "init", "unused", "--dir=next").code == 0
+    append("next/ca.pem", *Path("tls").rglob("ca.pem"))
+    for file in Path("next/ca").glob("client*"):
+        shutil.copy(file, "tls/ca")
+    refused_renewal(cli)
+
+    shutil.copytree("tls", "repaired")
+    for file in Path("repaired").rglob("ca.pem"):
+        shutil.copy("next/ca.pem", file)
+    assert cli("cert", "renew", "--dir=repaired").code == 0
+
+    shutil.move("next", "tls")
+    done = cli("cert", "renew")
+    assert done.code == 0 and "tls/next" in done.stderr
+    assert user_seen("members/n1/", "users/ann/", "kv.invalid", trusting="next/") == "ann"
+
+
+def test_a_renewal_skips_a_copy_but_no_member(cli, made):
+    shutil.copytree("tls/members/n1", "tls/members/n1.old")
+    assert cli("cert", "renew").code == 0
+    shutil.copytree("tls/ca", "before")
+    assert cli("cert", "member", "n4=192.0.2.4").code == 0
+    shutil.copytree("before", "tls/ca", dirs_exist_ok=True)
+    assert "n4" in refused_renewal(cli)
+    assert cli("cert", "renew", "n1").code == 0
+
+
+def test_a_renewal_keeps_only_a_short_validity_of_a_user(cli):
+    from cryptography import x509
+
+    def days_after(*options):
+        assert cli("cert", "renew", *options).code == 0
+        found = [x509.load_pem_x509_certificate(file.read_bytes()) for file in sorted(Path().rglob("cert.pem"))]
+        return [round((each.not_valid_after_utc.timestamp() - time.time()) / 86400) for each in found]
+
+    for line in ("init n1 --days 7", "user ann --days 700", "user guest --days 7"):
+        assert cli("cert", *line.split()).code == 0
+    assert days_after() == days_after() == [365, 365, 7]
+    assert days_after("guest", "--days=30") == [365, 365, 30]
+
+
+def test_a_validity_that_apple_refuses_gets_a_warning(cli, made):
+    for name, days, is_refused in (("n1", 824, False), ("n1", 825, True), ("ann", 825, False)):
+        assert ("Apple" in cli("cert", "renew", name, f"--days={days}").stderr) == is_refused
