@@ -197,7 +197,8 @@ def opened(
     procedure = PROCEDURES[path]
     assert isinstance(procedure, Procedure), "not a single command"
     call = RecordingCall(caller=caller)
-    receiver = procedure.open(server, call)
+    # As in a connection, the call keeps its receiver. The garbage collector could otherwise stop the waiting task.
+    receiver = call.receiver = procedure.open(server, call)
     receiver.on_message(request)
     receiver.on_half_close()
     return call, receiver

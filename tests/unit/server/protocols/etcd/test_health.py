@@ -26,8 +26,7 @@ def test_a_member_is_serving_until_it_shuts_down(run: Run) -> None:
         unknown = await unary(server, check, health.HealthCheckRequest(service="etcdserverpb.KV"))
         assert unknown == Status(5, "unknown service")
         call, receiver = opened(server, watch, health.HealthCheckRequest())
-        # A connection keeps its receivers. Without a reference, the garbage collector could stop the waiting task.
-        other, other_receiver = opened(server, watch, health.HealthCheckRequest(service="x"))
+        other, _ = opened(server, watch, health.HealthCheckRequest(service="x"))
         for _ in range(10):
             await asyncio.sleep(0)
         assert call.replies == [SERVING]
@@ -38,7 +37,6 @@ def test_a_member_is_serving_until_it_shuts_down(run: Run) -> None:
         assert await unary(server, check, health.HealthCheckRequest()) == NOT_SERVING
         assert other.replies == [health.HealthCheckResponse(status=health.HealthCheckResponse.SERVICE_UNKNOWN)]
         assert not other.ended
-        other_receiver.on_abort()
         receiver.on_abort()
 
     run(scenario())

@@ -1,0 +1,32 @@
+"""Writes that wait in a connection: their timeouts run, and their client is told of the backlog."""
+
+import asyncio
+
+import pytest
+
+from raftkv.server.protocols.budgets.time_slices import TimeSlices
+from raftkv.wire import builders
+from raftkv.wire.commands import OK, error_of
+from raftkv.wire.protocol import BACKLOG_ID, WITH_PROGRESS
+from tests.unit.server.protocols.native.native_client import NativeClient
+
+
+@pytest.mark.parametrize("wants_reports", [True, False])
+@pytest.mark.parametrize("timeout_ms", [1_000, 60_000])
+def test_writes_that_wait_for_a_time_slice(run, wants_reports, timeout_ms):
+    async def scenario():
+        client = NativeClient(time_slices=TimeSlices(slice_s=0))
+        client.greet(**{WITH_PROGRESS: wants_reports})
+        client.send(*([number, timeout_ms, builders.increment(b"k", 1)] for number in range(2, 22)))
+        first = dict(client.answers())
+        assert (first.pop(BACKLOG_ID, None) == [OK]) == wants_reports
+        until_ms = client.member.service.now_ms + 2_000
+        while client.member.service.now_ms < until_ms:
+            client.cluster.tick()
+        await asyncio.sleep(0)
+        rest = dict(client.answers())
+        assert rest and sorted(first | rest) == list(range(2, 22))
+        for answer in rest.values():
+            assert answer[0] == OK if timeout_ms == 60_000 else not error_of(answer).may_have_happened
+
+    run(scenario())
