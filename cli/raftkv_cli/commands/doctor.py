@@ -1,5 +1,6 @@
 """`raftkv doctor`: checks a running cluster or a data directory, and reports each problem with its repair."""
 
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
@@ -7,6 +8,7 @@ from typing import TYPE_CHECKING, cast
 from raftkv.client.blocking.pinned import ask_member
 from raftkv.client.results import Member
 from raftkv.client.sansio.diagnosis import (
+    CERTIFICATE_DAYS_MIN,
     KEEP_DATA,
     NOTICE,
     PROBLEM,
@@ -17,6 +19,7 @@ from raftkv.client.sansio.diagnosis import (
     is_short_of_space,
 )
 from raftkv.client.sansio.status_collector import way_to
+from raftkv.common.certificate import not_after
 from raftkv.common.printable import printable
 from raftkv.errors import ConfigError, Corruption, DataDirectoryInUse, RaftKVError, Unreachable
 from raftkv.wire import causes
@@ -69,11 +72,23 @@ def check_cluster(call: Call) -> tuple[str, list[Finding], bool]:
     except RaftKVError:
         members = []  # there is no leader, or the user may not list members; diagnose from the status alone
     names = ", ".join(str(row["name"]) for row in rows if row["name"])
-    findings = diagnose(rows, members) + check_announced(call, rows, members)
+    findings = diagnose(rows, members) + check_announced(call, rows, members) + check_own_certificate(call)
     if any(map(is_short_of_space, rows)):
         with suppress(RaftKVError):  # older members have no such report
             findings += usage_findings(read_usage(call, rows))
     return f"{len(rows)} members ({names})", findings, answered
+
+
+def check_own_certificate(call: Call) -> list[Finding]:
+    """Reports that --cert expires soon. That is a notice, because a member that refuses it is a problem already."""
+    file = call.settings.tls.cert_file if call.settings.tls else None
+    # A pipe has been read by the client already.
+    end = not_after(Path(file).read_text("ascii", "ignore")) if file and Path(file).is_file() else None
+    if end is None or end - time.time() >= CERTIFICATE_DAYS_MIN * 86400:
+        return []
+    when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(end))
+    text = f"its certificate in {file} {'expires' if end > time.time() else 'expired'} on {when}"
+    return [Finding(NOTICE, "this client", text, "get a new one, for example from `raftkv cert renew` (docs/tls.md)")]
 
 
 def check_announced(call: Call, rows: list[StatusRow], members: list[Member]) -> list[Finding]:

@@ -103,7 +103,8 @@ JOIN_TLS = (
 OBSTACLES = {
     causes.CERTIFICATE_EXPIRED: (
         PROBLEM,
-        "renew it (docs/tls.md): the member reads the new files by itself. Restart no member before that",
+        "renew it (`raftkv cert renew`, docs/tls.md): the member reads the new files by itself. "
+        "Restart no member before that",
     ),
     causes.RESTART_FAILS: (PROBLEM, "correct that before the member or its machine restarts"),
     causes.PEER_CERTIFICATE_REFUSED: (
@@ -154,9 +155,12 @@ CLIENT_REPAIRS = {
         "the member refuses this client's certificate: correct or renew --cert and --key"
     ),
     causes.CERTIFICATE_EXPIRED: "replace the member's certificate files: it reads the new ones by itself",
-    causes.CERTIFICATE_LACKS_NAME: "use a name that is in the member's certificate, or renew it with this name",
+    causes.CERTIFICATE_LACKS_NAME: (
+        "use a name that is in the member's certificate, or renew it with this name (`raftkv cert renew --host HOST`)"
+    ),
     causes.CERTIFICATE_LACKS_ADDRESS: (
-        "use an address that is in the member's certificate, or renew it with this address"
+        "use an address that is in the member's certificate, or renew it with this address "
+        "(`raftkv cert renew --host HOST`)"
     ),
     causes.CERTIFICATE_UNTRUSTED: CORRECT_CA,
     causes.CA_FILE_UNUSABLE: CORRECT_CA,
@@ -738,7 +742,7 @@ def _resources(row: StatusRow, slow: MemberDelays | None) -> list[Finding]:
     if days is not None and days < CERTIFICATE_DAYS_MIN and not is_reported:
         end = f"ends in {days:g} days" if days > 0 else "ends today" if days == 0 else "has ended"
         text = f"has a certificate that {end}" + (f", in {file}" if (file := row.get("certificate_file")) else "")
-        repair = "replace its files: the member reads the new ones by itself. For a CA, follow docs/tls.md"
+        repair = "replace its files, as `raftkv cert renew` does; no restart is needed. For a CA, follow docs/tls.md"
         found.append(Finding(NOTICE, row["name"], text, repair))
     own = [delays for delays in row.get("delays", ()) if delays["id"] == row["id"]]
     cpu_ms = own[0]["cpu_ms"] if own else 0

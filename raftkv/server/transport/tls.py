@@ -200,7 +200,10 @@ class TlsContexts:
             if end - self._wall_clock() <= EXPIRY_WARNING_S:
                 text = datetime.fromtimestamp(end, UTC).strftime("%Y-%m-%d %H:%M UTC")
                 kind = "the certificate" if path == self.files.cert_file else "a CA"
-                logger.warning("%s in %s expires on %s: replace the file; no restart is needed", kind, path, text)
+                how = "`raftkv cert renew`" if path == self.files.cert_file else "docs/tls.md"
+                logger.warning(
+                    "%s in %s expires on %s: replace the file (%s); no restart is needed", kind, path, text, how
+                )
 
     def _stamp_now(self) -> list[tuple[int, int, int] | None]:
         return [_stamp(path) for path in (self.files.cert_file, self.files.key_file, self.files.ca_file) if path]

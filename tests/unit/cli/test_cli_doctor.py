@@ -613,3 +613,11 @@ def test_the_published_ports_of_stopped_containers_are_not_blamed(ports, blamed)
     found = diagnose(rows, MEMBERS)
     assert sum("--endpoints" in finding.repair for finding in found) == blamed
     assert [finding.subject for finding in found if "compose up" in finding.repair] == ["n2", "n3"]
+
+
+@pytest.mark.parametrize(("days", "is_reported"), [(13, True), (15, False)])
+def test_the_expiry_of_the_users_own_certificate_is_announced(cli, recording_cluster, tmp_path, days, is_reported):
+    for words in (("init", "n1"), ("user", "ann", f"--days={days}")):
+        assert cli("cert", *words, f"--dir={tmp_path}/tls").code == 0
+    done = cli("doctor", f"--cert={tmp_path}/tls/users/ann/cert.pem", f"--key={tmp_path}/tls/users/ann/key.pem")
+    assert ("ann/cert.pem expires" in str(done.stdout) and "cert renew" in str(done.stdout)) == is_reported
