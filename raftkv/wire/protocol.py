@@ -75,6 +75,9 @@ WITH_PROGRESS: Final = "progress"
 # With the same option, [BACKLOG_ID, [OK]] follows the answers to writes while further ones wait for the member. Older
 # clients ignore it, like any answer with an unknown id.
 BACKLOG_ID: Final = -1
+# With the same option, a follower that is slow or far behind adds [SLOW_ID, [OK, leader]] to its answers and events,
+# about twice a second. It still serves every request, because the client may be unable to reach another member.
+SLOW_ID: Final = -2
 
 SESSION_ID_BYTES: Final = 16
 

@@ -35,6 +35,8 @@ class Greeting(TypedDict):
     limits: GreetingLimits
     forwards_control: NotRequired[bool]
     """FORWARD also accepts CHANGE_MEMBERS and MOVE_LEADER."""
+    slow: NotRequired[bool]
+    """The member is a follower that is slow or far behind, so clients should prefer another one."""
 
 
 class PrefixRow(TypedDict):
@@ -158,6 +160,8 @@ class StatusRow(LogEnd, Resources, total=False):
     peers: list[PeerLink]
     delays: list[MemberDelays]
     """Those of this member, and of each peer that has reported to it in the last ten seconds."""
+    catching_up: list[tuple[str, str]]
+    """The followers that are far behind this leader, as pairs of a name and a description."""
     usage: UsageReport
 
 

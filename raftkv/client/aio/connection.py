@@ -30,7 +30,7 @@ from raftkv.client.sansio.session import ClientSession
 from raftkv.client.sansio.tracing import RetryListener
 from raftkv.errors import RaftKVError
 from raftkv.wire.commands import OK, Answer, Command
-from raftkv.wire.protocol import BACKLOG_ID
+from raftkv.wire.protocol import BACKLOG_ID, SLOW_ID
 
 
 class AsyncCall:
@@ -221,6 +221,9 @@ class ConnectionOwner(Protocol):
     def on_late_read(self, took_s: float) -> None:
         """A linearizable read was answered after more than LATE_READ_S."""
 
+    def on_slow(self, connection: "Connection", notice: Answer) -> None:
+        """The member reports that it is slow or far behind."""
+
     def on_writable(self, connection: "Connection") -> None:
         """The connection may take calls again."""
 
@@ -366,6 +369,8 @@ class Connection(MemberConnection):
                     self.progress_at = now
                 elif request_id == BACKLOG_ID:
                     served_in_backlog = served
+                elif request_id == SLOW_ID:
+                    self._link.on_slow(self, answer)
                 continue  # the answer to a ping, or to a call that has been sent to another member since
             if status == OK:
                 session = call.session

@@ -123,6 +123,7 @@ class AsyncNativeDispatcher:
         if (
             connection is None
             or not connection.usable
+            or (self.cluster_view.slow_ids and connection.handshake.member_id in self.cluster_view.slow_ids)
             or (now > connection.received_at + self._idle_s and not connection.waiters)
         ):
             self._start(call, now)
@@ -427,6 +428,12 @@ class AsyncNativeDispatcher:
         self.start_probes()
         if link.member_id != self.cluster_view.leader_id:
             self._avoid(link.connection)
+
+    def on_link_slow(self, connection: Connection, notice: Answer) -> None:
+        """The member reports that it is slow or far behind. Its waits move on at their next attempt deadline."""
+        self.cluster_view.on_slow(connection.handshake.member_id, notice)
+        self._avoid(connection)
+        self.start_probes()
 
     def on_link_failed(self, calls: list[AsyncCall], error: RaftKVError) -> None:
         """No connection could be opened. These calls were not sent."""

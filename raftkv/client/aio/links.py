@@ -34,6 +34,8 @@ class LinkOwner(Protocol):
 
     def on_link_late(self, link: "Link", took_s: float) -> None: ...
 
+    def on_link_slow(self, connection: Connection, notice: Answer) -> None: ...
+
     def on_link_failed(self, calls: list[AsyncCall], error: RaftKVError) -> None: ...
 
     def on_link_lost(self, link: "Link", calls: list[AsyncCall], error: RaftKVError) -> None: ...
@@ -125,6 +127,9 @@ class Link:
 
     def on_late_read(self, took_s: float) -> None:
         self._dispatcher.on_link_late(self, took_s)
+
+    def on_slow(self, connection: Connection, notice: Answer) -> None:
+        self._dispatcher.on_link_slow(connection, notice)
 
     def on_closed(self, connection: Connection, calls: list[AsyncCall], error: RaftKVError) -> None:
         self.draining.discard(connection)

@@ -1,7 +1,7 @@
 """Watches of the asyncio client.
 
-All watches of a client share one connection. When its member fails, they continue on another member. A silent member is
-pinged, and counts as failed if it does not answer.
+All watches of a client share one connection. When its member fails or is slow, they continue on another member. A
+silent member is pinged, and counts as failed if it does not answer.
 
 When a slow consumer's queue is full, its watch is cancelled at the member, and created again once the queue is empty.
 This bounds the memory, and keeps a slow consumer from delaying the other watches.
@@ -37,7 +37,7 @@ from raftkv.common.shielded import shielded
 from raftkv.common.units import Revision
 from raftkv.errors import ClientClosed, RaftKVError
 from raftkv.wire.commands import Answer, Command
-from raftkv.wire.protocol import WATCH_CANCEL
+from raftkv.wire.protocol import SLOW_ID, WATCH_CANCEL
 
 QUEUE_EVENTS_MAX: Final = 10_000
 QUEUE_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -312,6 +312,8 @@ class _WatchConnection(MemberConnection):
             watch = self.watches.get(request_id)
             if watch is not None:
                 self._owner.on_answer(self, watch, answer)
+            elif request_id == SLOW_ID:
+                self._owner.on_slow(self, answer)
         if self.wire.broken is not None:
             self.close()
 
@@ -428,11 +430,14 @@ class AsyncWatches(Watches):
                 connection.close()
                 self._on_failed(selector, address, error)
                 continue
+            if selector.leaves_slow(address, self._loop.time()):
+                connection.close()
+                continue
             self._connection = connection
             try:
                 for watch in [each for each in self._watches if not each.suspended]:
                     self._create(connection, watch)
-                ended = await self._keep_alive(connection, selector)
+                ended = await self._keep_alive(connection, selector, address)
             finally:
                 self._connection = None
                 connection.close(ClientClosed())
@@ -442,7 +447,7 @@ class AsyncWatches(Watches):
                 debug("%s: connection lost with %d watches on it: %s", address, len(self._watches), ended)
                 self._on_failed(selector, address, ended)
 
-    async def _keep_alive(self, connection: _WatchConnection, selector: MemberSelector) -> RaftKVError:
+    async def _keep_alive(self, connection: _WatchConnection, selector: MemberSelector, address: str) -> RaftKVError:
         """Ping the member when it is silent, until the connection is closed. Returns the reason."""
         every_s = max(self._options.attempt_timeout_s, connection.route.round_trip_s)
         while not connection.closed.done():
@@ -451,7 +456,9 @@ class AsyncWatches(Watches):
             now = self._loop.time()
             if any(watch.lost_at is None for watch in self._watches):
                 selector.on_served()
-            if now - waited_since > 2 * every_s:
+            if not connection.closed.done() and selector.leaves_slow(address, now):
+                connection.close(ClientClosed())
+            elif now - waited_since > 2 * every_s:
                 # This process was stalled. The member still gets its time to answer.
                 connection.received_at = max(connection.received_at, waited_since)
                 connection.ping()
@@ -460,6 +467,11 @@ class AsyncWatches(Watches):
             elif now - connection.received_at >= every_s:
                 connection.ping()
         return connection.closed.result()
+
+    def on_slow(self, connection: _WatchConnection, notice: Answer) -> None:
+        """The member reports that it is slow or far behind. `_keep_alive` then leaves it."""
+        self._cluster_view.on_slow(connection.handshake.member_id, notice)
+        self._start_probes()
 
     def _on_failed(self, selector: MemberSelector, address: str, error: RaftKVError) -> None:
         now = self._loop.time()

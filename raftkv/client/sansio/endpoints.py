@@ -5,7 +5,8 @@ knows who answers, and this view only says where to try first. The addresses tha
 from here, or lead to something else. So a call uses one only if the client is in the members' network, or a probe has
 met the cluster there. A probe is a handshake in the background, for which no call waits.
 
-An address that has failed is tried last, but is never dropped. retry.py uses this view to route each call.
+An address that has failed is tried last, but is never dropped. A member that reports itself as slow is tried after the
+healthy ones. retry.py uses this view to route each call, and watch_state.py each watch.
 """
 
 from enum import Enum, auto
@@ -41,6 +42,7 @@ OUTAGE_PROBE_PAUSE_S: Final = 1.0
 LATE_READ_S: Final = 0.05
 """A read is late if it takes this much longer than the network needs."""
 LATE_PROBE_PAUSE_S: Final = 4.0
+SLOW_PROBE_PAUSE_S: Final = 10.0
 
 
 def parse_endpoints(endpoints: str | Sequence[str]) -> tuple[str, ...]:
@@ -140,6 +142,8 @@ class Handshake(NamedTuple):
     """`request_bytes_max` can rise up to this while the connection is open. 0 for members before 0.3.2."""
     forwards_control: bool = False
     """Whether the member forwards changes of the membership and of the leader. Members up to 0.5.0 do not."""
+    is_slow: bool = False
+    """Whether the member is a follower that is slow or far behind. Members up to 0.7.1 do not report that."""
 
 
 class Failure(Enum):
@@ -189,6 +193,8 @@ class ClusterView:
         self.endpoints: tuple[str, ...] = tuple(endpoints)
         self.leader_id: NodeId = NO_NODE
         self.members: dict[NodeId, Peer] = {}
+        self.slow_ids: frozenset[NodeId] = frozenset()
+        """The members that have reported being slow or far behind, until they lead or greet without that report."""
         self.was_reached = False
         """Whether a member has ever answered. Until then, the endpoints may be wrong."""
         self.patience_s = 0.0
@@ -206,6 +212,7 @@ class ClusterView:
         self._probed_at = self._outage_probed_at = float("-inf")
         self._late_probe_at: float | None = None
         self._late_probes = 0
+        self._recovery_probe_at = self._alternatives_probe_at = float("-inf")
 
     def learn_from(self, other: "ClusterView") -> None:
         """Add what another view knows of the cluster and its members. Another thread may be changing `other`."""
@@ -243,7 +250,7 @@ class ClusterView:
         self.was_reached, self.patience_s = True, 0.0
         # Replace the dict instead of changing it, because other threads may be iterating over it.
         self._versions = {**self._versions, handshake.member_id: handshake.version}
-        route = self._in_use = self._on_met(address, handshake.member_id, round_trip_s)
+        route = self._in_use = self._on_met(address, handshake, round_trip_s)
         self.on_hint(handshake.leader, handshake.members)
         leader_name = "unknown" if handshake.leader is None else handshake.leader.name
         debug(
@@ -256,7 +263,9 @@ class ClusterView:
         )
         return route
 
-    def _on_met(self, address: str, member_id: NodeId, round_trip_s: float) -> Route:
+    def _on_met(self, address: str, handshake: Handshake, round_trip_s: float) -> Route:
+        member_id = handshake.member_id
+        self.slow_ids = self.slow_ids | {member_id} if handshake.is_slow else self.slow_ids - {member_id}
         route = self._routes.setdefault(address, Route())
         route.member_id, route.round_trip_s = member_id, round_trip_s
         route.forget_failures()
@@ -279,6 +288,14 @@ class ClusterView:
         if leader is not None and leader.address:
             self.members[leader.id] = leader
         self.leader_id = NO_NODE if leader is None else leader.id
+        self.slow_ids -= {self.leader_id}
+
+    def on_slow(self, member_id: NodeId, notice: Sequence[Any]) -> None:
+        """A follower has sent the notice that it is slow or far behind (SLOW_ID in wire/protocol.py)."""
+        self.slow_ids |= {member_id}
+        # Its hint may be outdated, so it does not replace another known leader.
+        if not self._has_healthy_leader:
+            self.on_hint(peer_or_none(notice[1]) if len(notice) > 1 else None, ())
 
     def on_members(self, members: Sequence[Peer]) -> None:
         """Record the members that a member has named, without changing the known leader."""
@@ -316,6 +333,10 @@ class ClusterView:
     def _forget_leader_at(self, address: str) -> None:
         if self.leader_id != NO_NODE and address in self.addresses_of(self.leader_id):
             self.leader_id = NO_NODE
+
+    @property
+    def _has_healthy_leader(self) -> bool:
+        return self.leader_id != NO_NODE and self.leader_id not in self.slow_ids
 
     @property
     def is_silent(self) -> bool:
@@ -376,14 +397,38 @@ class ClusterView:
         return [address for address in ways if self.is_usable(address) and not self.is_unreachable(address, now)]
 
     def candidates(self, now: float) -> list[str]:
-        """All usable addresses in the order to try: endpoints, then advertised ones; those that have failed last."""
+        """All usable addresses in the order to try: endpoints, then advertised ones; slow and failed ones last."""
 
-        def rank(address: str) -> tuple[bool, float]:
+        def rank(address: str) -> tuple[bool, float, bool]:
             route = self._routes.get(address, _UNTRIED)
             fails_slowly = route.last_failure is Failure.SLOW
-            return fails_slowly, route.bad_until if fails_slowly or route.bad_until > now else 0.0
+            bad_until = route.bad_until if fails_slowly or route.bad_until > now else 0.0
+            return fails_slowly, bad_until, self._is_slow(address)
 
         return sorted(filter(self.is_usable, self._addresses()), key=rank)
+
+    def ways_from_slow(self, address: str, now: float) -> list[str]:
+        """If the member at this address is slow, the addresses that should serve instead, the leader's first.
+
+        A slow member is better than none, so an address that has failed counts only after a probe has succeeded there.
+        """
+        if not self._is_slow(address):
+            return []
+        others = [other for other in self.candidates(now) if not self._is_slow(other)]
+        routes = {other: self._routes.get(other, _UNTRIED) for other in others}
+        ways = [other for other, route in routes.items() if route.last_failure is None and route.bad_until <= now]
+        if not ways and now >= self._alternatives_probe_at:
+            self._alternatives_probe_at = now + SLOW_PROBE_PAUSE_S
+            self._probes += others
+        of_leader = self.addresses_of(self.leader_id)
+        return sorted(ways, key=lambda way: way not in of_leader)
+
+    def _is_slow(self, address: str) -> bool:
+        if not self.slow_ids:
+            return False
+        met = self.member_at(address)
+        member_ids = self._advertisers(address) if met == NO_NODE else [met]
+        return len(member_ids) == 1 and member_ids[0] in self.slow_ids and member_ids[0] != self.leader_id
 
     def _advertised(self) -> list[str]:
         return [peer.address for peer in self.members.values() if peer.address]
@@ -424,10 +469,19 @@ class ClusterView:
             self._probed_at, self._probe_pause_s = now, min(2 * self._probe_pause_s, PROBE_PAUSE_S_MAX)
             self._probes = self._addresses()
 
+    def probe_slow_members(self, now: float) -> None:
+        """Now and then, probe the members that calls avoid as slow. They cannot report their recovery otherwise."""
+        if not self.slow_ids or now < self._recovery_probe_at:
+            return
+        is_first, self._recovery_probe_at = self._recovery_probe_at < 0, now + SLOW_PROBE_PAUSE_S
+        if not is_first:  # A short program finishes before the first probe.
+            avoided = [address for address in self.candidates(now) if self.ways_from_slow(address, now)]
+            self._probes += avoided
+
     def on_late_read(self, address: str, now: float, took_s: float) -> None:
         """A read took more than LATE_READ_S. If that goes on, probe the other addresses in turn to learn the leader.
 
-        A slow leader transfers its leadership, but goes on answering reads, and those answers carry no hint.
+        A slow leader transfers its leadership, but goes on answering reads. Up to 0.7.1 it sends no notice of that.
         """
         if self._late_probe_at is None:
             self._late_probe_at = now + PROBE_PAUSE_S
@@ -457,8 +511,8 @@ class ClusterView:
     def on_probed(self, address: str, handshake: Handshake, round_trip_s: float) -> None:
         """A probe was greeted. Another cluster at this address says nothing about the client's own."""
         if handshake.cluster_id == self.cluster_id != 0:
-            self._on_met(address, handshake.member_id, round_trip_s)
-            if handshake.leader is not None:
+            self._on_met(address, handshake, round_trip_s)
+            if handshake.leader is not None and not (handshake.is_slow and self._has_healthy_leader):
                 self.on_hint(handshake.leader, handshake.members)
 
 

@@ -303,6 +303,7 @@ def parse_handshake(mapping: Greeting) -> Handshake:
         session_ttl_s=int(limits.get("session_ttl_ms", DEFAULT_TTL_S * 1000)) / 1000,
         request_bytes_ceiling=int(limits.get("request_bytes_ceiling", 0)),
         forwards_control=mapping.get("forwards_control") is True,
+        is_slow=mapping.get("slow") is True,
     )
 
 

@@ -6,6 +6,7 @@ Decision: Send, ExtendAttempt, Wait or Stop. Both clients and the simulator run 
 - A request for the leader goes there if it is reachable. Otherwise the member of its connection forwards it.
 - If a member does not answer within the attempt timeout, the call moves on to another member. That time follows the
   measured round trip, grows after timeouts, and does not run while data is transferred.
+- A call leaves a member that reports itself as slow if another one is reachable. A write that was sent stays.
 - After a call that no member has answered, the next calls wait longer (`ClusterView.patience_s`).
 - A write that was sent and not answered is "uncertain". It is retried only in a session (dissertation 6.3), and
   otherwise fails with OutcomeUnknown.
@@ -305,6 +306,8 @@ BACKOFF_S_MAX: Final = 0.050
 ROUND_BACKOFF_S_MAX: Final = 0.500
 UNSERVED_S_MAX: Final = 0.25
 """Behind a balancer, a call reconnects once its member has been unable to serve for longer than a quick election."""
+LEAVE_PAUSE_S: Final = 5.0
+"""A wait or a watch that has returned to a slow member stays this long before it tries the others again."""
 LOGINS_MAX: Final = 3
 START_S_MAX: Final = 30.0
 """How long a call may take while the cluster is just starting."""
@@ -441,6 +444,7 @@ class Retry:
 
     def start(self, now: float) -> Decision:
         """The first decision of a call."""
+        self._cluster_view.probe_slow_members(now)
         return self._next_attempt(now)
 
     def adopt_attempt(self, address: str, sent_at: float, attempt_deadline: float) -> None:
@@ -456,7 +460,7 @@ class Retry:
         self._session = session
 
     def on_connected(self, now: float) -> Decision:
-        """The handshake is complete. A request for the leader is redirected if there is a more direct way."""
+        """The handshake is complete. The call is redirected if the member is slow, or only forwards it."""
         current = self._current_attempt()
         self.reached = self._was_answered = True
         if now >= self.deadline:
@@ -470,6 +474,8 @@ class Retry:
         if is_at_follower and self._way_to_leader(now):
             self._visited.discard(current.address)  # it can still forward
             return self._next_attempt(now)
+        if way := self._first_unvisited(self._ways_from_slow(now)):
+            return self._leave_slow(now, way)
         return self._send(now, current.address)
 
     def on_sending(self, now: float, handshake: Handshake) -> bool:
@@ -525,10 +531,17 @@ class Retry:
         if is_alive and self._kind == LONG_READ:
             self._silences = 0  # a wait can outlast many failures that have nothing to do with each other
         attempt_s = self.attempt_s(address)
+        is_transferring = progress_at + attempt_s > now + BACKOFF_S_MIN
+        if is_alive and not self._is_write and not is_transferring and (ways := self._ways_from_slow(now)):
+            if self._kind == LONG_READ and now >= self._attempted_at + LEAVE_PAUSE_S:
+                self._visited.clear()  # a wait may have tried the others hours ago
+            if way := self._first_unvisited(ways):
+                self.leaves_connection = True  # Closing it removes the wait from the member.
+                return self._leave_slow(now, way)
         if is_alive and (self._kind == LONG_READ or now < (self._attempted_at + self.deadline) / 2):
             # A large range may take longer than one attempt. Half of the time left is kept for another member.
             return ExtendAttempt(min(self.deadline, now + attempt_s))
-        if progress_at + attempt_s > now + BACKOFF_S_MIN:
+        if is_transferring:
             return ExtendAttempt(min(self.deadline, progress_at + attempt_s))
         self._is_awaiting_leader = is_alive and self._has_no_faster_way(now, address)
         # A long call is repeated in the end, in case its request was lost.
@@ -738,6 +751,20 @@ class Retry:
             return None
         return self._first_unvisited(self._cluster_view.ways_to_leader(now, self._attempt_timeout_s))
 
+    def _ways_from_slow(self, now: float) -> list[str]:
+        """The addresses to use instead if the attempt's member is slow, and there is time to try one and to return."""
+        if self.deadline - now <= self._attempt_timeout_s:
+            return []
+        return self._cluster_view.ways_from_slow(self._current_attempt().address, now)
+
+    def _leave_slow(self, now: float, way: str) -> Send:
+        address = self._current_attempt().address
+        self._visited.discard(address)  # It serves the call if no other member does.
+        self._record_error(address, Unreachable("the member is slow or far behind"))
+        self._log_retry(now, way)
+        del self._errors[address]  # It has not failed, so the error of a wait that times out does not blame it.
+        return self._send(now, way)
+
     def _has_no_faster_way(self, now: float, address: str) -> bool:
         """Whether another attempt would only make the same member begin the request again.
 
@@ -904,6 +931,9 @@ class PinnedRetry(Retry):
         if self.current is None:
             return self._send(now, self._address)
         return Stop(self._errors[self._address])
+
+    def _ways_from_slow(self, now: float) -> list[str]:
+        return []
 
     def _is_unanswered(self) -> bool:
         return False  # one member says nothing about the others

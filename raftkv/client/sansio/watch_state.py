@@ -9,12 +9,14 @@ from collections import deque
 from typing import Any, Callable, Final, Literal, NamedTuple
 
 from raftkv.client.results import KeyValue
+from raftkv.client.sansio.debug_log import debug
 from raftkv.client.sansio.endpoints import ClusterView, hint_of
 from raftkv.client.sansio.protocol import failure_of
 from raftkv.client.sansio.retry import (
     ATTEMPT_TIMEOUT_S_MAX,
     BACKOFF_S_MAX,
     BACKOFF_S_MIN,
+    LEAVE_PAUSE_S,
     REFUSED_LOGINS,
     ROUND_BACKOFF_S_MAX,
     STALE_LOGINS,
@@ -213,6 +215,7 @@ class MemberSelector:
         "_cluster_view",
         "_connect_timeouts",
         "_draw",
+        "_left_at",
         "_mismatches",
         "_replaced_since",
         "_rounds",
@@ -230,6 +233,7 @@ class MemberSelector:
         self._mismatches: set[str] = set()
         self._replaced_since: float | None = None
         """Since when another cluster answers at a member's address, and no member has answered."""
+        self._left_at = float("-inf")
         self._rounds = 0
 
     def choose(self, now: float) -> tuple[str, float]:
@@ -252,6 +256,15 @@ class MemberSelector:
         """The time to connect to the chosen address, and then again to be greeted."""
         timeouts = self._connect_timeouts.get(address, 0)
         return self._cluster_view.connect_timeout_s(address, self._attempt_timeout_s / 2, timeouts)
+
+    def leaves_slow(self, address: str, now: float) -> bool:
+        """Whether the watches move on now, because the member is slow and another is reachable. That is no failure."""
+        if now < self._left_at + LEAVE_PAUSE_S or not self._cluster_view.ways_from_slow(address, now):
+            return False
+        debug("%s: the member is slow or far behind, so watches continue on another one", address)
+        self._left_at = now
+        self._visited.clear()
+        return True
 
     def on_served(self) -> None:
         """The member serves the watches: the next search starts with all members."""

@@ -30,6 +30,7 @@ from raftkv.client.tls import TlsConnector
 from raftkv.common.shedding import must_shed
 from raftkv.errors import ClientClosed, DeadlineExceeded, RaftKVError
 from raftkv.wire.commands import Answer, Command
+from raftkv.wire.protocol import SLOW_ID
 
 POLL_S: Final = 0.005
 
@@ -99,6 +100,7 @@ class BlockingConnection:
         "received_at",
         "retire_at",
         "route",
+        "slow_notice",
         "wire",
     )
 
@@ -114,6 +116,8 @@ class BlockingConnection:
         self.retire_at = float("inf")
         self.is_idle = False
         """Whether the connection can take the next request: it is open, and no answer is outstanding."""
+        self.slow_notice: Answer | None = None
+        """The member's report that it is slow or far behind, until the dispatcher has recorded it."""
         self._socket = sock
         self._unsent: bytes | memoryview = b""  # the rest of the request, which `receive` sends
         self._is_encrypted = hasattr(sock, "getpeercert")  # an SSLSocket, recognised without importing ssl
@@ -212,6 +216,8 @@ class BlockingConnection:
                     return answer
                 if answered_id == HELLO_ID:
                     self.progress_at = self.received_at
+                elif answered_id == SLOW_ID:
+                    self.slow_notice = answer
             if self.wire.broken is not None:
                 raise ConnectionLost(self.wire.broken)
 
@@ -263,7 +269,7 @@ class BlockingConnection:
         self.is_idle = False
         try:
             self.ping(deadline)
-            self.receive_all(deadline)
+            self.slow_notice = dict(self.receive_all(deadline)).get(SLOW_ID)
         except (OSError, ConnectionLost):
             return False
         self.is_idle = self.wire.broken is None

@@ -253,6 +253,13 @@ class NativeDispatcher:
             with suppress(RuntimeError):  # no thread can be started, for example because the program is exiting
                 fork.new_thread("raftkv-probe", self._probe, address, timeout_s, is_brief=True).start()
 
+    def on_slow(self, connection: BlockingConnection, notice: Answer) -> None:
+        """Record a member's report that it is slow or far behind."""
+        connection.slow_notice = None
+        with self._lock:
+            self.cluster_view.on_slow(connection.handshake.member_id, notice)
+        self.start_probes()
+
     def _probe(self, address: str, timeout_s: float) -> None:
         wire = self._options._replace(login=None).new_wire(None)
         with suppress(RaftKVError):
@@ -371,8 +378,9 @@ class NativeDispatcher:
             call.deadline = retry.deadline
             with self._lock:
                 is_forwarded = retry.on_sending(monotonic(), connection.handshake)
-            if is_forwarded:
+            if is_forwarded or self.cluster_view.slow_ids:
                 self.start_probes()
+            if is_forwarded:
                 command = connection.wire.forward(command, call.session)
             outcome = self._exchange(call, connection, command, send.attempt_deadline)
         finally:
@@ -421,6 +429,8 @@ class NativeDispatcher:
             debug("%s: connection lost %.3f s after a request: %s", connection.address, now - sent_at, reason)
             with self._lock:
                 return self._retry_of(call, connection.address, attempt_deadline).on_lost(now, reason)
+        if connection.slow_notice is not None:
+            self.on_slow(connection, connection.slow_notice)
         if not isinstance(outcome, list):
             return outcome
         if connection.received_at - sent_at < connection.route.round_trip_s:
@@ -455,6 +465,8 @@ class NativeDispatcher:
                 connection.ping(attempt_deadline)
                 if answer := connection.receive(request_id, attempt_deadline):
                     return answer
+            if connection.slow_notice is not None:
+                self.on_slow(connection, connection.slow_notice)
             begun_at = monotonic()
             with self._lock:
                 retry = self._retry_of(call, connection.address, attempt_deadline)

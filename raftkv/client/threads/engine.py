@@ -187,10 +187,13 @@ class NativeEngine(BaseEngine[NativeDispatcher]):
     def wait(self, command: Command, timeout_s: float | None) -> Answer:
         # Waits have their own pool. A wait holds a connection, perhaps for hours, and must not starve the write that
         # would satisfy it.
-        with self._dispatcher.lock:  # two threads must not both create the dispatcher
+        lock = self._dispatcher.lock
+        with lock:  # two threads must not both create the dispatcher
             self._dispatcher.check_open()
-            if self._waits is None:
-                self._waits = _new_second_dispatcher(self.cluster_view, self.options, WAITS_MAX)
+            # A fork gives each dispatcher a new lock, but the shared cluster view needs a single one.
+            if self._waits is None or self._waits.lock is not lock:
+                options = self.options._replace(session=False)
+                self._waits = NativeDispatcher(self.cluster_view, options, WAITS_MAX, lock=lock)
         return self._waits.call(command, LONG_READ, timeout_s)
 
     def close(self, idle_leases: Sequence[int]) -> None:
@@ -216,12 +219,12 @@ def lease_dispatchers(client_view: ClusterView, options: Options) -> Callable[[]
     """Return a picklable factory of the dispatchers that renew leases, in the thread or the lease process."""
     from functools import partial
 
-    return partial(_new_second_dispatcher, _copy_of(client_view), options, 1)
+    return partial(_new_lease_dispatcher, _copy_of(client_view), options)
 
 
-def _new_second_dispatcher(known: ClusterView, options: Options, connections_max: int) -> NativeDispatcher:
-    """Create a dispatcher with its own connections, for requests that must not compete with ordinary calls."""
-    return NativeDispatcher(_copy_of(known), options._replace(session=False), connections_max)
+def _new_lease_dispatcher(known: ClusterView, options: Options) -> NativeDispatcher:
+    """Create a dispatcher with its own connection and lock, because renewals must never wait for ordinary calls."""
+    return NativeDispatcher(_copy_of(known), options._replace(session=False), 1)
 
 
 def _copy_of(view: ClusterView) -> ClusterView:

@@ -33,6 +33,7 @@ from raftkv.client.threads.connection import BlockingConnection, ConnectionLost
 from raftkv.client.threads.dispatcher import NativeDispatcher
 from raftkv.common.units import Revision
 from raftkv.errors import ClientClosed, RaftKVError
+from raftkv.wire.protocol import SLOW_ID
 
 POLL_S_MIN: Final = 0.001  # so that `poll(0)` still reads what has already arrived
 
@@ -280,8 +281,9 @@ class NativeWatch(Watch):
         with self._lock:
             self._reading = True
         try:
-            if self._connection is not None:
-                self._read(self._connection, timeout_s)
+            if (connection := self._connection) is not None:
+                if not self._leave_if_slow(connection):
+                    self._read(connection, timeout_s)
             elif self._closed is None:
                 self._connect()
         finally:
@@ -336,8 +338,10 @@ class NativeWatch(Watch):
             return
         self._pinged_at = 0.0
         for request_id, answer in answers:
+            if request_id == SLOW_ID:
+                self._dispatcher.on_slow(connection, answer)
             if request_id != self._request_id:
-                continue  # the answer to a ping
+                continue  # a notice, or the answer to a ping
             try:
                 self._batches.extend(self._state.receive(answer))
             except RaftKVError as error:
@@ -350,6 +354,18 @@ class NativeWatch(Watch):
             self._selector.on_served()
         if connection.wire.broken is not None:
             self._lose(connection, connection.wire.broken)
+
+    def _leave_if_slow(self, connection: BlockingConnection) -> bool:
+        """Close the connection if its member is slow and another one can serve. Returns whether it was closed."""
+        if not self._dispatcher.cluster_view.slow_ids:
+            return False
+        with self._dispatcher.lock:
+            if not self._selector.leaves_slow(connection.address, monotonic()):
+                return False
+        with self._lock:
+            self._connection = None
+        connection.close()
+        return True
 
     def _ping_or_leave(self, connection: BlockingConnection, every_s: float) -> None:
         """Ping a silent member, and drop the connection if an earlier ping has gone unanswered for too long."""

@@ -252,6 +252,7 @@ def on_peer_unreachable(state: State, peer: NodeId) -> None:
 def on_append_entries(state: State, message: AppendEntries) -> None:
     """Check the previous entry, replace conflicting entries, append, and acknowledge when durable (figure 3.1, 3.5)."""
     state.follow(message.source)
+    state.leader_commit_index = max(state.leader_commit_index, message.commit_index)
     log = state.log
     previous_index, entries = message.previous_index, message.entries
     if previous_index < state.commit_index:

@@ -278,6 +278,7 @@ def on_install_snapshot(state: "State", message: InstallSnapshot) -> None:
     """Pass a chunk to the caller, unless this member already has the state that the snapshot covers."""
     state.follow(message.source)
     meta = message.snapshot
+    state.leader_commit_index = max(state.leader_commit_index, meta.index)
     if state.lacks_store and meta.index < state.log.start_index:
         return  # There would be a gap between the snapshot and the log. `ask` requests a newer snapshot.
     if state.lacks_store or (meta.index > state.commit_index and not state.log.matches(meta.index, meta.term)):

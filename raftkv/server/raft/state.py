@@ -79,6 +79,7 @@ class State:
         "lacks_store",
         "last_save_ticks",
         "leader",
+        "leader_commit_index",
         "limits",
         "log",
         "node_id",
@@ -127,6 +128,8 @@ class State:
         self.timeouts_waited = 0
         self.is_leader = False
         self.leader: NodeId = NO_NODE
+        # The highest index that a leader has announced as committed. It only measures how far this member is behind.
+        self.leader_commit_index: Index = 0
         self._leader_seen: tuple[Term, NodeId] = (0, NO_NODE)
         # Leader leases rely on a follower's promise not to vote soon after contact with the leader (6.4.1). That
         # promise must survive a restart, so a restarted member behaves as if it had just had such contact.

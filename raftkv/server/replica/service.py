@@ -35,6 +35,7 @@ from raftkv.server.replica.admission import (
     refusals_by_cost,
 )
 from raftkv.server.replica.answer_weights import AnswerLimits, EntryWeight, are_plain_puts
+from raftkv.server.replica.apply_lag import ApplyLag
 from raftkv.server.replica.forwarding import Forwarder, Forwarding
 from raftkv.server.replica.groups import LEADER_ONLY, SINK_READY, Group
 from raftkv.server.replica.leader_wait import LeaderWait
@@ -198,6 +199,9 @@ class Service:
         self._failover_until_ms: Milliseconds = 0
         self._next_sweep_ms: Milliseconds = 0
         self._lags_until_ms: Milliseconds = 0
+        self._apply_lag = ApplyLag(raft)
+        # Whether this is a follower that is slow or far behind. Its clients are then told to prefer another member.
+        self.is_slow_follower = False
         # New writes fail with this error. The member's main loop sets it while the disk is full.
         self.write_block: RaftKVError | None = None
         # Linearizable reads fail with this error while a full or stalled disk keeps this member from catching up.
@@ -465,6 +469,9 @@ class Service:
         self._read_executor.tick(now_ms)
         self.space.tick(now_ms, self._proposed_writes.pending_bytes + self._write_queue.deferred_bytes)
         self.watch_service.tick(now_ms)
+        self._apply_lag.tick(self._state_machine.store.applied_index)
+        is_following = self._raft.leader != NO_NODE and not self._raft.is_leader
+        self.is_slow_follower = is_following and (self._raft.is_slow or self._apply_lag.is_behind)
         self._forwarding.expire_old_leader(now_ms)
         self._forwarding.incoming.fetch_more(now_ms)
         if self._raft.leader != NO_NODE:

@@ -24,6 +24,7 @@ from tests.sim.networks.runtime import Loop, installed
 from tests.sim.networks.scenario import require
 from tests.sim.networks.topology import Shape, Topology
 from tests.sim.slow.links import LAN_BYTES_PER_S, ThinLinks
+from tests.sim.slow.readers import Readers
 from tests.sim.world import World
 
 # The range of each fault's strength, in seconds.
@@ -127,6 +128,7 @@ class Scenario:
         abandoned = await self._abandon_lease(kv)
         self._terms.clear()
         self._begin_fault()
+        readers = self._loop.create_task(self._check_readers(kv))
         await asyncio.sleep(RECOVERY_S)
         recovered_at, applied = self._loop.time(), [store.applied_index for store in self._stores()]
         abandoned = [abandoned, await self._abandon_lease(kv)]
@@ -148,6 +150,7 @@ class Scenario:
         require(len(self._terms) - 1 <= self._changes_max(), f"leader: the terms {sorted(self._terms)} had one")
         has_returned = is_one_slow and len(self._terms) > 1 and self._leader() in self._victims
         require(not has_returned, "leader: the slow member leads again")
+        await readers
         durable = [store.durable_applied_index for store in self._stores()]
         require(all(map(int.__le__, applied, durable)), f"commit: {applied} was applied, and {durable} is committed")
         if self.whom == "any leader":
@@ -182,6 +185,11 @@ class Scenario:
         if self.whom == "preferred":
             return 2  # The successor may pass leadership on to the healthy member with the highest priority.
         return int(self.fault in RESOURCES and self.whom not in ("follower", "all"))
+
+    async def _check_readers(self, kv):
+        if self.fault in RESOURCES and self.whom in ("leader", "preferred", "follower"):
+            readers = Readers(self._loop, self._topology.endpoints, self._victims[0].address)
+            await readers.check(kv, RECOVERY_S)
 
     async def _abandon_lease(self, kv):
         sent_us, granted = self._world.now_us, await kv.lease_grant(TTL_S)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftkv.client.sansio.endpoints import ClusterView
 from raftkv.server.raft import election, sending_limit, state
 from raftkv.server.replica import leader_transfer, lessor, slowness
 from tests.sim.networks.scenario import Broken
@@ -59,6 +60,7 @@ def test_the_promises_hold_over_the_range_of_strengths(seed):
         ("leader|named", ("busy", "leader"), 0.5, [(slowness, "STARVED_SHARE", 0)]),
         ("leader|named", ("thin", "all"), 2.0, [(slowness, "PADDING_BYTES", NEVER)]),
         ("expiry|lease|latency", ("thin", "leader"), 10.0, [(sending_limit, "FIRST_LIMIT", NEVER)]),
+        ("leaves", ("starved", "follower"), 0.6, [(ClusterView, "on_slow", lambda *_: None)]),
         ("elects", ("disk", "all"), 1.5, [(election, "SAVE_TIMEOUTS_MAX", 0), (state, "ELECTION_DOUBLINGS_MAX", 0)]),
     ],
 )

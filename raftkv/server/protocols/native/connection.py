@@ -72,6 +72,7 @@ from raftkv.wire.protocol import (
     PING,
     PREFACE,
     PROTOCOL_VERSION,
+    SLOW_ID,
     STATUS,
     WITH_PROGRESS,
     check_keep_alive,
@@ -109,6 +110,7 @@ def _columns(messages: list[Any]) -> tuple[Sequence[int], Sequence[int], Sequenc
 HELLO_TIMEOUT_S: Final = 5.0  # A connection that sends no HELLO in this time is closed, to free its file descriptor.
 CLOSE_TIMEOUT_S = 1.0  # A closing connection is aborted after this time if its client does not read the last answers.
 _PROGRESS_INTERVAL_S: Final = 0.1
+_SLOW_NOTICE_INTERVAL_MS: Final = 500
 _BACKLOG_NOTICE: Final[bytes] = msgpack.packb((BACKLOG_ID, [OK]))
 # At most this many requests are decoded at once, because decoded requests take more memory than their bytes.
 _DECODED_MAX: Final = 1024
@@ -188,6 +190,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._has_greeted = False
         self._progress_id = 0  # The id for reports of progress, if the client wants them.
         self._next_progress_at = 0.0
+        self._next_slow_notice_ms = 0
         # The timer is first the timeout for the client's HELLO, and later the timeout for closing the connection.
         self._timer: asyncio.TimerHandle | None = None
         self._session: bytes | None = None
@@ -572,7 +575,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             self._receive_lease_request(request_id, timeout_ms, command)
         elif operation in WATCHING and self._transport is not None:
             self._watches = self._watches or NativeWatches(
-                self._service, self._transport, self._answer_now, self._limits, self._count_answer
+                self._service, self._transport, self._answer_with_notice, self._limits, self._on_events_sent
             )
             self._watches.caller, self._watches.limits = self._caller, self._limits
             self._watches.receive(request_id, timeout_ms, command)
@@ -594,7 +597,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
     def _on_admin_answer(self, request_id: int, size_bytes: int, answer: Answer) -> None:
         self._in_flight -= 1
         self._in_flight_bytes -= size_bytes
-        self._answer_now(request_id, answer)
+        self._answer_with_notice(request_id, answer)
         if self._reading_paused:
             self._update_reading()
 
@@ -702,7 +705,10 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._is_import = options.get("client") == IMPORT_CLIENT
         self._progress_id = request_id if options.get(WITH_PROGRESS) is True else 0
         self._cancel_timer()
-        self._answer_now(request_id, [OK, self._api.view.hello()])
+        greeting = self._api.view.hello()
+        if self._service.is_slow_follower:
+            greeting["slow"] = True
+        self._answer_now(request_id, [OK, greeting])
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:
@@ -753,11 +759,31 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         if self._reading_paused:
             self._update_reading()
         if self._transport is not None:
+            if self._service.is_slow_follower:
+                self._send_slow_notice()
             data = b"".join(map(self._buffers.pack, zip(group.request_ids, answers, strict=True)))
             if group.size_bytes and self._progress_id and (self._waiting is not None or self._service.is_backlogged):
                 data += _BACKLOG_NOTICE
             write_now(self._transport, self._descriptor, data)
             self._count_answer(len(data))
+
+    def _answer_with_notice(self, request_id: int, answer: Answer) -> None:
+        # The notice comes first, because a blocking client reads no further than its answer.
+        if self._service.is_slow_follower:
+            self._send_slow_notice()
+        self._answer_now(request_id, answer)
+
+    def _on_events_sent(self, size_bytes: int) -> None:
+        if self._service.is_slow_follower:
+            self._send_slow_notice()
+        self._count_answer(size_bytes)
+
+    def _send_slow_notice(self) -> None:
+        """Tell the client to prefer another member. A quiet wait or watch gets this with the answer to its ping."""
+        now_ms = self._service.now_ms
+        if self._progress_id and now_ms >= self._next_slow_notice_ms:
+            self._next_slow_notice_ms = now_ms + _SLOW_NOTICE_INTERVAL_MS
+            self._answer_now(SLOW_ID, [OK, self._service.leader_hint()])
 
     def _answer_now(self, request_id: int, answer: Answer) -> None:
         if self._transport is None:
