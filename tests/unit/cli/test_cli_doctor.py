@@ -399,7 +399,7 @@ COMMANDS = sorted(set(re.findall(r"`(raftkv [^`]*)`", re.sub(r'"\n *f?"', "", Pa
 def test_the_command_line_accepts_the_commands_of_all_repairs(command):
     """The console offers them to be copied."""
     words = re.sub(r"\{.*?\}", "n1", command).replace("REVISION", "7").split()[1:]
-    if "--data-dir" not in words:
+    if "--data-dir" not in words and words[0] != "cert":
         words = ["--endpoints", "a:1", *words]  # as the console writes it
     assert make_plan(with_verb(parse_args(words, (*GLOBAL_OPTIONS, HELP), stop_at_argument=True))).verb
 

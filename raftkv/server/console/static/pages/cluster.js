@@ -56,9 +56,9 @@ export function Cluster() {
     <${Usage} />`;
 }
 
-/** Commands are written for the default address. Those for a data directory take none. */
+/** Commands are written for the default address. Those for a data directory or for certificates take none. */
 const commandHere = (text) =>
-  text.startsWith("raftkv ") && !text.includes("--data-dir") ? raftkv(text.slice("raftkv ".length)) : text;
+  /^raftkv (?!cert )/.test(text) && !text.includes("--data-dir") ? raftkv(text.slice("raftkv ".length)) : text;
 
 /** Text with its commands, which stand between backticks, as such. */
 const withCommands = (text) => text.split("`").map((part, index) => (index % 2 ? html`<${Command} text=${commandHere(part)} />` : part));
