@@ -478,7 +478,7 @@ class LearnerNotReady(MembershipRefused):
 class QuorumWouldBeLost(MembershipRefused):
     """The change would leave too few reachable voters for a quorum.
 
-    Start the missing members first. `force` overrides the check, at the risk of an outage.
+    Start the missing members first, and let them catch up. `force` overrides the check, at the risk of an outage.
     """
 
     code = "quorum_would_be_lost"

@@ -48,6 +48,7 @@ HOOKS: list[Callable[[Raft, int, random.Random], object]] = [
     lambda raft, peer, draw: raft.is_leader and raft.announce_digest(raft.delivered_index, 1),
     lambda raft, peer, draw: draw.random() < 0.2 and raft.withdraw_snapshot(),
     lambda raft, peer, draw: raft.progress_of(peer),
+    lambda raft, peer, draw: raft.catching_up(),
     lambda raft, peer, draw: raft.compactable_index(retained_entries_max=draw.randrange(9), retained_bytes_max=200),
     lambda raft, peer, draw: raft.held_entries(draw.randint(0, raft.log.last_index), raft.log.last_index, 200),
 ]
