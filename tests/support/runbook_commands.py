@@ -103,6 +103,6 @@ class SecureSystemdRunbook(SecureRunbook):
         self.renew = inline("Renewing", "raftkv cert renew", "tls")
         self.add_member = inline(self.LIFE, "raftkv cert member n4=", "tls")
         self.prepare_move = block("Change an address", page="tls")
-        self.move = block("Change an address", after="Then correct", page="tls").splitlines()
+        self.move = block("Change an address", after="Then correct", page="tls")
         self.install_cas = block("Replace the CAs", after="With systemd", page="tls")
         self.install_renewed = block("Renewing", after="With systemd", page="tls")

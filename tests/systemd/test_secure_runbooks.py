@@ -83,10 +83,10 @@ class SystemdLife(SecureLife):
         self.shells["n1"].type("ip address replace 10.0.0.9/24 dev $(ip -o address show to 10.0.0.1 | cut -d' ' -f2)")
         self.own.type(self.page.prepare_move, self.page.prepare_move)
         self._install_folders(self.page.install_renewed, only=["n1"])
-        for line in self.page.move:
-            for name in places(line):
-                self.shells[name].type(line)
         self._export_endpoints()
+        for name in places(self.page.move):
+            self.shells[name].type(self.page.move)
+            self.own.type("raftkv health  # until it passes")
 
     def add_n4(self) -> None:
         *install, start = self.page.install[2:]
