@@ -20,9 +20,7 @@ def test_writes_that_wait_for_a_time_slice(run, wants_reports, timeout_ms):
         client.send(*([number, timeout_ms, builders.increment(b"k", 1)] for number in range(2, 22)))
         first = dict(client.answers())
         assert (first.pop(BACKLOG_ID, None) == [OK]) == wants_reports
-        until_ms = client.member.service.now_ms + 2_000
-        while client.member.service.now_ms < until_ms:
-            client.cluster.tick()
+        client.cluster.pass_time(2_000)
         await asyncio.sleep(0)
         rest = dict(client.answers())
         assert rest and sorted(first | rest) == list(range(2, 22))
