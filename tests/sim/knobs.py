@@ -38,6 +38,8 @@ class Knobs:
     sync_us: tuple[int, int] = (200, 2_000)
     sector_bytes: int = 512  # what of a write survives a power loss as a whole, or not at all
     commit_us: tuple[int, int] = (1_000, 20_000)
+    # The daemon checks at each tick whether a commit is due. That matters for a starved member, which gets few ticks.
+    commits_at_each_tick: bool = False
     drift_max: float = 0.0  # of a clock, as a share
     # The network, in one direction.
     latency_us: tuple[int, int] = (100, 1_000)

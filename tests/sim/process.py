@@ -307,6 +307,8 @@ class Process:
         self._tick_us = self.machine.clock.virtual_us(self.knobs.tick_ms * 1000)
         self.world.after(self._tick_us, self._on_tick)
         self._ticks += 1
+        if self.knobs.commits_at_each_tick:
+            self.storage.commit_if_due(self.journal.durable_index)
         if self._ticks % HOUSEKEEPING_TICKS == 0:
             self._housekeeping()
         try:

@@ -33,7 +33,10 @@ class Readers:
         self._recovered_at = self._loop.time() + recovery_s
         programs = (self._watch, self._wait_often, self._wait_long, self._read, self._read_stale, self._read_later)
         runs = [self._run(program, kind) for program in programs for kind in (raftkv.Client, raftkv.AsyncClient)]
-        await asyncio.gather(self._write(writer), *runs)
+        # All programs must have closed their clients before an error stops the simulation.
+        for error in await asyncio.gather(self._write(writer), *runs, return_exceptions=True):
+            if error is not None:
+                raise error
         for name, seen_at in self._seen_at.items():
             self._delays_s[name] = [at - self._written_at[n] for n, at in seen_at.items() if n in MEASURED]
         late = {name: round(fmean(each), 3) for name, each in self._delays_s.items() if fmean(each) > DELAY_S_MAX}

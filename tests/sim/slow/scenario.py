@@ -75,6 +75,7 @@ class Scenario:
             members=random.choice((3, 3, 3, 5)),
             priorities=self.whom == "preferred",
             latency_us=(100, 400),
+            commits_at_each_tick=True,
             limits=Limits(wal_segment_bytes=128 * KIB),
         )
         world = self._world = World(seed, knobs, tell)
@@ -85,6 +86,7 @@ class Scenario:
         self._calls = []  # when each began, and how long it took
         self._terms = set()  # those that had a leader
         self._victims = []
+        self._readers = None  # the task that checks the promises of readers.py
         self._recovered = []  # former victims, which may still be reported as slow
         self._has_recovered = False
         self._writes = []  # the same for the other writer
@@ -118,6 +120,9 @@ class Scenario:
         finally:
             for task in tasks:
                 task.cancel()
+            if self._readers is not None:
+                self._readers.cancel()
+                await asyncio.gather(self._readers, return_exceptions=True)
             for client in clients:
                 await client.close()
 
@@ -128,7 +133,7 @@ class Scenario:
         abandoned = await self._abandon_lease(kv)
         self._terms.clear()
         self._begin_fault()
-        readers = self._loop.create_task(self._check_readers(kv))
+        self._readers = self._loop.create_task(self._check_readers(kv))
         await asyncio.sleep(RECOVERY_S)
         recovered_at, applied = self._loop.time(), [store.applied_index for store in self._stores()]
         abandoned = [abandoned, await self._abandon_lease(kv)]
@@ -150,7 +155,7 @@ class Scenario:
         require(len(self._terms) - 1 <= self._changes_max(), f"leader: the terms {sorted(self._terms)} had one")
         has_returned = is_one_slow and len(self._terms) > 1 and self._leader() in self._victims
         require(not has_returned, "leader: the slow member leads again")
-        await readers
+        await self._readers
         durable = [store.durable_applied_index for store in self._stores()]
         require(all(map(int.__le__, applied, durable)), f"commit: {applied} was applied, and {durable} is committed")
         if self.whom == "any leader":
