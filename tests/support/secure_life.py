@@ -220,7 +220,9 @@ class SecureLife(ABC):
 
     def _wait_no_findings(self) -> None:
         def findings() -> list[object]:
-            return list(json.loads(self.own.ask("raftkv doctor -o json").stdout))
+            found = json.loads(self.own.ask("raftkv doctor -o json").stdout)
+            # The notice of an even number is right once n4 has been added.
+            return [each for each in found if not ("n4" in self.members and each["text"].startswith("4 voters "))]
 
         wait_until(lambda: not findings(), "no findings", deadline_s=WAIT_SECONDS, interval_s=1.0, seen=findings)
 
