@@ -141,7 +141,7 @@ class SecureLife(ABC):
             self.own.type(step, step)
             self.distribute_cas()
             self._wait_intact()
-        self.own.type(last)
+        self.own.wait(lambda: self.own.ask(last).returncode == 0, "all members to use the new certificates")
         self.own.ask(last)
         self.distribute_cas()
 

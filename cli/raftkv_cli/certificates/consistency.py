@@ -61,3 +61,14 @@ def check_trust(root: Path, folders: Collection[Path]) -> list[str]:
     if is_changing:
         return [f"the change of CAs is not finished while {root / NEXT_CAS} exists ({STEPS})"]
     return [f"a CA that is not in {root / 'ca'} is trusted by {', '.join(with_others)}"] if with_others else []
+
+
+def warnings_for_new_folder(root: Path) -> list[str]:
+    """Why the members may refuse a new member or user. That is no error, because only `ca.pem` may be outdated."""
+    if (root / NEXT_CAS).is_dir():
+        return [f"the new folder trusts only one CA, so repeat step 1 of {STEPS}"]
+    try:
+        check_trust(root, ())
+    except Failed as error:
+        return [str(error)]
+    return []

@@ -81,6 +81,11 @@ class Issuer:
         self._note_issued(folder, authority)
         return {folder / "key.pem": pair.key, folder / "cert.pem": pair.certificate}
 
+    def warn_of_other_cas(self) -> None:
+        from raftkv_cli.certificates.consistency import warnings_for_new_folder
+
+        self.warnings += warnings_for_new_folder(self.root)
+
     def report(self) -> None:
         rows = [(str(folder), f"{end:%Y-%m-%d}") for folder, end in self._ends.items()]
         self._call.show(
@@ -172,6 +177,7 @@ def add_member(call: Call) -> None:
     issuer.cluster = issuer.cluster._replace(members=[*others, member])
     folder = issuer.folder_of(member)
     write_files(issuer.member_folder(member) | {issuer.root / RECORD: issuer.cluster.to_json()}, new_folders=[folder])
+    issuer.warn_of_other_cas()
     issuer.report()
 
 
@@ -182,6 +188,7 @@ def add_user(call: Call) -> None:
     if os.path.lexists(folder):
         raise Failed(f"{folder} exists: `raftkv cert renew {name}` replaces its certificate")
     write_files(issuer.user_pair(folder) | {folder / "ca.pem": issuer.client_ca.pem}, new_folders=[folder])
+    issuer.warn_of_other_cas()
     issuer.report()
     if not issuer.cluster.client_cert_auth:
         write_message(

@@ -251,3 +251,15 @@ def test_a_renewal_keeps_only_a_short_validity_of_a_user(cli):
 def test_a_validity_that_apple_refuses_gets_a_warning(cli, made):
     for name, days, is_refused in (("n1", 824, False), ("n1", 825, True), ("ann", 825, False)):
         assert ("Apple" in cli("cert", "renew", name, f"--days={days}").stderr) == is_refused
+
+
+@pytest.mark.parametrize("action", ["user", "member"])
+def test_a_new_folder_gets_a_warning_during_a_change_and_beside_a_retired_ca(cli, action):
+    assert cli("cert", "init", "n1").code == 0
+    assert "replace-the-cas" not in cli("cert", action, "before").stderr
+    assert cli("cert", "init", "unused", "--dir", "tls/next").code == 0
+    during = cli("cert", action, "during")
+    Path("tls/next/ca.pem").replace("tls/ca.pem")
+    Path("tls/next").rename("elsewhere")
+    for done in (during, cli("cert", action, "after")):
+        assert done.code == 0 and "replace-the-cas" in done.stderr
