@@ -8,6 +8,7 @@ import pytest
 from raftkv.client.recipes.jobs.storage import keys
 
 JOBS = "raftkv/client/recipes/jobs"
+FLEET = "raftkv/fleet"
 READERS = ("raftkv/client/recipes/queue_mark.py", "raftkv/server/console/jobs.py", "raftkv/server/console/workers.py")
 """These read a queue's keys from outside the package.
 
@@ -28,12 +29,13 @@ def is_known(text):
 
 
 @pytest.mark.slow
-def test_no_other_file_of_the_package_spells_a_key(project):
-    files = {path.relative_to(project / JOBS).as_posix(): path for path in (project / JOBS).rglob("*.py")}
+def test_no_other_file_of_the_queue_or_the_fleet_spells_a_key(project):
+    paths = [*(project / JOBS).rglob("*.py"), *(project / FLEET).rglob("*.py")]
+    files = {path.relative_to(project).as_posix(): path for path in paths}
     spelling = {
         name for name, path in files.items() if any(is_known(text) or ANY_TABLE.match(text) for text in constants(path))
     }
-    assert spelling == {"storage/keys.py"}
+    assert spelling == {f"{JOBS}/storage/keys.py"}
 
 
 def test_readers_of_a_queue_take_its_keys_from_there(project):

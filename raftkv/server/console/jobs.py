@@ -14,8 +14,6 @@ from typing import Final, Sequence
 
 from raftkv.client.recipes.base.idle_workers import WAKE_UP_KEY
 from raftkv.client.recipes.base.paging import ranges_of
-from raftkv.client.recipes.jobs.fleet.log_files import PIECE_BYTES, Wanted
-from raftkv.client.recipes.jobs.fleet.log_transfer import LogUnavailable, fetch_piece, is_written
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
 from raftkv.client.recipes.jobs.model.job import (
     FAILED,
@@ -51,6 +49,8 @@ from raftkv.client.recipes.pool import AsyncPool
 from raftkv.client.results import KeyValue, RangeResult, range_result
 from raftkv.client.sansio.txn import Range
 from raftkv.errors import InvalidRequest, JobNotFound, KeyNotFound, PermissionDenied, PoolNotFound
+from raftkv.fleet.log_files import PIECE_BYTES, Wanted
+from raftkv.fleet.log_transfer import LogUnavailable, fetch_piece, is_written
 from raftkv.server.console import queue_items
 from raftkv.server.console.call import (
     COUNT_TIMEOUT_S,

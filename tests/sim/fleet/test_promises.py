@@ -6,8 +6,6 @@ from dataclasses import replace
 import pytest
 
 from raftkv.client.process.clock import time
-from raftkv.client.recipes.jobs.fleet import grants, placer
-from raftkv.client.recipes.jobs.fleet.starting import Started
 from raftkv.client.recipes.jobs.model.job import Job, machine_of
 from raftkv.client.recipes.jobs.placement.avoidance import Failures
 from raftkv.client.recipes.jobs.placement.pool_order import PoolOrder, demand_of, precedence_in_pool
@@ -19,6 +17,8 @@ from raftkv.client.recipes.jobs.upkeep import cron, settling
 from raftkv.client.recipes.jobs.worker import failing_machines, gone
 from raftkv.client.recipes.jobs.worker.claim import AsyncJobClaim
 from raftkv.client.recipes.jobs.worker.failing_machines import Period
+from raftkv.fleet import grants, placer
+from raftkv.fleet.starting import Started
 from tests.sim.fleet.promises import FAILURES, PRIORITY, PROGRESS, REASONS, RECURRING, ROOM, STOPS, TENANTS, Broken
 from tests.sim.fleet.week import HOUR_S, Week, simulate
 from tests.sim.fleet.world import PEOPLE, Host, Spec

@@ -1,7 +1,6 @@
 """The job queue. Start with jobs.py, the interface. docs/contributing/architecture.md follows one job through these
 folders.
 
-    fleet/          the machines of `raftkv job work`, which use the interface
     tooling.py      what the command line needs beyond the interface
     jobs.py         the interface
     submitting.py   writes new jobs
@@ -13,6 +12,7 @@ folders.
     model/          a job as a value, with its state changes and options
 
 Each imports only what stands below it. older_clients/ has what serves only clients of earlier releases.
+The machines of `raftkv job work` use this package from outside: see raftkv/fleet/.
 """
 
 from raftkv.client.recipes.jobs.older_clients.pickles import register_former_modules

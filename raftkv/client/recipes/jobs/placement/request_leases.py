@@ -1,4 +1,4 @@
-"""Releases the requests that a queue has made to its pool (fleet/grants.py), by revoking their leases."""
+"""Releases the requests that a queue has made to its pool (raftkv/fleet/grants.py), by revoking their leases."""
 
 from contextlib import suppress
 

@@ -26,7 +26,7 @@ No other file spells the name of a table or of a key. entries.py says which of t
 | `raftkv.retried/ID` | the run of this recurring job that was retried since its last run was made: see runs.py |
 | `raftkv.drained/MACHINE` | the machine starts no job of this queue: see worker/drain.py |
 | `raftkv.fleet/` | the machines of `job work`, and the jobs that are offered to them: see placement/records.py |
-| `raftkv.logs/` | the pieces of log files that readers have asked for just now: see fleet/log_transfer.py |
+| `raftkv.logs/` | the pieces of log files that readers have asked for just now: see raftkv/fleet/log_transfer.py |
 
 Version 0.1 has the same `j`, `q`, `r`, `c`, `t`, `n` and `bell`, so its clients work on the same jobs. Clients up to
 version 0.3.0 neither write nor read `u`: they delay no later attempt, and do not wait for a previous worker.

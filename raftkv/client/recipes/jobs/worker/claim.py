@@ -309,7 +309,7 @@ class AsyncJobClaim(AsyncClaimBase):
 
         await free_eventually(self._lease.kv, self._lease, f"end the claim of job {job_id}", free)
 
-    # The methods below are called by `work` (work_loop.py), and some also by fleet/ and tooling.py.
+    # The methods below are called by `work` (work_loop.py), and some also by raftkv/fleet/ and tooling.py.
 
     async def _announce_stop(self) -> None:
         """Tell the cluster that this worker is stopped, so that a failure of the job's other workers does not count.

@@ -60,7 +60,7 @@ async def _leases_if_silent(table: JobTable, machine: str) -> list[int]:
 
 
 async def _answers_request(table: JobTable, machine: str) -> bool:
-    """Whether the machine answers an empty request for a log (fleet/log_transfer.py).
+    """Whether the machine answers an empty request for a log (raftkv/fleet/log_transfer.py).
 
     A worker that is stopping has given up its presence, but answers while its jobs save their state. Raises
     JobState if the request cannot be written.

@@ -135,8 +135,8 @@ class WorkerTable:
     async def register(self, lease: LeaseHandle, name: str, *, queues: Sequence[str] = ()) -> None:
         """Make this worker visible to others for as long as its lease lasts.
 
-        A machine of `raftkv job work` (fleet/) names all its `queues`. Any other worker gets InvalidRequest if the
-        queue's machines use a pool, because it would evade the pool's quotas.
+        A machine of `raftkv job work` (raftkv/fleet/) names all its `queues`. Any other worker gets InvalidRequest if
+        the queue's machines use a pool, because it would evade the pool's quotas.
         """
         if self._registered == lease.id:
             return

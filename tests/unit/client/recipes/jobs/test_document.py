@@ -110,7 +110,7 @@ def test_known_fields_share_their_label_with_whatever_else_it_has(text, sigterm)
 
 def test_the_job_queue_does_not_copy_jobs_in_a_way_that_drops_unknown_fields(project):
     uses_replace = re.compile(r"from dataclasses import .*\breplace\b|dataclasses\.replace\(")
-    sources = [*(project / "raftkv/client/recipes/jobs").rglob("*.py")]
+    sources = [*(project / "raftkv/client/recipes/jobs").rglob("*.py"), *(project / "raftkv/fleet").rglob("*.py")]
     assert sources and [path.name for path in sources if uses_replace.search(path.read_text())] == []
 
 

@@ -21,8 +21,6 @@ from raftkv.client.recipes.base.adapter import runtime_of
 from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import page, read
 from raftkv.client.recipes.base.waiting import Deadline
-from raftkv.client.recipes.jobs.fleet.log_files import PIECE_BYTES, Piece, Wanted, read_piece, token_of
-from raftkv.client.recipes.jobs.fleet.loops import keep_trying
 from raftkv.client.recipes.jobs.model.job import TEXT_BYTES_MAX, shortened
 from raftkv.client.recipes.jobs.placement.records import read_machines
 from raftkv.client.recipes.jobs.storage.keys import LogKeys
@@ -30,6 +28,8 @@ from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import ModRevision, Put
 from raftkv.errors import NoSpace, PermissionDenied, RaftKVError, TooManyLeases
+from raftkv.fleet.log_files import PIECE_BYTES, Piece, Wanted, read_piece, token_of
+from raftkv.fleet.loops import keep_trying
 
 ANSWER_S: Final = 5.0
 """How long a reader waits for a worker."""

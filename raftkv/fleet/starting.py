@@ -12,8 +12,6 @@ from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.block import free_eventually
 from raftkv.client.recipes.base.outages import Expiring
 from raftkv.client.recipes.base.paging import ranges_of
-from raftkv.client.recipes.jobs.fleet.grants import begin_using, share_lease
-from raftkv.client.recipes.jobs.fleet.loops import side_by_side
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
 from raftkv.client.recipes.jobs.model.job import QUEUED
 from raftkv.client.recipes.jobs.older_clients.claims import counted_claims
@@ -38,6 +36,8 @@ from raftkv.client.sansio.txn import (
 )
 from raftkv.common.units import Revision
 from raftkv.errors import Compacted
+from raftkv.fleet.grants import begin_using, share_lease
+from raftkv.fleet.loops import side_by_side
 from raftkv.wire.pools import grant_key
 
 

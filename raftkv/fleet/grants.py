@@ -21,8 +21,6 @@ from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.outages import through_outages
 from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.base.waiting import Deadline
-from raftkv.client.recipes.jobs.fleet.loops import noting_full
-from raftkv.client.recipes.jobs.fleet.mirror import Mirror
 from raftkv.client.recipes.jobs.model.tenants import tenant_from
 from raftkv.client.recipes.jobs.placement.pool_order import Answer, AnswerState, binds_users, demand_of
 from raftkv.client.recipes.jobs.placement.records import GrantRecord, Kind, request_id
@@ -42,6 +40,8 @@ from raftkv.errors import (
     RaftKVError,
     Unsupported,
 )
+from raftkv.fleet.loops import noting_full
+from raftkv.fleet.mirror import Mirror
 from raftkv.wire.pools import PASSED_OVER, grant_key
 
 TENANT_S: Final = 60.0

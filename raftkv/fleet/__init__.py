@@ -1,4 +1,6 @@
-"""The code that runs on the machines of `raftkv job work`. placement/ has their keys, and the rules for placing jobs.
+"""The code that runs on the machines of `raftkv job work`. It builds on the job queue, which does not import it.
+Folders that these files name, such as placement/, are in client/recipes/jobs/. That one has the keys of the machines,
+and the rules for placing jobs.
 
 One machine of each queue is elected as its placer. The placer keeps a copy of the queue (mirror.py), chooses a machine
 for each job, and writes that choice as an offer (placer.py). When a job has room, it asks the pool (grants.py). A

@@ -6,15 +6,15 @@ import re
 import pytest
 
 from raftkv import InvalidRequest, PoolNotFound
-from raftkv.client.recipes.jobs.fleet.lingering_offers import KEPT_S
-from raftkv.client.recipes.jobs.fleet.machine import Machine
 from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
 from raftkv.client.recipes.jobs.placement.records import read_machines
 from raftkv.errors import JobState, NotAcquired
+from raftkv.fleet.lingering_offers import KEPT_S
+from raftkv.fleet.machine import Machine
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM
 from tests.unit.client.recipes.faults import FAULTS, TTL_S, at_each_request
-from tests.unit.client.recipes.jobs.fleet.simulated import live
+from tests.unit.fleet.simulated import live
 
 from .machines import GPUS, job, with_machines
 from .simulated import Site, in_virtual_time, use_virtual_ports

@@ -15,10 +15,6 @@ from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.idle_workers import UPKEEP_S
 from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys
-from raftkv.client.recipes.jobs.fleet.grants import Request, Requests
-from raftkv.client.recipes.jobs.fleet.lingering_offers import LingeringOffers
-from raftkv.client.recipes.jobs.fleet.loops import keep_trying, noting_full, side_by_side, wait_for_event
-from raftkv.client.recipes.jobs.fleet.mirror import Mirror
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
 from raftkv.client.recipes.jobs.older_clients.gpu_models import offer_for
 from raftkv.client.recipes.jobs.placement.amounts import fits, used_by
@@ -35,6 +31,10 @@ from raftkv.client.recipes.pool import AsyncPool, PoolInfo, PoolRequest
 from raftkv.client.sansio.txn import CreateRevision, Delete, Get, Operation, Put, missing
 from raftkv.common.units import Revision
 from raftkv.errors import LockLost, PoolNotFound
+from raftkv.fleet.grants import Request, Requests
+from raftkv.fleet.lingering_offers import LingeringOffers
+from raftkv.fleet.loops import keep_trying, noting_full, side_by_side, wait_for_event
+from raftkv.fleet.mirror import Mirror
 
 WRITES_MAX: Final = 100
 """The most writes of offers and refusals in one transaction."""

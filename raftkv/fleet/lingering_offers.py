@@ -10,8 +10,8 @@ from collections import defaultdict
 from typing import Container, Final
 
 from raftkv.client.process.clock import monotonic
-from raftkv.client.recipes.jobs.fleet.mirror import Mirror
 from raftkv.client.recipes.jobs.placement.records import Offer, is_next, unpack_offer
+from raftkv.fleet.mirror import Mirror
 
 KEPT_S: Final = 1.0
 

@@ -21,9 +21,6 @@ from raftkv.client.recipes.base.outages import PAUSE_S, through_outages, while_v
 from raftkv.client.recipes.base.paging import page, read
 from raftkv.client.recipes.base.reports import warn
 from raftkv.client.recipes.base.waiting import Deadline
-from raftkv.client.recipes.jobs.fleet.loops import keep_trying, noting_full, side_by_side, wait_for_event
-from raftkv.client.recipes.jobs.fleet.placer import serve_as_placer
-from raftkv.client.recipes.jobs.fleet.starting import Interruption, Start, Started
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
 from raftkv.client.recipes.jobs.model.job import machine_of
 from raftkv.client.recipes.jobs.model.resources import checked_resources
@@ -42,6 +39,9 @@ from raftkv.client.recipes.pool import AsyncPool
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Get, Operation, Put
 from raftkv.errors import ClientClosed, ClusterMismatch, InvalidRequest, LeaseNotFound, LockLost, NoSpace, RaftKVError
+from raftkv.fleet.loops import keep_trying, noting_full, side_by_side, wait_for_event
+from raftkv.fleet.placer import serve_as_placer
+from raftkv.fleet.starting import Interruption, Start, Started
 
 __all__ = ["Interruption", "Machine", "Started"]
 
