@@ -2,12 +2,12 @@
 
 With --check it changes nothing, and fails if a twin is not current or the folder has any other file.
 
-A source asks for its twin with a sentence in its header, so it can be in any folder. There are two kinds:
+A source asks for its twin with a marker in its first line, so it can be in any folder. There are two kinds:
 
-- "`blocking/X.py` is generated from this file." The twin is its text without `async` and `await`, with X for AsyncX,
+- `# generate-blocking: rewrite blocking/X.py`: the twin is its text without `async` and `await`, with X for AsyncX,
   and with imports that lead to twins. What has to differ is written by hand, in `aio/X.py` and `threads/X.py`.
-- "`blocking/X.py` forwards to this file." One coroutine of a recipe serves both clients. So the twin has a class X for
-  each AsyncX, whose methods have the same signatures and docstrings, but only run that coroutine.
+- `# generate-blocking: forward blocking/X.py`: one coroutine of a recipe serves both clients. So the twin has a class X
+  for each AsyncX, whose methods have the same signatures and docstrings, but only run that coroutine.
 """
 
 import ast
@@ -22,7 +22,7 @@ PROJECT = Path(__file__).resolve().parent.parent
 PACKAGE = "raftkv.client.blocking"
 FOLDER = PROJECT / PACKAGE.replace(".", "/")
 FOLDER_HEADER = '"""All generated code of the blocking client, and nothing else: `make blocking-client` writes it."""\n'
-REQUEST = re.compile(r"`blocking/(\w+)\.py`\s+(is\s+generated\s+from|forwards\s+to)\s+this\s+file")
+MARKER = re.compile(r"# generate-blocking: (?P<kind>rewrite|forward) blocking/(?P<twin>\w+)\.py\n")
 
 RULES = (
     (r"\basync (?=def|with|for)", ""),
@@ -67,6 +67,15 @@ class Source(NamedTuple):
         return [node for node in body if isinstance(node, ast.ClassDef) and node.name.startswith("Async")]
 
 
+def marked_sources(modules: dict[str, str]) -> Iterator[Source]:
+    """The modules that begin with the marker, each without it. Exits if a marker is malformed or misplaced."""
+    for module, text in modules.items():
+        if found := MARKER.match(text):
+            yield Source(module, text[found.end() :], found["twin"], is_recipe=found["kind"] == "forward")
+        elif re.search(r"^# *generate-blocking", text, re.MULTILINE):
+            sys.exit(f"{module}: the first line must be `# generate-blocking: rewrite|forward blocking/NAME.py`")
+
+
 def blocking(text: str) -> str:
     for pattern, replacement in RULES:
         text = re.sub(pattern, replacement, text)
@@ -108,11 +117,7 @@ class Generator:
             for path in sorted((PROJECT / "raftkv").rglob("*.py"))
             if path.parent != FOLDER
         }
-        self._sources = {
-            module: Source(module, text, found[1], is_recipe=found[2].startswith("forwards"))
-            for module, text in self._modules.items()
-            if (found := REQUEST.search(text))
-        }
+        self._sources = {source.module: source for source in marked_sources(self._modules)}
         recipes = [source for source in self._sources.values() if source.is_recipe]
         self._forwarded = {
             node.name: [*map(ast.unparse, node.bases)] for source in recipes for node in source.classes()

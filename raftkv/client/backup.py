@@ -1,6 +1,7 @@
+# generate-blocking: rewrite blocking/backup.py
 """Fetches a backup: finds a member that is up to date, waits until it has copied its store, and downloads the copy.
 
-`blocking/backup.py` is generated from this file. The requests are described in wire/protocol.py.
+The requests are described in wire/protocol.py.
 """
 
 from asyncio import sleep

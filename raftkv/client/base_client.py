@@ -1,8 +1,7 @@
+# generate-blocking: rewrite blocking/base_client.py
 """The part of both clients that opens and closes their engine, and has a method that creates each recipe.
 
 Each method imports its own recipe, so that a program loads only the recipes that it uses.
-
-`blocking/base_client.py` is generated from this file.
 """
 
 from typing import TYPE_CHECKING, Any, Mapping, Self

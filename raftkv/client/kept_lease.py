@@ -1,11 +1,10 @@
+# generate-blocking: rewrite blocking/kept_lease.py
 """A lease that is kept alive while its block runs. lease_schedule.py plans the renewals, lease_keepalive.py sends them.
 
 A program that takes a lock repeatedly would grant and revoke a lease each time. To save that, a released lock leaves
 its lease idle, without keys and without renewals, and the client reuses it when it next acquires the same lock. A
 lease serves only one lock name, and one holder at a time. So revoking a lease, however late, never releases a
 different lock, and a lock whose release has failed is still freed with its lease.
-
-`blocking/kept_lease.py` is generated from this file.
 """
 
 from contextlib import ExitStack, nullcontext, suppress

@@ -1,4 +1,5 @@
-"""Lanes: the separate sessions in which a client's takes run. `blocking/lanes.py` is generated from this file.
+# generate-blocking: rewrite blocking/lanes.py
+"""Lanes: the separate sessions in which a client's takes run.
 
 A session keeps a limited number of bytes of answers for retries, and evicts the oldest first. A take must not lose its
 answer, so it does not use the session of the other writes. It uses a lane, which has only one write in flight, so

@@ -1,9 +1,8 @@
+# generate-blocking: rewrite blocking/pinned.py
 """Calls that are meant for one particular member: status, usage, defragmentation, and the requests of a backup.
 
 Behind a load balancer, an address leads to another member at each connect. So a member is sought with new connections,
 and is then asked on the connection that has reached it.
-
-`blocking/pinned.py` is generated from this file.
 """
 
 from contextlib import asynccontextmanager, suppress

@@ -1,4 +1,5 @@
-"""Carries out one call of `take`. `blocking/take.py` is generated from this file.
+# generate-blocking: rewrite blocking/take.py
+"""Carries out one call of `take`.
 
 The keys are gone once the write is applied, so its answer must survive a broken connection. The session keeps the
 answer for a retry, with two exceptions. Later answers can evict it, which is why a take has a session to itself

@@ -1,3 +1,4 @@
+# generate-blocking: forward blocking/barrier.py
 """A barrier that clients close and open (it is closed while its key exists), and a double barrier.
 
 In a double barrier, each participant has a key on its lease. The key ends in the number of participants, for the
@@ -7,8 +8,6 @@ name serves many rounds. If a failed round left `ready` behind, the next round d
 
 Other programs can have keys below the name. A key counts as a participant only if it is named after its own lease.
 Clients of all versions wait for the same key `ready`, so the barrier refuses a name whose `ready` holds other data.
-
-`blocking/barrier.py` forwards to this file.
 """
 
 from contextlib import suppress

@@ -1,8 +1,7 @@
+# generate-blocking: forward blocking/counter.py
 """Counter: a number that many clients can change at the same time. Each call takes effect exactly once.
 
 INCREMENT is one command of the replicated state machine, and a retried call returns the answer of the first attempt.
-
-`blocking/counter.py` forwards to this file.
 """
 
 from raftkv.client.process.pickling import PickledByArguments

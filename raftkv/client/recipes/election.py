@@ -1,11 +1,10 @@
+# generate-blocking: forward blocking/election.py
 """Election: one leader among the candidates, which every client can observe.
 
 An election is a lock: the oldest key under `NAME/` is the leader's, and its value is what the leader proclaims.
 `proclaim` writes that value under the guard of the leader's own key, so a former leader cannot proclaim anything.
 `observe` watches the leader's key. When the key is deleted, `observe` reads who was next at that revision, so it
 reports every leader. The key layout is etcd's, so `etcdctl elect` can take part.
-
-`blocking/election.py` forwards to this file.
 """
 
 from contextlib import asynccontextmanager

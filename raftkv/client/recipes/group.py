@@ -1,11 +1,10 @@
+# generate-blocking: forward blocking/group.py
 """Group: the list of processes that have joined and are still alive.
 
 Each member has a key `NAME/MEMBER` on a lease. `changes` reads the list at one revision and watches from the next, so
 it misses no change. Other keys may be stored below the same name, and `is_member` tells them apart: plain data has no
 lease, the name of an entry of a lock or semaphore begins with its own lease id, and queues of jobs or items are
 recognised by their wake-up key.
-
-`blocking/group.py` forwards to this file.
 """
 
 from functools import partial

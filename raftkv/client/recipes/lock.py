@@ -1,3 +1,4 @@
+# generate-blocking: forward blocking/lock.py
 """Lock: fair and fenced, optionally shared between readers, or re-entrant.
 
 Each owner has a key in the lock's queue (key_queue.py), and the oldest key holds the lock. A waiter watches only the
@@ -7,8 +8,6 @@ The cluster refuses the writes of `guard` once that key is gone, even if a pause
 
 A waiter whose time is over leaves only while an older entry still blocks it. So the oldest entry always becomes the
 holder, and nobody is refused because of a waiter that is about to leave.
-
-`blocking/lock.py` forwards to this file.
 """
 
 from functools import partial

@@ -1,3 +1,4 @@
+# generate-blocking: forward blocking/pool.py
 """Pools: counted resources that the cluster grants by weight, also across several pools at once.
 
 A request is one command. The replicated state machine chooses the next grant in the same log entry in which capacity
@@ -7,8 +8,6 @@ grants are attached to their owner's lease.
 A grant is the key `raftkv.pools/g/ID`, whose create revision is the fencing token. The cluster revokes a grant that has
 run too long by deleting that key, after which the holder's writes under `guard` are refused. The holder waits on that
 key to learn of the notice and of the revocation.
-
-`blocking/pool.py` forwards to this file.
 """
 
 import json

@@ -1,3 +1,4 @@
+# generate-blocking: forward blocking/queue.py
 """Queue: each item is claimed by one worker at a time, and can be claimed again when that worker fails.
 
 | key | content |
@@ -11,8 +12,6 @@ One transaction claims an item if the item exists and its claim does not. Anothe
 keys if the claim is still this worker's. So no item is lost when a worker fails, and a worker that is too late gets an
 error. idle_workers.py decides which worker wakes up for a new item, and entry_choice.py which item it claims. Keys with
 other names are not items: they belong to another program, or to a queue below this one.
-
-`blocking/queue.py` forwards to this file.
 """
 
 import json

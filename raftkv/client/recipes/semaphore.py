@@ -1,11 +1,10 @@
+# generate-blocking: forward blocking/semaphore.py
 """Semaphore: a limited capacity that is shared by weight. The highest priority goes first, then the oldest waiter.
 
 A waiter has a key under `NAME/q/` and a holder under `NAME/h/`, both on the owner's lease. A waiter may enter only if
 its weight fits beside those of all waiters ahead of it, so small requests cannot starve a large one. A waiter waits for
 the entry before it, and the head waits for any holder to leave. The create revision of the key under `h/` is the
 fencing token, so tokens grow in the order in which holders entered.
-
-`blocking/semaphore.py` forwards to this file.
 """
 
 import json

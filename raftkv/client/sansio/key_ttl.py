@@ -1,7 +1,5 @@
-"""Reads the time until a key expires, through a function that submits commands.
-
-`blocking/key_ttl.py` is generated from this file.
-"""
+# generate-blocking: rewrite blocking/key_ttl.py
+"""Reads the time until a key expires, through a function that submits commands."""
 
 from typing import Awaitable, Callable, Final
 

@@ -1,9 +1,8 @@
+# generate-blocking: rewrite blocking/key_writes.py
 """Puts or deletes one key, with optional conditions and an optional TTL, through a function that submits commands.
 
 Each put with a TTL gets a new lease (wire/key_leases.py), so a refused write cannot change when the key expires.
 It is one LEASED_TXN. On etcd and on members before 0.7.0, it takes the steps of `_put_in_steps`.
-
-`blocking/key_writes.py` is generated from this file.
 """
 
 from contextlib import suppress

@@ -1,7 +1,5 @@
-"""What the verbs of all subjects share: the engine, and the state that depends on it.
-
-`blocking/verbs_base.py` is generated from this file.
-"""
+# generate-blocking: rewrite blocking/verbs_base.py
+"""What the verbs of all subjects share: the engine, and the state that depends on it."""
 
 from typing import TYPE_CHECKING, Awaitable
 

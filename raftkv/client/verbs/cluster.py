@@ -1,7 +1,5 @@
-"""The verbs that inspect and maintain the cluster.
-
-`blocking/verbs_cluster.py` is generated from this file.
-"""
+# generate-blocking: rewrite blocking/verbs_cluster.py
+"""The verbs that inspect and maintain the cluster."""
 
 from typing import Any, Awaitable, Callable, Mapping, Sequence, cast
 

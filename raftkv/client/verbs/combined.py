@@ -1,7 +1,5 @@
-"""Joins the verbs of all subjects in one class.
-
-`blocking/verbs_combined.py` is generated from this file.
-"""
+# generate-blocking: rewrite blocking/verbs_combined.py
+"""Joins the verbs of all subjects in one class."""
 
 from raftkv.client.verbs.cluster import AsyncClusterVerbs
 from raftkv.client.verbs.leases import AsyncLeaseVerbs

@@ -1,7 +1,5 @@
-"""The verbs that grant, renew, read and revoke leases.
-
-`blocking/verbs_leases.py` is generated from this file.
-"""
+# generate-blocking: rewrite blocking/verbs_leases.py
+"""The verbs that grant, renew, read and revoke leases."""
 
 from typing import TYPE_CHECKING, Awaitable
 

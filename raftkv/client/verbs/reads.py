@@ -1,7 +1,5 @@
-"""The verbs that read keys.
-
-`blocking/verbs_reads.py` is generated from this file.
-"""
+# generate-blocking: rewrite blocking/verbs_reads.py
+"""The verbs that read keys."""
 
 from typing import Any, AsyncIterator, TypeVar, overload
 

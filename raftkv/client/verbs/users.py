@@ -1,7 +1,5 @@
-"""The verbs that manage users and roles. docs/auth.md is their page.
-
-`blocking/verbs_users.py` is generated from this file.
-"""
+# generate-blocking: rewrite blocking/verbs_users.py
+"""The verbs that manage users and roles. docs/auth.md is their page."""
 
 from types import EllipsisType
 

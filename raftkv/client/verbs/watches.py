@@ -1,7 +1,5 @@
-"""The verbs that wait for changes of keys.
-
-`blocking/verbs_watches.py` is generated from this file.
-"""
+# generate-blocking: rewrite blocking/verbs_watches.py
+"""The verbs that wait for changes of keys."""
 
 from typing import TYPE_CHECKING, Awaitable, Literal, Sequence, overload
 

@@ -1,7 +1,5 @@
-"""The verbs that change keys, and guarded writes.
-
-`blocking/verbs_writes.py` is generated from this file.
-"""
+# generate-blocking: rewrite blocking/verbs_writes.py
+"""The verbs that change keys, and guarded writes."""
 
 from typing import TYPE_CHECKING, Any, Awaitable, Coroutine
 

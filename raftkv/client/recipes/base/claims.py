@@ -1,8 +1,7 @@
+# generate-blocking: forward blocking/claims.py
 """What queues of items and of jobs have in common: a worker's lease, its wait for work, and its claims.
 
 The grants of a pool use the same base class as claims.
-
-`blocking/claims.py` forwards to this file.
 """
 
 import os

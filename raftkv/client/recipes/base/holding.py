@@ -1,9 +1,8 @@
+# generate-blocking: forward blocking/holding.py
 """The base of recipes in which an owner (owners.py) holds a key on a lease, from acquisition to release.
 
 Locks, semaphores, elections, double barriers and groups differ only in how an owner writes its key and waits in the
 queue (key_queue.py). `AsyncParticipant._take` does the rest.
-
-`blocking/holding.py` forwards to this file.
 """
 
 from contextlib import suppress

@@ -1,7 +1,7 @@
+# generate-blocking: forward blocking/jobs.py
 """The public interface of the job queue. Neither a failed nor a late worker can corrupt the state of a job.
 
 Its methods check their arguments, and call submitting.py or the folders that `__init__.py` lists.
-`blocking/jobs.py` forwards to this file.
 """
 
 import builtins

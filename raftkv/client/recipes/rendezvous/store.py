@@ -1,3 +1,4 @@
+# generate-blocking: forward blocking/rendezvous.py
 """Rendezvous: a store in which the ranks of a training job find each other, with the semantics of PyTorch's TCPStore.
 
 A rendezvous is a pair (run id, round). Its keys are under `rdzv/RUN/ROUND/`, on one lease that all participants keep
@@ -13,8 +14,6 @@ The keys below the prefix:
 - `w/KEY`: the lock that decides which blocked client of a proxy gets the next item of a queue.
 - `awaited/ID`: what the clients of a proxy have long been waiting for (awaited.py).
 - `life` marks the round's incarnation (round.py). `ranks` names the participants, if they have ranks.
-
-`blocking/rendezvous.py` forwards to this file.
 """
 
 import json

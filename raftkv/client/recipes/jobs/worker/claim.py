@@ -1,7 +1,5 @@
-"""The claim on a job that a program holds. claim_state.py has its states, and reporting.py sends its reports.
-
-`blocking/job_claim.py` forwards to this file.
-"""
+# generate-blocking: forward blocking/job_claim.py
+"""The claim on a job that a program holds. claim_state.py has its states, and reporting.py sends its reports."""
 
 from typing import (
     TYPE_CHECKING,
