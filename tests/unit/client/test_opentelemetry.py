@@ -1,8 +1,10 @@
 """Spans of both clients, and that a program without them pays nothing."""
 
+import asyncio
 import gc
 import subprocess
 import sys
+import threading
 
 import pytest
 from opentelemetry.sdk.trace import TracerProvider
@@ -10,6 +12,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 import raftkv
+from raftkv.client.recipes.base.runtime import ThreadRuntime
 from raftkv.integrations.opentelemetry import CALLS, WAITS, RaftKVInstrumentor
 
 
@@ -51,14 +54,28 @@ async def test_the_retry_of_a_transaction_is_in_its_span(spans, fake_cluster, op
     assert [(span.name, len(span.events)) for span in spans()] == [("raftkv put", 0), ("raftkv txn", 1)]
 
 
-def test_the_watch_of_a_claim_has_no_spans(spans, fake_cluster):
-    with raftkv.Client(fake_cluster.endpoints) as kv, kv.queue("q") as queue:
-        item = queue.put("x")
-        claim = queue.claim(0)
-        lost = claim.lost
-        queue.remove(item)
-        assert lost.wait(20)
-    assert "raftkv wait_for" not in {span.name for span in spans()}
+async def test_the_watch_of_a_claim_has_no_spans(spans, memory_cluster):
+    queue = memory_cluster.connect().queue("q")
+    item = await queue.put("x")
+    claim = await queue.claim(0)
+    await queue.remove(item)
+    before = spans()
+    await asyncio.wait_for(claim.lost.wait(), 20)  # only a request of the watch can reveal the loss
+    assert spans() == before
+
+
+def test_a_background_thread_of_a_recipe_has_no_spans(spans, fake_cluster):
+    done = threading.Event()
+
+    async def put():
+        kv.put("k", "v")
+        done.set()
+
+    with raftkv.Client(fake_cluster.endpoints) as kv:
+        ThreadRuntime().spawn(put(), "background")
+        assert done.wait(20)
+        assert kv.get("k") == b"v"
+    assert [span.name for span in spans()] == ["raftkv get"]
 
 
 def functions_of_a_put(kv):
