@@ -6,8 +6,6 @@ import shutil
 import pytest
 from playwright.sync_api import expect, sync_playwright
 
-from raftkv_jepsen.machines.cluster import Cluster
-
 EXPECT_TIMEOUT_MS = 20_000
 # The browser reaches nothing but this machine, whatever it would like to look up.
 FLAGS = (
@@ -66,10 +64,3 @@ def open_page(tab):
     for event, listener in listeners.items():
         tab.remove_listener(event, listener)
     assert complaints == []
-
-
-@pytest.fixture(scope="module")
-def real_cluster():
-    """Three members for all tests of a file."""
-    with Cluster() as cluster:
-        yield cluster.start()

@@ -12,17 +12,17 @@ from playwright.sync_api import expect
 import raftkv
 from raftkv.client.recipes.rendezvous.torchrun.older import TorchrunRecord
 from raftkv.client.sansio.txn import Put
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.browser.markup import HOSTILE
+from tests.support.waiting import wait_until
 
 PAGES = ("#/", "#/keys", "#/locks", "#/queues", "#/workers", "#/pools", "#/usage", "#/training", "#/celery")
 TTL_S = 60.0
 
 
 @pytest.fixture(scope="module")
-def kv(real_cluster):
+def kv(shared_cluster):
     """A client, and the data that most tests look at."""
-    with raftkv.Client(real_cluster.endpoints) as kv:
+    with raftkv.Client(shared_cluster.endpoints) as kv:
         kv.put("greeting", "hello")
         kv.put("model/config", '{"layers": [1, 2], "seed": 9007199254740993}')
         kv.lock("merge", ttl=TTL_S, owner="ci-7").acquire()
@@ -47,12 +47,12 @@ def detail(page):
     return page.get_by_role("region", name="Details")
 
 
-def test_the_overview_shows_the_leader(real_cluster, kv, open_page):
-    page = open_page(real_cluster.nodes[0])
+def test_the_overview_shows_the_leader(shared_cluster, kv, open_page):
+    page = open_page(shared_cluster.nodes[0])
 
     def is_shown():
         """Of the present leader: another member may be elected at any time."""
-        leader = real_cluster.leader().name
+        leader = shared_cluster.leader().name
         headline, states = page.locator(".headline").inner_text(), row(page, leader).all_inner_texts()
         return re.search(rf"Leader\s*{leader}.*3 of 3", headline, re.DOTALL) and any("leader" in one for one in states)
 
@@ -60,17 +60,17 @@ def test_the_overview_shows_the_leader(real_cluster, kv, open_page):
     expect(page.get_by_role("img", name=re.compile("^Writes per second: n1 "))).to_be_visible()
 
 
-def test_the_overview_shows_space_by_prefix_and_writers(real_cluster, kv, open_page):
+def test_the_overview_shows_space_by_prefix_and_writers(shared_cluster, kv, open_page):
     for _ in range(3):
         kv.put("<b>large/state", bytes(300_000))
-    page = open_page(real_cluster.nodes[0])
+    page = open_page(shared_cluster.nodes[0])
     expect(row(page.get_by_role("table", name="Space by prefix"), "<b>large/")).to_contain_text("586")
     expect(page.get_by_role("table", name="Writers")).to_contain_text("127.0.0.1")
     kv.delete("<b>large/state")
 
 
-def test_the_locks_page_shows_holders_and_waiters(real_cluster, kv, open_page):
-    page = open_page(real_cluster.nodes[1], "#/locks")
+def test_the_locks_page_shows_holders_and_waiters(shared_cluster, kv, open_page):
+    page = open_page(shared_cluster.nodes[1], "#/locks")
     expect(row(page, "merge")).to_contain_text("ci-7")
     page.get_by_role("link", name="merge").click()
     expect(detail(page)).to_contain_text("Fencing token")
@@ -85,9 +85,9 @@ def test_the_locks_page_shows_holders_and_waiters(real_cluster, kv, open_page):
         expect(detail(page)).to_contain_text("semaphore slots --break")
 
 
-def test_why_a_job_waits_and_its_end(real_cluster, kv, open_page):
+def test_why_a_job_waits_and_its_end(shared_cluster, kv, open_page):
     """The only queue opens by itself. A cancelled job stays, and can run again."""
-    page = open_page(real_cluster.nodes[0], "#/queues")
+    page = open_page(shared_cluster.nodes[0], "#/queues")
     expect(row(page, "prepare the data")).to_contain_text("running")
     expect(row(page, "second")).to_contain_text("needs first")
     page.get_by_role("link", name="second").click()
@@ -103,8 +103,8 @@ def test_why_a_job_waits_and_its_end(real_cluster, kv, open_page):
     expect(page.get_by_role("button", name="Run again")).to_be_enabled()
 
 
-def test_a_machine_is_drained_and_reinstated(real_cluster, kv, open_page):
-    page = open_page(real_cluster.nodes[0], "#/workers")
+def test_a_machine_is_drained_and_reinstated(shared_cluster, kv, open_page):
+    page = open_page(shared_cluster.nodes[0], "#/workers")
     expect(row(page, "gpu-1")).to_contain_text("busy")
     page.get_by_role("link", name="gpu-1").click()
     expect(detail(page).get_by_role("link", name="first")).to_be_visible()
@@ -115,31 +115,31 @@ def test_a_machine_is_drained_and_reinstated(real_cluster, kv, open_page):
         assert [one.machine for one in kv.jobs("train").drained()] == drained
 
 
-def test_a_queue_that_is_paused_says_so(real_cluster, kv, open_page):
+def test_a_queue_that_is_paused_says_so(shared_cluster, kv, open_page):
     kv.jobs("train").pause()
-    page = open_page(real_cluster.nodes[0], "#/queues")
+    page = open_page(shared_cluster.nodes[0], "#/queues")
     expect(page.get_by_text("This queue is paused.")).to_be_visible()
     expect(page.get_by_text("job resume --queue train")).to_be_visible()
     kv.jobs("train").resume()
     expect(page.get_by_text("This queue is paused.")).not_to_be_visible()
 
 
-def test_which_rank_is_missing(real_cluster, kv, open_page):
-    page = open_page(real_cluster.nodes[2], "#/training")
+def test_which_rank_is_missing(shared_cluster, kv, open_page):
+    page = open_page(shared_cluster.nodes[2], "#/training")
     expect(row(page, "speech-v8")).to_contain_text("rank 1")
     page.get_by_role("link", name="speech-v8").click()
     expect(row(detail(page), "gpu-1")).to_contain_text("missing")
 
 
-def test_how_full_a_pool_is(real_cluster, kv, open_page):
-    page = open_page(real_cluster.nodes[0], "#/pools")
+def test_how_full_a_pool_is(shared_cluster, kv, open_page):
+    page = open_page(shared_cluster.nodes[0], "#/pools")
     expect(row(page, "gpus")).to_contain_text("6 of 8")
     page.get_by_role("link", name="gpus").click()
     expect(detail(page)).to_contain_text("speech")
 
 
-def test_a_value_and_its_history(real_cluster, kv, open_page):
-    page = open_page(real_cluster.nodes[0], "#/keys")
+def test_a_value_and_its_history(shared_cluster, kv, open_page):
+    page = open_page(shared_cluster.nodes[0], "#/keys")
     page.get_by_role("link", name="model/").click()
     page.get_by_role("link", name="model/config").click()
     expect(detail(page)).to_contain_text('"seed": 9007199254740993\n}')
@@ -149,9 +149,9 @@ def test_a_value_and_its_history(real_cluster, kv, open_page):
     expect(detail(page)).to_contain_text("model/config")
 
 
-def test_long_lists_have_pages(real_cluster, kv, open_page):
+def test_long_lists_have_pages(shared_cluster, kv, open_page):
     kv.txn().then(*(Put(f"many/{number:03}", "") for number in range(120))).commit()
-    page = open_page(real_cluster.nodes[2], "#/keys")
+    page = open_page(shared_cluster.nodes[2], "#/keys")
     page.get_by_role("link", name="many/").click()
     expect(page.get_by_role("link", name="many/099")).to_be_visible()
     expect(page.get_by_role("link", name="many/100")).to_have_count(0)
@@ -162,11 +162,11 @@ def test_long_lists_have_pages(real_cluster, kv, open_page):
     expect(page.get_by_role("link", name="many/000")).to_be_visible()
 
 
-def test_changes_arrive_live(real_cluster, kv, browser):
+def test_changes_arrive_live(shared_cluster, kv, browser):
     """Also without the page's own timers, which load everything again every few seconds."""
     page = browser.new_page()
     page.add_init_script("window.setInterval = () => 0")
-    page.goto(f"http://{real_cluster.nodes[1].client_endpoint}/#/keys")
+    page.goto(f"http://{shared_cluster.nodes[1].client_endpoint}/#/keys")
     expect(page.get_by_role("link", name="greeting")).to_be_visible()
     kv.put("a new key", "1")
     page.get_by_role("link", name="a new key").click()
@@ -176,8 +176,8 @@ def test_changes_arrive_live(real_cluster, kv, browser):
     page.close()
 
 
-def test_the_keyboard_is_enough(real_cluster, kv, open_page):
-    page = open_page(real_cluster.nodes[0], "#/keys")
+def test_the_keyboard_is_enough(shared_cluster, kv, open_page):
+    page = open_page(shared_cluster.nodes[0], "#/keys")
     expect(page.get_by_role("link", name="model/")).to_be_visible()
     page.keyboard.press("/")
     page.keyboard.type("gree")
@@ -190,7 +190,7 @@ def test_the_keyboard_is_enough(real_cluster, kv, open_page):
     expect(page.get_by_role("link", name="greeting")).to_be_focused()
 
 
-def test_text_of_users_stays_text(real_cluster, kv, open_page):
+def test_text_of_users_stays_text(shared_cluster, kv, open_page):
     """In names, values, links and addresses. `open_page` fails if any of it runs."""
     for text in HOSTILE:
         kv.put(text, text)
@@ -198,7 +198,7 @@ def test_text_of_users_stays_text(real_cluster, kv, open_page):
         jobs = kv.jobs(text, worker=text, ttl=TTL_S)
         jobs.submit(text, job_id=text)
         jobs.claim(timeout=10).heartbeat(text, link=text)
-    page = open_page(real_cluster.nodes[0], "#/keys")
+    page = open_page(shared_cluster.nodes[0], "#/keys")
     for name in ("Keys", "Locks", "Jobs"):
         page.get_by_role("link", name=name, exact=True).click()
         for text in HOSTILE:
@@ -212,24 +212,24 @@ def test_text_of_users_stays_text(real_cluster, kv, open_page):
     assert page.locator("img:not([src='console/icon.svg']), main script, svg[onload]").count() == 0
 
 
-def test_a_narrow_screen(real_cluster, kv, open_page):
+def test_a_narrow_screen(shared_cluster, kv, open_page):
     with kv.jobs("counted", resources={"gpu": 8}) as jobs:  # the page of the usage has a table only after an attempt
         jobs.submit("x", resources={"gpu": 8}, tenant="speech")
         with jobs.claim(10) as claim:
             wait_until(lambda: time.time() > claim.job.history[-1]["when"] + 0.01, "the attempt to take some time")
-    with Celery(broker=f"raftkv://{real_cluster.endpoints}", set_as_current=False) as app:
+    with Celery(broker=f"raftkv://{shared_cluster.endpoints}", set_as_current=False) as app:
         app.send_task("shop.add", queue="emails")
     for address in PAGES:
-        page = open_page(real_cluster.nodes[0], address, width=375)
+        page = open_page(shared_cluster.nodes[0], address, width=375)
         expect(page.get_by_role("table").first).to_be_visible()
         assert page.evaluate("document.documentElement.scrollWidth") <= 375, address
     kv.delete_prefix("counted/")
     kv.delete_prefix("celery/")
 
 
-def test_members_that_fail(real_cluster, kv, open_page):
+def test_members_that_fail(shared_cluster, kv, open_page):
     """First another member, then the majority, then the one that serves the page."""
-    shown, *others = real_cluster.nodes
+    shown, *others = shared_cluster.nodes
     page = open_page(shown)
     expect(page.get_by_text("Everything works.")).to_be_visible()
     others[0].kill()
@@ -243,7 +243,7 @@ def test_members_that_fail(real_cluster, kv, open_page):
     shown.kill()
     expect(page.get_by_text(f"Member {shown.name} does not answer.")).to_be_visible()
     expect(detail(page).get_by_label("Value", exact=True)).to_have_text("hello")
-    real_cluster.start()
+    shared_cluster.start()
     expect(page.locator(".banner")).to_have_count(0)
 
 

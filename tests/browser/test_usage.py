@@ -14,8 +14,8 @@ from tests.browser.markup import HOSTILE
 HOURS = {"vision": 120, "speech": 60, "search": 30, HOSTILE[0]: 20, "": 10, "ads": 5}
 
 
-def test_the_ranking_and_the_chart(real_cluster, open_page):
-    with raftkv.Client(real_cluster.endpoints) as kv:
+def test_the_ranking_and_the_chart(shared_cluster, open_page):
+    with raftkv.Client(shared_cluster.endpoints) as kv:
         for number, (tenant, hours) in enumerate(HOURS.items()):
             jobs = kv.jobs(f"queue{number % 2}")
             job = jobs.submit("x", resources={"gpu": 2, "cpu": 1 + 20 * number})
@@ -24,11 +24,11 @@ def test_the_ranking_and_the_chart(real_cluster, open_page):
             begun.history[-1]["when"] = ended.history[-1]["when"] - hours * 3600
             table = jobs._async._table
             run(table.write(run(table.write(job, begun)), ended))
-    printed = run_raftkv("usage", "--since", "7d", "-o", "json", "--endpoints", real_cluster.endpoints)
+    printed = run_raftkv("usage", "--since", "7d", "-o", "json", "--endpoints", shared_cluster.endpoints)
     ranking = [(row["tenant"], round(row["seconds"]["gpu"] / 7200)) for row in json.loads(printed.stdout)["tenants"]]
     assert ranking == list(HOURS.items())
 
-    page = open_page(real_cluster.nodes[0], "#/usage")
+    page = open_page(shared_cluster.nodes[0], "#/usage")
     rows = page.get_by_role("table", name="Ranking").locator("tbody tr")
     expect(rows.first).to_contain_text(re.compile(r"1\. vision\s*49%\s*240\s*120"))
     expect(rows.nth(3)).to_contain_text(HOSTILE[0])

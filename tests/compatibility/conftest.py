@@ -8,8 +8,8 @@ from typing import Generator, Iterator
 
 import pytest
 
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.systems import IS_LINUX
+from tests.support.waiting import wait_until
 
 from . import common
 from .stored import FORMATS, QUICK_REFUSAL, Opened, cluster_key, stored_cluster

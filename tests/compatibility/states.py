@@ -1,6 +1,6 @@
 """Comparing the members of a cluster."""
 
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 DEADLINE_S = 60.0
 

@@ -9,7 +9,7 @@ import json
 import pytest
 
 import raftkv
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 from . import questions, write_data
 from .states import wait_equal

@@ -15,7 +15,7 @@ import pytest
 import raftkv
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment, run_raftkv
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 from . import common, contents, contents_0_4, contents_0_6, contents_0_7, protocols, questions
 from .states import wait_equal

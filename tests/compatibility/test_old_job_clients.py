@@ -14,7 +14,7 @@ from raftkv.client.recipes.jobs.model.document import FIELDS_LABEL
 from raftkv.client.recipes.jobs.older_clients import indexes
 from raftkv.client.recipes.jobs.storage import delays
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 from tests.upgrade import old_version
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -87,22 +87,22 @@ def sources(release, tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def real_cluster():
+def one_member():
     with Cluster(ClusterOptions(size=1)) as cluster:
         yield cluster.start()
 
 
 @pytest.fixture
-def new(real_cluster):
-    with raftkv.Client(real_cluster.endpoints) as kv:
+def new(one_member):
+    with raftkv.Client(one_member.endpoints) as kv:
         kv.delete_prefix("train/")
         with kv.jobs("train", ttl=2, worker="new", resources={"gpu": 1}) as jobs:
             yield jobs
 
 
 @pytest.fixture
-def old(sources, real_cluster):
-    client = OldClient(sources, real_cluster.endpoints)
+def old(sources, one_member):
+    client = OldClient(sources, one_member.endpoints)
     yield client
     client.process.kill()
     client.process.communicate()
@@ -143,9 +143,9 @@ def test_each_job_is_done_once(old, new, release):
     assert {job.state for job in new.list()} == {"succeeded"}
 
 
-def test_an_old_client_preserves_the_fields_of_later_releases(old, new, real_cluster):
+def test_an_old_client_preserves_the_fields_of_later_releases(old, new, one_member):
     new.submit("x", job_id="a")
-    with raftkv.Client(real_cluster.endpoints) as kv:
+    with raftkv.Client(one_member.endpoints) as kv:
         document = json.loads(kv.get("train/j/a"))
         document["labels"] = {FIELDS_LABEL: '{"deadline": 7}'}
         kv.put("train/j/a", json.dumps(document))
@@ -163,23 +163,23 @@ def wait_in(job_id, old, cluster):
 
 @pytest.mark.parametrize("asks", [{"resources": {"gpu": 1}}, {"progress_limit": 60}])
 @pytest.mark.parametrize("release", [old_version.FIRST_RELEASE], indirect=True)
-def test_an_old_worker_that_waits_in_a_job_does_not_run_it_too(old, new, real_cluster, asks):
+def test_an_old_worker_that_waits_in_a_job_does_not_run_it_too(old, new, one_member, asks):
     new.submit("x", job_id="for-new", **asks)
     new.submit("x", job_id="for-any")
-    wait_in("for-new", old, real_cluster)
+    wait_in("for-new", old, one_member)
     with new.claim(5) as claim:
         assert claim.id == "for-new"
         assert old.end() == ["for-any", "running"]
 
 
 @pytest.mark.parametrize("release", [old_version.FIRST_RELEASE], indirect=True)
-def test_an_old_worker_is_none_of_several_that_need_resources(old, new, real_cluster):
+def test_an_old_worker_is_none_of_several_that_need_resources(old, new, one_member):
     new.submit("x", job_id="for-new", workers=2, resources={"gpu": 1})
-    wait_in("for-new", old, real_cluster)
+    wait_in("for-new", old, one_member)
     with pytest.raises(raftkv.NotAcquired):
         new.claim(0)
     with (
-        raftkv.Client(real_cluster.endpoints) as kv,
+        raftkv.Client(one_member.endpoints) as kv,
         kv.jobs("train", worker="other", resources={"gpu": 1}) as other,
         ThreadPoolExecutor() as pool,
     ):
@@ -219,7 +219,7 @@ def test_an_old_client_neither_shortens_nor_holds_up_the_delays_in_the_index(old
     assert new.show("a").state == "cancelled"
 
 
-def test_old_clients_keep_the_index_by_resources_right(old, new, release, real_cluster):
+def test_old_clients_keep_the_index_by_resources_right(old, new, release, one_member):
     new.submit("x", job_id="a", resources={"gpu": 1})
     new.submit("x", job_id="b", resources={"gpu": 1})
     old("submit", "x", job_id="c", **({} if release == old_version.FIRST_RELEASE else {"resources": {"gpu": 1}}))
@@ -227,7 +227,7 @@ def test_old_clients_keep_the_index_by_resources_right(old, new, release, real_c
     assert old("cancel", "a") == ["a", "cancelled"]
     new.retry("a")
     assert [new.claim(5).id for _ in range(4)] == ["a", "b", "c", "d"]
-    with raftkv.Client(real_cluster.endpoints) as kv:
+    with raftkv.Client(one_member.endpoints) as kv:
         assert kv.get_prefix("train/q/") == []
 
 

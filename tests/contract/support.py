@@ -15,7 +15,6 @@ from raftkv_cli.supervision.terminal import HANG_UP_SECONDS
 from raftkv_jepsen.machines.cluster import CLUSTER_NAME, Cluster
 from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.process import RAFTKV, Process, log_tail, raftkv_environment, run_raftkv
-from raftkv_jepsen.machines.waiting import holds_for, wait_until
 from tests.support.cluster_steps import compact, settle
 from tests.support.command_line import RunCli
 from tests.support.forked import fork, in_child, start
@@ -29,7 +28,7 @@ from tests.support.relay import Relay
 from tests.support.shell import PROMPT, Shell, descendants, state_of
 from tests.support.slow_cluster import run_slowly, slow_client
 from tests.support.systems import needs_linux
-from tests.support.waiting import until
+from tests.support.waiting import holds_for, until, wait_until
 
 # ruff: noqa: F401 (the tests import these names from here)
 

@@ -9,7 +9,7 @@ from typing import Iterator
 
 import pytest
 
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 from .harness.compose import MEMBERS, ComposeCluster
 from .harness.writing import Writing

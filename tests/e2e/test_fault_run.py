@@ -11,8 +11,8 @@ from pathlib import Path
 
 from raftkv_jepsen.machines.compose import OWNER_LABEL, PREFIX
 from raftkv_jepsen.machines.containers import NOT_HERE
-from raftkv_jepsen.machines.waiting import wait_until
 from raftkv_jepsen.runner import NODES_READY, WAS_INTERRUPTED
+from tests.support.waiting import wait_until
 
 from .harness.compose import ComposeCluster
 from .harness.faults import FAULTS

@@ -13,9 +13,9 @@ from typing import Iterator
 import pytest
 
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.kubernetes.control_plane import ControlPlane, install
 from tests.support.runbook_commands import KubernetesRunbook
+from tests.support.waiting import wait_until
 
 from .harness.compose import ComposeCluster
 from .harness.kubelet import SHELL, Kubelet

@@ -6,9 +6,9 @@ from typing import Iterator
 
 import pytest
 
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.openssl_setup import AUTHORITY, COMPOSE_OVERRIDE, ISSUE
 from tests.support.runbook_commands import ComposeRunbook
+from tests.support.waiting import wait_until
 
 from .harness.compose import MEMBERS, ComposeCluster
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.process import Process, log_tail
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 from .environments import missing, python_with
 

@@ -7,7 +7,7 @@ from typing import Any, Callable
 
 import pytest
 
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 from .etcdctl import Etcdctl
 from .servers import ETCD, Servers, make_servers

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 from .etcdctl import Etcdctl
 

@@ -6,7 +6,7 @@ import pytest
 
 import raftkv
 from raftkv.errors import NotAcquired
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 from .etcdctl import Etcdctl
 from .servers import RAFTKV, Servers

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 from .etcdctl import Etcdctl, Staying
 

@@ -15,7 +15,7 @@ from typing import Any, Iterator
 import pytest
 
 from raftkv_jepsen.machines.netns import NamespacesUnavailable, Network
-from raftkv_jepsen.machines.waiting import holds_for, wait_until
+from tests.support.waiting import holds_for, wait_until
 
 from .environments import LIBRARIES
 from .etcdctl import Etcdctl

@@ -16,8 +16,8 @@ import pytest
 import raftkv
 from raftkv_jepsen.machines.etcd_program import binary
 from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.etcd import EtcdCluster
+from tests.support.waiting import wait_until
 
 from .etcdctl import Etcdctl
 from .servers import http_get

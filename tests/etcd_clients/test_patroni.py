@@ -7,7 +7,7 @@ from typing import Any, Iterator
 
 import pytest
 
-from raftkv_jepsen.machines.waiting import holds_for, wait_until
+from tests.support.waiting import holds_for, wait_until
 
 from .environments import missing
 from .patroni import TTL_SECONDS, WAIT_SECONDS, PatroniCluster, Postgres, can_be_somebody

@@ -1,16 +1,18 @@
 """Clients over TLS with certificates of their own: what works without works so too, who has none is kept out, and the
 name in it is a user.
 """
-# ruff: noqa: F811 (the fixtures are imported)
 
 import subprocess
 from pathlib import Path
 
 import pytest
 
+from . import tls_servers
 from .environments import LIBRARIES
 from .etcdctl import Etcdctl
-from .tls_servers import Guarded, guarded, trustme  # noqa: F401
+from .tls_servers import Guarded, trustme
+
+guarded = tls_servers.guarded
 
 pytestmark = pytest.mark.integration
 

@@ -5,9 +5,9 @@ from typing import Any, Iterator, NamedTuple
 
 import pytest
 
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.etcd_clients.etcdctl import Etcdctl
 from tests.etcd_clients.servers import Servers, make_guarded
+from tests.support.waiting import wait_until
 
 trustme = pytest.importorskip("trustme", reason="trustme is not installed: make setup")
 

@@ -16,7 +16,7 @@ import pytest
 
 from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.process import raftkv_environment
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 HERE = Path(__file__).parent
 PAGE = HERE.parents[1] / "docs" / "frameworks.md"

@@ -49,7 +49,7 @@ def sources(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def real_cluster():
+def pool_cluster():
     with Cluster() as cluster:
         cluster.start()
         with raftkv.Client(cluster.endpoints, timeout=30) as kv:
@@ -176,13 +176,13 @@ def test_each_source_installs_the_same_files(sources, home):
 
 
 @pytest.mark.parametrize("extra", EXAMPLES, ids=lambda extra: extra or "none")
-def test_an_extra_alone_runs_its_example(extra, sources, home, real_cluster, tmp_path):
+def test_an_extra_alone_runs_its_example(extra, sources, home, pool_cluster, tmp_path):
     install(home, extra, sources["git" if extra == "doors" else "wheel"])  # so the main job runs from both
     (folder := tmp_path / "work").mkdir()
     kind = PROGRAMS.get(extra, Program)
-    with closing(PortReservations()) as ports, closing(kind(real_cluster, folder, home)) as program:
+    with closing(PortReservations()) as ports, closing(kind(pool_cluster, folder, home)) as program:
         del program.environment["PYTHONPATH"]
         program.environment["PATH"] = os.pathsep.join((str(home / "bin"), os.defpath))
         if extra in PROGRAMS:
             program.set_up(ports.take())
-        EXAMPLES[extra](program, real_cluster)
+        EXAMPLES[extra](program, pool_cluster)

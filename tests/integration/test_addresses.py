@@ -7,7 +7,7 @@ import pytest
 import raftkv
 from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.process import run_raftkv
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -8,9 +8,9 @@ import pytest
 import raftkv
 from raftkv.errors import MemberNotFound, TransferRefused
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.in_process import run_in_process
 from tests.support.relay import Relay
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

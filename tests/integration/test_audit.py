@@ -18,8 +18,8 @@ from raftkv.wire import users
 from raftkv.wire.protocol import AUTHENTICATE
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.process import raftkv_environment
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.users import ANN, ENVIRONMENT, ROOT, found
+from tests.support.waiting import wait_until
 
 from ..unit.common.pipes import fill, read_until
 

@@ -1,7 +1,6 @@
 """Authentication on real members: who gets in, what becomes of logins when a leader dies, and that no path leads past
 it.
 """
-# ruff: noqa: F811 (the fixtures are imported)
 
 import os
 import re
@@ -14,8 +13,8 @@ from raftkv.wire import commands, protocol, users
 from raftkv.wire.passwords import hash_password
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.native import ConnectionEnded, NativeConnection
-from raftkv_jepsen.machines.waiting import wait_until
-from tests.support.processes.users import ANN, REQUESTS, ROOT, all_operations, guarded, shared_guarded  # noqa: F401
+from tests.support.processes.users import ANN, REQUESTS, ROOT, all_operations
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -19,8 +19,8 @@ import pytest
 import raftkv
 from raftkv.errors import AuthFailed, InvalidRequest, LeaseExists, PermissionDenied
 from raftkv_jepsen.machines.cluster import Cluster
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.users import ANN, ENVIRONMENT, EVE, KEYS, NOTHING, ROOT, THE_ROLE_ROOT, USER, Needs, found
+from tests.support.waiting import wait_until
 
 grpc = pytest.importorskip("grpc", reason="grpcio is not installed: make setup")
 

@@ -18,10 +18,10 @@ from raftkv.errors import Compacted, NoQuorum, NotLeader
 from raftkv.server.store.backup import BackupWriter
 from raftkv.wire.protocol import BACKUP_OPEN
 from raftkv_jepsen.machines.node import Node
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.compatibility.protocols import gateway
 from tests.support.in_process import run_in_process
 from tests.support.processes.bulk import put_all
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

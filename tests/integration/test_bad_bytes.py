@@ -17,7 +17,7 @@ from raftkv.errors import ClusterMismatch, RaftKVError
 from raftkv.wire import commands, protocol
 from raftkv_jepsen.machines.cluster import CLUSTER_NAME
 from raftkv_jepsen.machines.native import ConnectionEnded
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -7,7 +7,7 @@ from raftkv.client.sansio import protocol
 from raftkv.client.sansio.diagnosis import CLIENT_REPAIRS, diagnose
 from raftkv.wire import causes
 from raftkv.wire.commands import error_of
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture(autouse=True)

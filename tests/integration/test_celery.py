@@ -18,8 +18,8 @@ import pytest
 import raftkv
 from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.process import raftkv_environment
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.celery_worker import PAGE, Worker
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -11,10 +11,10 @@ from celery import Celery
 
 import raftkv
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.in_process import raftkv_, run_in_process
 from tests.support.processes.console import Browser, knows_times, to_id
 from tests.support.processes.users import ANN, ENVIRONMENT, ROOT, found
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

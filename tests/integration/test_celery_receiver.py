@@ -15,11 +15,11 @@ from raftkv.errors import NoSpace, TooManyLeases, WatchCompacted
 from raftkv.integrations.celery import puller
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.contract.processes.share_settings import settings
 from tests.integration.celery_pool_tasks import LEASE_TTL_S, make_app
 from tests.support.processes.celery_worker import Worker
 from tests.support.processes.quota import QUOTA
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

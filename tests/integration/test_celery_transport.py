@@ -8,8 +8,8 @@ from uuid import UUID, uuid4
 import pytest
 
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.celery_worker import Worker
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -1,5 +1,4 @@
 """Members in control groups of their own, as in containers with limits of memory, CPU and processes."""
-# ruff: noqa: F811 (the fixtures are imported)
 
 import contextlib
 import socket
@@ -14,11 +13,11 @@ from raftkv.common.limits import MIB
 from raftkv.server.host.control_group import THROTTLED_PERCENT_MAX, read_memory_used
 from raftkv.wire import commands
 from raftkv_jepsen.machines.process import RAFTKV, Process
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.contract.processes.job_site import Site
-from tests.support.processes.cgroups import IS_VERSION_2, MEMORY, MEMORY_BYTES, make_group, start_with_memory  # noqa: F401
+from tests.support.processes.cgroups import IS_VERSION_2, MEMORY, MEMORY_BYTES, start_with_memory
 from tests.support.processes.greeting import GREETING
 from tests.support.processes.large_lists import LISTERS, ask_without_reading, fill, list_at_once
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -33,11 +33,9 @@ from raftkv.wire import commands, protocol
 from raftkv.wire.protocol import REPORT
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import run_raftkv
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.console import Browser, knows_times, to_id
-from tests.support.processes.users import ANN, ROOT, guarded, shared_guarded
-
-__all__ = ["guarded", "shared_guarded"]
+from tests.support.processes.users import ANN, ROOT
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

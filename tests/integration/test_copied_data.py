@@ -8,7 +8,7 @@ from raftkv.server.storage.member_file import save_former_addresses
 from raftkv.wire.protocol import SECOND_CLUSTER
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import run_raftkv
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

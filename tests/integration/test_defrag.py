@@ -17,12 +17,12 @@ from raftkv.errors import NoSpace, RaftKVError
 from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
 from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SmallDisk
 from raftkv_jepsen.machines.node import Node
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.in_process import run_in_process
 from tests.support.processes.figures import figure
 from tests.support.processes.ledger import check_everywhere
 from tests.support.processes.watchers import Watcher, history, put
 from tests.support.processes.workload import LibraryWorkload, gap_s
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -15,11 +15,11 @@ from raftkv.server.support import system_calls
 from raftkv.wire import commands
 from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SmallDisk
 from raftkv_jepsen.machines.node import Node
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.bulk import put_all
 from tests.support.processes.disks import SMALL_DISK_BYTES, SMALL_SEGMENTS, inject, put_on_small_disk
 from tests.support.processes.ledger import UNKNOWN, check_everywhere
 from tests.support.processes.workload import LibraryWorkload
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

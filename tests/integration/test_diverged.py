@@ -20,9 +20,9 @@ from raftkv.server.store.meta import STATE_KEY, load_state
 from raftkv.server.support.repairs import REPLACE_MEMBER
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.node import Node
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.terms import move_leader
 from tests.support.processes.workload import LibraryWorkload
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

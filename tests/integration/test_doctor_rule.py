@@ -21,8 +21,8 @@ from raftkv.errors import NoSpace
 from raftkv.server.transport.tls import TlsContexts, TlsFiles
 from raftkv.wire import builders
 from raftkv.wire.alarms import CORRUPT, NOSPACE
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.in_process import run_in_process
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

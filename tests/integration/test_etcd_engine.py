@@ -32,11 +32,11 @@ from raftkv.errors import (
 )
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.etcd_program import binary
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.etcd import EtcdCluster, OverEtcd
 from tests.support.in_process import raftkv_
 from tests.support.processes.users import ENVIRONMENT
 from tests.support.real_cluster import StartCluster
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(binary() is None, reason="etcd is not installed")]
 

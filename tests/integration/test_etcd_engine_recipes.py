@@ -56,6 +56,7 @@ def healthy(one_etcd):
 
 @pytest.fixture
 def real_cluster():
+    """Replaces the common fixture, so that the imported tests get three members of etcd."""
     with OverEtcd(3) as cluster:
         cluster.start()
         yield cluster

@@ -14,8 +14,8 @@ from raftkv.wire.etcd import election_pb2 as election
 from raftkv.wire.etcd import lock_pb2 as lock
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv_jepsen.machines.etcd_program import binary
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.differential.real import Etcd
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -20,9 +20,9 @@ from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.etcd_program import binary
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import run_raftkv
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.etcd_clients.etcdctl import Etcdctl
 from tests.support.processes.grpc_targets import grpc_target
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -29,7 +29,7 @@ from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.protocol import WAIT, WATCH_CREATE
 from raftkv.wire.watching import UNTIL_CHANGED, WATCH_PREV_KV
 from tests.support.expensive_requests import GUARD, Data, one_of_each
-from tests.support.processes.cgroups import make_group, start_with_memory  # noqa: F401 (a fixture)
+from tests.support.processes.cgroups import start_with_memory
 from tests.support.processes.loop_probe import LoopProbe
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
@@ -80,7 +80,7 @@ def peak_memory(nodes):
 
 
 @pytest.fixture
-def members(make_cluster, make_group):  # noqa: F811
+def members(make_cluster, make_group):
     """The cluster, and afterwards the proof that it was not harmed."""
     cluster = start_with_memory(make_cluster, make_group, size=3, limit_bytes=MEMORY_BYTES)
     term = cluster.leader().status()["term"]

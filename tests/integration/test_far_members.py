@@ -15,8 +15,8 @@ from raftkv.wire.commands import GET, PUT
 from raftkv.wire.protocol import FORWARD
 from raftkv_jepsen.machines.cluster import Place
 from raftkv_jepsen.machines.ports import PortReservations
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.relay import Relay
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.crowd]
 

@@ -13,8 +13,8 @@ import pytest
 
 import raftkv
 from raftkv.errors import NotAcquired, NotHeld, RaftKVError
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.forked import fork, in_child, start
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -12,8 +12,8 @@ import pytest
 
 from raftkv_jepsen.clients import copies
 from raftkv_jepsen.machines.ports import PortReservations
-from raftkv_jepsen.machines.waiting import wait_until
 from raftkv_jepsen.nemesis.copies import check_answers
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -16,9 +16,9 @@ from raftkv.wire.etcd.statuses import UNAVAILABLE
 from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import RAFTKV, raftkv_environment, run_raftkv
-from raftkv_jepsen.machines.waiting import holds_for, wait_until
 from tests.support.processes.disks import SMALL_SEGMENTS, put_on_small_disk
 from tests.support.runbook import block
+from tests.support.waiting import holds_for, wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -18,7 +18,7 @@ from raftkv.wire.etcd import auth_pb2 as auth
 from raftkv.wire.etcd import election_pb2 as election
 from raftkv.wire.etcd import lock_pb2 as lock
 from raftkv.wire.etcd import rpc_pb2 as rpc
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 h2_connection = pytest.importorskip("h2.connection", reason="h2 is not installed: make setup")
 

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from raftkv_jepsen.machines.etcd_program import binary
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.differential.real import Etcd
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -8,8 +8,8 @@ import grpc
 import pytest
 
 from raftkv.wire.etcd import rpc_pb2 as rpc
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.grpc_client import KV, TIMEOUT_S, Channel, Stream, refused
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

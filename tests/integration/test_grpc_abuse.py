@@ -16,8 +16,8 @@ from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.http2 import frames
 from raftkv.wire.http2.grpc import prefixed
 from raftkv_jepsen.machines.node import Node
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.raw_http2 import GREETING, attackers, body, ends_with, head, put
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -12,9 +12,9 @@ import pytest
 
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.http2 import frames
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.grpc_client import Channel, Stream, refused
 from tests.support.processes.raw_http2 import GREETING, attackers, ends_with
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -13,8 +13,8 @@ import pytest
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.node import Node
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.grpc_client import Channel, Stream
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -13,7 +13,7 @@ import pytest
 import raftkv
 from raftkv_jepsen.machines.haproxy import HaproxyNetwork
 from raftkv_jepsen.machines.netns import NamespacesUnavailable
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 

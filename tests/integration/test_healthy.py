@@ -8,9 +8,9 @@ import pytest
 import raftkv
 from raftkv.wire import commands
 from raftkv_jepsen.machines.node import Node
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.ledger import REFUSED, UNKNOWN, check_everywhere
 from tests.support.processes.workload import LibraryWorkload
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

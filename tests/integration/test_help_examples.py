@@ -15,9 +15,9 @@ import raftkv
 from raftkv.integrations.celery.transport import Transport
 from raftkv_cli.verbs import VERBS, load_verb
 from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment, run_raftkv
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.users import ENVIRONMENT
 from tests.support.systems import IS_LINUX
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -11,8 +11,8 @@ from raftkv.common.limits import MIB
 from raftkv.errors import Compacted
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.node import Node
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.bulk import put_all
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -17,9 +17,9 @@ import raftkv
 from raftkv.errors import LeadershipLost, OutcomeUnknown
 from raftkv.server.http_keys import _failure
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.console import Browser
 from tests.support.processes.users import ANN, ENVIRONMENT, ROOT, found
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 needs_curl = pytest.mark.skipif(not shutil.which("curl"), reason="curl is not installed")

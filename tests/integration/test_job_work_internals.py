@@ -1,12 +1,13 @@
 """More on the subject of test_job_work.py of tests/contract: the tests that need internals."""
-# ruff: noqa: F811 (the fixtures are imported)
 
 import os
 
 import pytest
 
 from raftkv_cli.job_work.state import Held, Record
-from tests.contract.processes.job_site import site  # noqa: F401
+from tests.contract.processes import job_site
+
+site = job_site.site
 
 pytestmark = pytest.mark.integration
 

@@ -9,9 +9,9 @@ from raftkv.server.config.settings import SETTINGS
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import run_raftkv
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.deployments import PROJECT, lose_disk, wait_not_ready, with_settings_of
 from tests.support.runbook import section
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

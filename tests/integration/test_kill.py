@@ -4,11 +4,11 @@ import time
 
 import pytest
 
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.ledger import ACKNOWLEDGED, REFUSED, UNKNOWN, check_everywhere
 from tests.support.processes.terms import LONG_ELECTION_TIMEOUT
 from tests.support.processes.workload import LibraryWorkload, RawWorkload, gap_s
 from tests.support.relay import Relay
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -13,9 +13,9 @@ from raftkv.wire import protocol
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SyncFault
 from raftkv_jepsen.machines.node import Node
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.ledger import UNKNOWN, check_everywhere
 from tests.support.processes.workload import LibraryWorkload
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -15,9 +15,9 @@ from raftkv.errors import LeaseNotFound, RaftKVError
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import run_raftkv
-from raftkv_jepsen.machines.waiting import holds_for, wait_until
 from tests.support.processes.disks import inject
 from tests.support.processes.terms import LONG_ELECTION_TIMEOUT, leading_term, move_leader
+from tests.support.waiting import holds_for, wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -28,12 +28,8 @@ KEY = "owned"
 
 
 @pytest.fixture
-def real_cluster(healthy):
+def leaseless(healthy):
     """The file's cluster, all members up, without leases and keys."""
-    for node in healthy.nodes:
-        if node.paused:  # by a test that failed
-            node.resume()
-            node.wait_ready()
     with raftkv.Client(healthy.endpoints, timeout=20) as kv:
         for lease_id in kv.leases():
             kv.lease_revoke(lease_id)
@@ -120,26 +116,26 @@ def wait_under_one_leader(cluster: Cluster, watcher: Watcher, seconds: float) ->
     wait_until(is_over, "its term", deadline_s=60, interval_s=POLL_S)
 
 
-def test_a_lease_ends_with_its_keys_after_its_time_and_not_before(real_cluster, is_timed):
-    with raftkv.Client(real_cluster.endpoints) as kv:
-        term = leading_term(real_cluster)
+def test_a_lease_ends_with_its_keys_after_its_time_and_not_before(leaseless, is_timed):
+    with raftkv.Client(leaseless.endpoints) as kv:
+        term = leading_term(leaseless)
         lease_id, promised_s = grant_with_key(kv)
-        with Watcher(real_cluster.endpoints, KEY) as watcher:
-            check_end(real_cluster, watcher, promised_s, term, is_timed)
+        with Watcher(leaseless.endpoints, KEY) as watcher:
+            check_end(leaseless, watcher, promised_s, term, is_timed)
         for ask in (kv.lease_ttl, kv.lease_keep_alive_once, kv.lease_revoke):
             with pytest.raises(LeaseNotFound):
                 ask(lease_id)
         assert kv.leases() == []
-    real_cluster.wait_applied_equal()
+    leaseless.wait_applied_equal()
 
 
-def test_no_promise_is_broken_by_leaders_that_die_and_none_is_kept_for_ever(real_cluster, is_timed):
-    with raftkv.Client(real_cluster.endpoints, timeout=10) as kv:
+def test_no_promise_is_broken_by_leaders_that_die_and_none_is_kept_for_ever(leaseless, is_timed):
+    with raftkv.Client(leaseless.endpoints, timeout=10) as kv:
         lease_id, promised_s = grant_with_key(kv)
-        with Watcher(real_cluster.endpoints, KEY) as watcher:
+        with Watcher(leaseless.endpoints, KEY) as watcher:
             for kills in range(3):
                 promised_s = max(promised_s, keep_alive_after(kv, lease_id))
-                leader = real_cluster.leader()
+                leader = leaseless.leader()
                 leader.kill()
                 sent_s = time.monotonic()
                 promised_s = max(promised_s, sent_s + kv.lease_ttl(lease_id).remaining)
@@ -153,35 +149,35 @@ def test_no_promise_is_broken_by_leaders_that_die_and_none_is_kept_for_ever(real
 
                 wait_until(is_back, "the killed leader to be back", deadline_s=30)
                 assert watcher.gone_by_s is None, f"lost with leader {kills + 1}"
-            term = leading_term(real_cluster)
+            term = leading_term(leaseless)
             promised_s = max(promised_s, keep_alive_after(kv, lease_id))
-            check_end(real_cluster, watcher, promised_s, term, is_timed)
+            check_end(leaseless, watcher, promised_s, term, is_timed)
 
 
-def test_a_lease_that_nobody_keeps_dies_although_leaders_do(real_cluster):
+def test_a_lease_that_nobody_keeps_dies_although_leaders_do(leaseless):
     """Each leader stays for more than half of its time; without checkpoints it would begin anew with each."""
-    with raftkv.Client(real_cluster.endpoints, timeout=10) as kv:
+    with raftkv.Client(leaseless.endpoints, timeout=10) as kv:
         _, promised_s = grant_with_key(kv, 6.0)
-        with Watcher(real_cluster.endpoints, KEY) as watcher:
+        with Watcher(leaseless.endpoints, KEY) as watcher:
             for _ in range(4):
-                wait_under_one_leader(real_cluster, watcher, 3.6)
+                wait_under_one_leader(leaseless, watcher, 3.6)
                 if watcher.gone_by_s is None:
-                    leader = real_cluster.leader()
+                    leader = leaseless.leader()
                     leader.kill()
-                    real_cluster.leader(real_cluster.others(leader))
+                    leaseless.leader(leaseless.others(leader))
                     leader.start()
                     leader.wait_ready()
             assert watcher.gone_by_s is not None, "it outlived four leaders"
             assert promised_s <= watcher.gone_by_s
 
 
-async def test_a_kept_lease_lives_through_dying_leaders(real_cluster, is_timed):
+async def test_a_kept_lease_lives_through_dying_leaders(leaseless, is_timed):
     ttl_s = TTL_S if is_timed else 15.0  # a short TTL bounds the time of a failover
-    async with raftkv.connect(real_cluster.endpoints) as kv, kv.lease(ttl_s) as lease:
+    async with raftkv.connect(leaseless.endpoints) as kv, kv.lease(ttl_s) as lease:
         await kv.put(KEY, "", lease=lease.id)
         lowest_s = ttl_s
         for _ in range(3):
-            leader = await asyncio.to_thread(real_cluster.leader)
+            leader = await asyncio.to_thread(leaseless.leader)
             await asyncio.to_thread(leader.kill)
             await kv.put("probe", "x")
             lowest_s = min(lowest_s, lease.valid_for)
@@ -196,17 +192,17 @@ async def test_a_kept_lease_lives_through_dying_leaders(real_cluster, is_timed):
         assert not lease.lost.is_set()
         assert lowest_s > 0
         assert await kv.get(KEY) == b""
-    with raftkv.Client(real_cluster.endpoints) as client:
+    with raftkv.Client(leaseless.endpoints) as client:
         assert client.get(KEY) is None, "the block has ended"
 
 
-async def test_a_kept_lease_lives_through_ten_hand_overs(real_cluster):
-    async with raftkv.connect(real_cluster.endpoints) as kv, kv.lease(TTL_S) as lease:
+async def test_a_kept_lease_lives_through_ten_hand_overs(leaseless):
+    async with raftkv.connect(leaseless.endpoints) as kv, kv.lease(TTL_S) as lease:
         await kv.put(KEY, "", lease=lease.id)
         lowest_s = TTL_S
-        with raftkv.Client(real_cluster.endpoints) as mover:
+        with raftkv.Client(leaseless.endpoints) as mover:
             for number in range(10):
-                followers = await asyncio.to_thread(real_cluster.followers)
+                followers = await asyncio.to_thread(leaseless.followers)
                 await asyncio.to_thread(move_leader, mover, followers[number % 2].name)
                 asked_s, known_s = time.monotonic(), lease.valid_for  # its keeper hears of more while we ask
                 remaining_s = (await kv.lease_ttl(lease.id)).remaining
@@ -217,14 +213,14 @@ async def test_a_kept_lease_lives_through_ten_hand_overs(real_cluster):
         assert await kv.get(KEY) == b""
 
 
-async def test_a_leader_that_wakes_up_ends_no_lease_that_its_successor_keeps(real_cluster, is_timed):
+async def test_a_leader_that_wakes_up_ends_no_lease_that_its_successor_keeps(leaseless, is_timed):
     """The test renews the lease of the key itself: a client gives a lease up if the election outlasts the TTL."""
-    async with raftkv.connect(real_cluster.endpoints) as kv, kv.lease(TTL_S if is_timed else 60) as kept_by_client:
-        with raftkv.Client(real_cluster.endpoints) as first:
+    async with raftkv.connect(leaseless.endpoints) as kv, kv.lease(TTL_S if is_timed else 60) as kept_by_client:
+        with raftkv.Client(leaseless.endpoints) as first:
             lease_id, _ = grant_with_key(first)
-        sleeper = real_cluster.leader()
+        sleeper = leaseless.leader()
         sleeper.pause()
-        successor = await asyncio.to_thread(real_cluster.leader, real_cluster.others(sleeper))
+        successor = await asyncio.to_thread(leaseless.leader, leaseless.others(sleeper))
         with raftkv.Client(successor.client_endpoint, timeout=20) as other:
 
             def is_kept() -> bool:
@@ -236,20 +232,20 @@ async def test_a_leader_that_wakes_up_ends_no_lease_that_its_successor_keeps(rea
         assert not kept_by_client.lost.is_set()
 
 
-def test_no_lease_expires_while_there_is_no_majority(real_cluster):
-    with raftkv.Client(real_cluster.endpoints, timeout=10) as kv:
+def test_no_lease_expires_while_there_is_no_majority(leaseless):
+    with raftkv.Client(leaseless.endpoints, timeout=10) as kv:
         lease_id, _ = grant_with_key(kv)
-        real_cluster.wait_applied_equal()
-        followers = real_cluster.followers()
+        leaseless.wait_applied_equal()
+        followers = leaseless.followers()
         kv.lease_keep_alive_once(lease_id)  # on a busy machine all this may have taken most of its time
         for node in followers:
             node.pause()
-        leader = next(node for node in real_cluster.nodes if node not in followers)
+        leader = next(node for node in leaseless.nodes if node not in followers)
         with raftkv.Client(leader.client_endpoint) as alone:
             holds_for(lambda: alone.get(KEY, stale=True) == b"", "the key", seconds=TTL_S + 1)
         for node in followers:
             node.resume()
-        real_cluster.leader()
+        leaseless.leader()
         assert kv.lease_keep_alive_once(lease_id) == TTL_S
         assert kv.get(KEY) == b""
 
@@ -317,13 +313,13 @@ async def test_load_does_not_starve_keep_alives(steady):
     assert leading_term(cluster) == term, "a new leader would have given the leases their whole time again"
 
 
-def test_thousands_of_leases_end_together(real_cluster):
+def test_thousands_of_leases_end_together(leaseless):
     ended = 0
 
     async def grant_all() -> None:
         # Otherwise the first put waits behind all grants, which take longer than the TTL on a busy machine.
         in_flight = asyncio.Semaphore(200)
-        async with raftkv.connect(real_cluster.endpoints, timeout=30) as kv:
+        async with raftkv.connect(leaseless.endpoints, timeout=30) as kv:
 
             async def one(number: int) -> None:
                 nonlocal ended
@@ -340,24 +336,24 @@ def test_thousands_of_leases_end_together(real_cluster):
 
     asyncio.run(grant_all())
     assert ended < 3000, "none had a key"
-    with raftkv.Client(real_cluster.endpoints) as kv:
+    with raftkv.Client(leaseless.endpoints) as kv:
         wait_until(lambda: kv.count("many/") == 0, "all to end", deadline_s=60)
         assert kv.leases() == []
-    real_cluster.wait_applied_equal()
-    digests = {status["digest"] for status in real_cluster.statuses().values()}
+    leaseless.wait_applied_equal()
+    digests = {status["digest"] for status in leaseless.statuses().values()}
     assert len(digests) == 1
 
 
-def test_watchers_see_the_end_of_leases_as_deletes_and_waiters_are_answered(real_cluster):
+def test_watchers_see_the_end_of_leases_as_deletes_and_waiters_are_answered(leaseless):
     """Also across the death of the leader that granted them; each lease ends at one revision, its keys in order."""
-    with raftkv.Client(real_cluster.endpoints, timeout=10) as kv, kv.watch(prefix="end/", only="delete") as watch:
+    with raftkv.Client(leaseless.endpoints, timeout=10) as kv, kv.watch(prefix="end/", only="delete") as watch:
         leases = []
         for ttl_s in (60.0, 2.5, 2.5, 2.5):  # the first one is not to end by itself
             leases.append(kv.lease_grant(ttl_s).id)
             for name in ("b", "a"):
                 kv.put(f"end/{leases[-1]}/{name}", "", lease=leases[-1])
         assert kv.lease_revoke(leases[0]) == 2
-        real_cluster.leader().kill()
+        leaseless.leader().kill()
         assert kv.wait(f"end/{leases[1]}/a", until="deleted", timeout=20) is None
         heard: dict[int, list[bytes]] = {}
         for event in watch:
@@ -368,9 +364,9 @@ def test_watchers_see_the_end_of_leases_as_deletes_and_waiters_are_answered(real
     assert sorted(heard.values()) == sorted(expected)
 
 
-def test_the_command_line(real_cluster):
+def test_the_command_line(leaseless):
     def run(*words: str) -> str:
-        ran = run_raftkv(*words, "--endpoints", real_cluster.endpoints)
+        ran = run_raftkv(*words, "--endpoints", leaseless.endpoints)
         assert ran.returncode == 0, ran.stderr
         return ran.stdout.decode()
 
@@ -383,5 +379,5 @@ def test_the_command_line(real_cluster):
     assert run("lease", "keep-alive", lease_id, "--once").split() == [lease_id, "60"]
     assert lease_id in run("lease", "list")
     run("lease", "revoke", lease_id)
-    gone = run_raftkv("lease", "ttl", lease_id, "--endpoints", real_cluster.endpoints)
+    gone = run_raftkv("lease", "ttl", lease_id, "--endpoints", leaseless.endpoints)
     assert gone.returncode == 3

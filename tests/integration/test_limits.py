@@ -33,9 +33,9 @@ from raftkv.wire.protocol import hello_options
 from raftkv.wire.watching import UNTIL_EXISTS
 from raftkv_jepsen.machines.cluster import CLUSTER_NAME, Cluster, ClusterOptions
 from raftkv_jepsen.machines.native import ConnectionEnded
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.loop_probe import LoopProbe
 from tests.support.processes.raw_http2 import GREETING, body, head, put
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

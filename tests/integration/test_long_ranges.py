@@ -5,7 +5,7 @@ import pytest
 from raftkv.server.api.reports import LONG_RANGE_KEYS
 from raftkv.wire import builders
 from raftkv.wire.commands import OK, SORT_ASCEND, SORT_CREATE
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 

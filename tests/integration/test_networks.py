@@ -8,8 +8,8 @@ import pytest
 
 import raftkv
 from raftkv_jepsen.machines.cluster import Cluster
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.relay import Relay
+from tests.support.waiting import wait_until
 
 ROUND_TRIP_S = 0.6
 BYTES_PER_S = 125_000

@@ -14,12 +14,12 @@ from raftkv.server.protocols.http.server import PATHS as PAGES
 from raftkv.server.replica.no_store import NoStore
 from raftkv.wire import commands, protocol
 from raftkv_jepsen.machines.cluster import SMALL_LOG
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.in_process import run_in_process
 from tests.support.processes.damage import damage
 from tests.support.processes.grpc_targets import grpc_target
 from tests.support.processes.store_files import MAGIC_AT, fill, store_of
 from tests.support.processes.users import ENVIRONMENT, REQUESTS, ROOT, all_operations, found
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

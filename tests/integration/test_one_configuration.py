@@ -11,12 +11,12 @@ from raftkv.wire.protocol import SECOND_CLUSTER
 from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import run_raftkv
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.in_process import run_in_process
 from tests.support.processes.bulk import put_all
 from tests.support.processes.deployments import lose_disk, wait_not_ready, with_settings_of
 from tests.support.processes.ledger import check_everywhere
 from tests.support.processes.workload import LibraryWorkload
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

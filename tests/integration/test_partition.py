@@ -13,10 +13,10 @@ from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.native import NativeConnection
 from raftkv_jepsen.machines.netns import CLIENTS, NamespacesUnavailable, Network
 from raftkv_jepsen.machines.node import Node
-from raftkv_jepsen.machines.waiting import holds_for, wait_until
 from tests.support.processes.ledger import UNKNOWN, check_everywhere
 from tests.support.processes.workload import LibraryWorkload
 from tests.support.real_cluster import clusters_key
+from tests.support.waiting import holds_for, wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.netns]
 

@@ -11,10 +11,10 @@ from threading import Event
 import pytest
 
 import raftkv
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.in_process import run_in_process
 from tests.support.openssl_setup import AUTHORITY, COMPOSE_OVERRIDE, ISSUE
 from tests.support.runbook import block, section
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")]
 

@@ -16,11 +16,11 @@ import pytest
 import raftkv
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.node import Node
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.machine_waits import MachineWaits
 from tests.support.processes.steady_clients import SteadyClients
 from tests.support.processes.terms import LONG_ELECTION_TIMEOUT, leading_term, one_transfer
 from tests.support.real_cluster import clusters_key
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -39,20 +39,20 @@ def five(is_timed):
 
 
 @pytest.fixture
-def real_cluster(five, request):
+def healthy_five(five, request):
     request.node.stash[clusters_key] = [five]
     return five.start()
 
 
 @pytest.mark.long
-def test_each_member_in_turn(real_cluster, is_timed):
+def test_each_member_in_turn(healthy_five, is_timed):
     """Members differ only in their role, so a run that is not timed restarts one follower and the leader."""
-    for node in real_cluster.nodes if is_timed else (real_cluster.followers()[0], real_cluster.leader()):
-        restart(real_cluster, node, is_timed=is_timed)
+    for node in healthy_five.nodes if is_timed else (healthy_five.followers()[0], healthy_five.leader()):
+        restart(healthy_five, node, is_timed=is_timed)
 
 
-def test_a_follower_and_then_the_leader(real_cluster, is_timed):
-    restart(real_cluster, real_cluster.followers()[0], real_cluster.leader(), is_timed=is_timed)
+def test_a_follower_and_then_the_leader(healthy_five, is_timed):
+    restart(healthy_five, healthy_five.followers()[0], healthy_five.leader(), is_timed=is_timed)
 
 
 def restart(cluster: Cluster, *nodes: Node, is_timed: bool) -> None:
@@ -97,22 +97,22 @@ def longest_pause_s(times: list[float], waits: MachineWaits) -> float:
     return max(later - earlier - waits.between(earlier, later) for earlier, later in itertools.pairwise(times))
 
 
-def test_an_idle_leader_transfers_to_a_member_that_stays(real_cluster, is_timed):
+def test_an_idle_leader_transfers_to_a_member_that_stays(healthy_five, is_timed):
     """All followers have the same log, and the one that has just stopped counts as active."""
-    leader = real_cluster.leader()
-    ids = {name: status["id"] for name, status in real_cluster.statuses().items()}
+    leader = healthy_five.leader()
+    ids = {name: status["id"] for name, status in healthy_five.statuses().items()}
     for place in range(2):
-        follower = sorted(real_cluster.others(leader), key=lambda node: ids[node.name])[
+        follower = sorted(healthy_five.others(leader), key=lambda node: ids[node.name])[
             place
         ]  # the leader changes each time
-        staying = real_cluster.others(leader, follower)
+        staying = healthy_five.others(leader, follower)
         with (
             raftkv.Client(",".join(node.client_endpoint for node in staying)) as kv,
-            machine_waits(real_cluster, is_timed) as waits,
-            one_transfer(real_cluster),
+            machine_waits(healthy_five, is_timed) as waits,
+            one_transfer(healthy_five),
         ):
             kv.put("idle", "1")
-            real_cluster.wait_applied_equal()
+            healthy_five.wait_applied_equal()
             logged = len(leader.daemon.log_text())
             stopping = "transferring leadership"
             follower.daemon.send(signal.SIGTERM)
@@ -126,5 +126,5 @@ def test_an_idle_leader_transfers_to_a_member_that_stays(real_cluster, is_timed)
             assert ended_s - began_s - waits.between(began_s, ended_s) < PAUSE_MAX_S
         for node in (leader, follower):
             assert node.daemon.wait_exit(EXIT_DEADLINE_S) == 0
-        real_cluster.start()
-        leader = real_cluster.leader()
+        healthy_five.start()
+        leader = healthy_five.leader()

@@ -10,8 +10,8 @@ import pytest
 import raftkv
 from raftkv.errors import NoSpace
 from raftkv_jepsen.machines.process import run_raftkv
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.quota import MIB, QUOTA
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

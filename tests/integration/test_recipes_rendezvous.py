@@ -17,8 +17,8 @@ from raftkv.client.blocking.rendezvous import Store
 from raftkv.client.recipes.base.adapter import run
 from raftkv.errors import DeadlineExceeded, InvalidRequest, LockLost, NotANumber, QueueEmpty
 from raftkv.torch.proxy import Proxy
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.faults import kill_and_pause_leaders
+from tests.support.waiting import wait_until
 from tests.unit.torch.proxy_writes import WRITES
 
 pytestmark = pytest.mark.integration

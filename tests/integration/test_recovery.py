@@ -21,9 +21,9 @@ from raftkv.wire.protocol import SECOND_CLUSTER
 from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
 from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SmallDisk
 from raftkv_jepsen.machines.node import Node
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.in_process import run_in_process
 from tests.support.processes.bulk import put_all
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

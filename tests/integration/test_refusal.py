@@ -8,8 +8,8 @@ from raftkv.server.storage.member_file import load_membership
 from raftkv_jepsen.machines.cluster import SMALL_LOG
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import Process, raftkv_environment, run_raftkv
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.damage import EXIT_DEADLINE_S, damage, find_in_log, last_words
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

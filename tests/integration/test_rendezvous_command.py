@@ -13,8 +13,8 @@ import raftkv
 from raftkv.client.recipes.rendezvous.torchrun.older import TorchrunRecord
 from raftkv.errors import LockLost
 from raftkv.torch.meeting import meet, report_alive
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.in_process import raftkv_
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -14,9 +14,9 @@ import raftkv
 from raftkv.errors import Unreachable
 from raftkv_jepsen.machines.cluster import SMALL_LOG
 from raftkv_jepsen.machines.process import run_raftkv
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.bulk import put_all
 from tests.support.processes.greeting import GREETING
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

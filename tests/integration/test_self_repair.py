@@ -15,10 +15,10 @@ from raftkv_jepsen.machines.cluster import SMALL_LOG
 from raftkv_jepsen.machines.native import ConnectionEnded
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import run_raftkv
-from raftkv_jepsen.machines.waiting import wait_until
 from raftkv_jepsen.nemesis.damage import place_in_store
 from tests.support.processes.damage import damage, find_in_log, flip_bit, last_words
 from tests.support.processes.store_files import MAGIC_AT, fill, store_of
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -27,7 +27,7 @@ FLAGS_AT = 10  # in the header of a page
 
 
 @pytest.fixture
-def real_cluster(make_cluster):
+def short_logs(make_cluster):
     """The logs do not go back to the beginning."""
     return make_cluster(environment=SMALL_LOG).start()
 
@@ -109,11 +109,11 @@ def test_a_recovered_member_remembers_a_store_that_cannot_be_checked(make_cluste
 
 
 @pytest.mark.parametrize("how", ["stopped", "killed"])
-def test_a_member_with_a_damaged_store_gets_a_snapshot(real_cluster, how):
+def test_a_member_with_a_damaged_store_gets_a_snapshot(short_logs, how):
     """Term, vote and log are whole: it stays a voter, and the others need not do anything."""
-    fill(real_cluster)
-    leader = real_cluster.leader()
-    victim, third = real_cluster.others(leader)
+    fill(short_logs)
+    leader = short_logs.leader()
+    victim, third = short_logs.others(leader)
     victim.terminate() if how == "stopped" else victim.kill()
     damage(store_of(victim), MAGIC_AT)
     with leader.connect() as connection:
@@ -122,10 +122,10 @@ def test_a_member_with_a_damaged_store_gets_a_snapshot(real_cluster, how):
     victim.wait_ready()
     victim.daemon.wait_logged("store.lmdb is damaged")
     assert (victim.data_directory / "damaged" / "store.lmdb").exists()
-    real_cluster.wait_applied_equal()
+    short_logs.wait_applied_equal()
     assert victim.own_dump() == leader.own_dump()
     third.kill()  # now it has to vote and to count
-    with real_cluster.leader([leader, victim]).connect() as connection:
+    with short_logs.leader([leader, victim]).connect() as connection:
         connection.put(b"after", b"2")
     victim.kill()
     victim.start()
@@ -133,10 +133,10 @@ def test_a_member_with_a_damaged_store_gets_a_snapshot(real_cluster, how):
     assert "damaged" not in victim.daemon.log_text()
 
 
-def test_without_self_repair_a_damaged_member_stops(real_cluster):
+def test_without_self_repair_a_damaged_member_stops(short_logs):
     """For those who want to look first: nothing has changed, and the line says what to do."""
-    fill(real_cluster)
-    victim = real_cluster.followers()[0]
+    fill(short_logs)
+    victim = short_logs.followers()[0]
     victim.kill()
     damage(store_of(victim), MAGIC_AT)
     damaged = store_of(victim).read_bytes()
@@ -150,12 +150,12 @@ def test_without_self_repair_a_damaged_member_stops(real_cluster):
 
 
 @pytest.mark.parametrize("role", ["follower", "leader"])
-def test_a_store_is_damaged_while_the_member_runs(real_cluster, role):
+def test_a_store_is_damaged_while_the_member_runs(short_logs, role):
     """The first read that meets the damage ends the member's part, and no client gets a wrong answer."""
-    fill(real_cluster)
-    real_cluster.wait_applied_equal()
-    leader = real_cluster.leader()
-    victim = leader if role == "leader" else real_cluster.others(leader)[0]
+    fill(short_logs)
+    short_logs.wait_applied_equal()
+    leader = short_logs.leader()
+    victim = leader if role == "leader" else short_logs.others(leader)[0]
     process = victim.daemon
     with store_of(victim).open("r+b") as file:
         pages = os.path.getsize(file.name) // PAGE_BYTES
@@ -170,24 +170,24 @@ def test_a_store_is_damaged_while_the_member_runs(real_cluster, role):
     assert "replace this member" not in process.log_text(), "an operator would follow that advice"
     victim.wait_ready()
     assert process.exit_code is None, "for a supervisor it never ended"
-    real_cluster.wait_applied_equal()
-    assert victim.own_dump() == real_cluster.others(victim)[0].own_dump()
+    short_logs.wait_applied_equal()
+    assert victim.own_dump() == short_logs.others(victim)[0].own_dump()
 
 
-def test_a_flipped_bit_in_the_log_is_flipped_back(real_cluster):
+def test_a_flipped_bit_in_the_log_is_flipped_back(short_logs):
     """In the middle, and in the last record: without help from the others."""
-    with real_cluster.leader().connect() as connection:
+    with short_logs.leader().connect() as connection:
         for number in range(20):
             connection.put(b"needle/%d" % number, b"needle-%d-" % number * 20)
-    real_cluster.wait_applied_equal()
-    victim = real_cluster.followers()[0]
+    short_logs.wait_applied_equal()
+    victim = short_logs.followers()[0]
     for needle in (b"needle-10-", b"needle-19-"):
         victim.kill()
         flip_bit(*find_in_log(victim.data_directory, needle))
         victim.start()
         victim.wait_ready()
         victim.daemon.wait_logged("flipped a bit of the log back, in 1 records")
-    real_cluster.wait_applied_equal()
+    short_logs.wait_applied_equal()
 
 
 @pytest.mark.parametrize("needle", [b"needle-10-", b"needle-19-"], ids=["the middle", "the last record"])
@@ -244,30 +244,30 @@ def test_an_acknowledged_write_in_a_damaged_last_record(make_cluster):
     cluster.wait_applied_equal()
 
 
-def test_every_member_is_damaged_in_another_place(real_cluster):
+def test_every_member_is_damaged_in_another_place(short_logs):
     """Two have whole logs and no store, one has a whole store and not all of its log: together they have everything."""
-    fill(real_cluster)
-    with real_cluster.leader().connect() as connection:
+    fill(short_logs)
+    with short_logs.leader().connect() as connection:
         connection.put(b"last", b"needle-last-" * 20)
-    real_cluster.wait_applied_equal()
-    for node in real_cluster.nodes:
+    short_logs.wait_applied_equal()
+    for node in short_logs.nodes:
         node.kill()
-    first, second, third = real_cluster.nodes
+    first, second, third = short_logs.nodes
     damage(store_of(first), MAGIC_AT)
     damage(*find_in_log(second.data_directory, b"needle-last-"))
     damage(store_of(third), MAGIC_AT)
-    real_cluster.start()
-    real_cluster.wait_applied_equal()
-    with real_cluster.leader().connect() as connection:
+    short_logs.start()
+    short_logs.wait_applied_equal()
+    with short_logs.leader().connect() as connection:
         assert connection.get(b"last") == b"needle-last-" * 20
         assert connection.get(b"key/99") == b"value-299-" * 50
 
 
-def test_damaged_stores_stay_until_a_member_with_an_intact_one_is_back(real_cluster):
-    fill(real_cluster)
-    for node in real_cluster.nodes:
+def test_damaged_stores_stay_until_a_member_with_an_intact_one_is_back(short_logs):
+    fill(short_logs)
+    for node in short_logs.nodes:
         assert node.terminate() == 0
-    *damaged, intact = real_cluster.nodes
+    *damaged, intact = short_logs.nodes
     for node in damaged:
         damage(store_of(node), MAGIC_AT)
     before = [store_of(node).read_bytes() for node in damaged]
@@ -277,8 +277,8 @@ def test_damaged_stores_stay_until_a_member_with_an_intact_one_is_back(real_clus
         wait_until(lambda node=node: (node.status() or {}).get("lacks") == "store", "its start", seen=node.status)
     assert [store_of(node).read_bytes() for node in damaged] == before
     intact.start()
-    real_cluster.wait_ready()
-    real_cluster.wait_applied_equal()
+    short_logs.wait_ready()
+    short_logs.wait_applied_equal()
     assert [(node.data_directory / "damaged" / "store.lmdb").read_bytes() for node in damaged] == before
     assert damaged[0].own_dump() == intact.own_dump()
 
@@ -300,11 +300,11 @@ def test_old_damage_in_the_logs_of_all_members_costs_nothing(make_cluster):
         assert connection.get(b"needle/19") == b"needle-19-" * 20
 
 
-def test_the_last_member_of_a_shrunk_cluster_keeps_its_damaged_store(real_cluster):
-    fill(real_cluster)
-    last = real_cluster.leader()
+def test_the_last_member_of_a_shrunk_cluster_keeps_its_damaged_store(short_logs):
+    fill(short_logs)
+    last = short_logs.leader()
     with raftkv.Client(last.client_endpoint) as kv:
-        for node in real_cluster.others(last):
+        for node in short_logs.others(last):
             kv.member_remove(node.name)
     assert last.terminate() == 0
     damage(store_of(last), MAGIC_AT)
@@ -314,16 +314,16 @@ def test_the_last_member_of_a_shrunk_cluster_keeps_its_damaged_store(real_cluste
     assert data_of(last) == before
 
 
-def test_a_bit_flips_in_each_store(real_cluster):
+def test_a_bit_flips_in_each_store(short_logs):
     """No member has a whole one. The bits are flipped back."""
-    fill(real_cluster)
+    fill(short_logs)
     draw = random.Random(1)
-    for node in real_cluster.nodes:
+    for node in short_logs.nodes:
         node.kill()
         flip_bit(store_of(node), place_in_store(draw, store_of(node)))
-    real_cluster.start()
-    real_cluster.wait_applied_equal()
-    with real_cluster.leader().connect() as connection:
+    short_logs.start()
+    short_logs.wait_applied_equal()
+    with short_logs.leader().connect() as connection:
         assert connection.get(b"key/99") == b"value-299-" * 50
 
 

@@ -9,26 +9,17 @@ from typing import Any
 
 import pytest
 
-import raftkv
 from raftkv.common.limits import DEFAULT_LIMITS
 from raftkv.errors import RaftKVError, SessionExpired, SessionWindow
 from raftkv.wire import commands, protocol
 from raftkv_jepsen.machines.cluster import SMALL_LOG
 from raftkv_jepsen.machines.native import NativeConnection
 from raftkv_jepsen.machines.node import Node
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 
 COUNTER = b"counter"
-
-
-@pytest.fixture
-def real_cluster(healthy):
-    """The file's cluster, without keys; one that a test kills is started again for the next."""
-    with raftkv.Client(healthy.endpoints, timeout=20) as kv:
-        kv.delete_range(b"\0", b"\0")
-    return healthy
 
 
 def increment(sequence: int) -> list[Any]:
@@ -47,9 +38,9 @@ def open_session(node: Node, session: bytes, *, ack_below: int = 1, register: bo
     return connection
 
 
-def test_resent_on_the_same_connection_and_on_another(real_cluster):
+def test_resent_on_the_same_connection_and_on_another(empty_cluster):
     """Three copies, one effect, one answer."""
-    leader, session = real_cluster.leader(), os.urandom(16)
+    leader, session = empty_cluster.leader(), os.urandom(16)
     with open_session(leader, session, register=True) as connection:
         answers = [connection.call(increment(1)), connection.call(increment(1))]
     with open_session(leader, session) as connection:
@@ -59,22 +50,22 @@ def test_resent_on_the_same_connection_and_on_another(real_cluster):
     assert answers == [answers[0]] * 3
 
 
-def test_copies_in_one_burst(real_cluster):
+def test_copies_in_one_burst(empty_cluster):
     """Duplicates inside one entry."""
-    with open_session(real_cluster.leader(), os.urandom(16), register=True) as connection:
+    with open_session(empty_cluster.leader(), os.urandom(16), register=True) as connection:
         ids = connection.send(*[increment(1)] * 50, *[increment(2)] * 50)
         values = [connection.answer(request_id)[2] for request_id in ids]
         assert values == [1] * 50 + [2] * 50
         assert connection.get(COUNTER) == b"2"
 
 
-def test_resent_to_the_next_leader(real_cluster):
+def test_resent_to_the_next_leader(empty_cluster):
     """The answer that the first leader gave, from the second, which has it from the log."""
-    leader, session = real_cluster.leader(), os.urandom(16)
+    leader, session = empty_cluster.leader(), os.urandom(16)
     with open_session(leader, session, register=True) as connection:
         before = [connection.call(increment(sequence)) for sequence in range(1, 11)]
     leader.kill()
-    with open_session(real_cluster.leader(real_cluster.others(leader)), session) as connection:
+    with open_session(empty_cluster.leader(empty_cluster.others(leader)), session) as connection:
         assert [connection.call(increment(sequence)) for sequence in range(1, 11)] == before
         assert connection.get(COUNTER) == b"10"
 
@@ -102,18 +93,18 @@ def test_resent_to_a_leader_that_came_by_snapshot(make_cluster):
         assert connection.get(COUNTER) == b"1"
 
 
-def test_unknown_session_is_never_applied(real_cluster):
+def test_unknown_session_is_never_applied(empty_cluster):
     """Without `register` a session that nobody knows may have expired: unknown outcome, no effect now."""
-    with open_session(real_cluster.leader(), os.urandom(16)) as connection:
+    with open_session(empty_cluster.leader(), os.urandom(16)) as connection:
         with pytest.raises(SessionExpired) as refused:
             connection.call(increment(7))
         assert refused.value.may_have_happened
         assert connection.get(COUNTER) is None
 
 
-def test_sequence_below_the_window_is_refused(real_cluster):
+def test_sequence_below_the_window_is_refused(empty_cluster):
     """Acknowledged answers are forgotten; a copy of such a request must not be applied again."""
-    leader, session = real_cluster.leader(), os.urandom(16)
+    leader, session = empty_cluster.leader(), os.urandom(16)
     with open_session(leader, session, register=True) as connection:
         connection.call(increment(1))
         connection.acknowledge(2, register=False)
@@ -125,11 +116,11 @@ def test_sequence_below_the_window_is_refused(real_cluster):
         assert connection.get(COUNTER) == b"2"
 
 
-def test_an_abandoned_write_that_arrives_late_is_refused(real_cluster):
+def test_an_abandoned_write_that_arrives_late_is_refused(empty_cluster):
     """Its client went on over another connection, with its next write; the one that it gave up has stayed in the first
     one's way.
     """
-    leader, session = real_cluster.leader(), os.urandom(16)
+    leader, session = empty_cluster.leader(), os.urandom(16)
     with (
         open_session(leader, session, register=True) as first,
         open_session(leader, session, ack_below=2, register=True) as second,
@@ -141,14 +132,14 @@ def test_an_abandoned_write_that_arrives_late_is_refused(real_cluster):
         assert second.get(COUNTER) == b"1"
 
 
-def test_refusals_are_remembered_too(real_cluster):
+def test_refusals_are_remembered_too(empty_cluster):
     """A retry of a command that failed gets the same failure, even if it would succeed by now."""
     command = [commands.INCREMENT, 1, b"text", 1]
-    with real_cluster.leader().connect() as connection:
+    with empty_cluster.leader().connect() as connection:
         connection.put(b"text", b"not a number")
-    with open_session(real_cluster.leader(), os.urandom(16), register=True) as session:
+    with open_session(empty_cluster.leader(), os.urandom(16), register=True) as session:
         first = session.outcome(command)
-        with real_cluster.leader().connect() as connection:
+        with empty_cluster.leader().connect() as connection:
             connection.put(b"text", b"5")
         second = session.outcome(command)
         assert getattr(first, "code", None) == getattr(second, "code", None) == "not_a_number"

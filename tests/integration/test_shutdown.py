@@ -12,10 +12,10 @@ from raftkv.errors import RaftKVError
 from raftkv.wire import commands, protocol
 from raftkv_jepsen.machines.native import ConnectionEnded
 from raftkv_jepsen.machines.node import Node
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.ledger import UNKNOWN, check_everywhere
 from tests.support.processes.terms import is_too_slow, leading_term, one_transfer
 from tests.support.processes.workload import LibraryWorkload, gap_s
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -12,13 +12,13 @@ from raftkv.common.limits import MIB
 from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster, Place
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.ports import PortReservations
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.bulk import put_all
 from tests.support.processes.figures import figure
 from tests.support.processes.ledger import REFUSED, UNKNOWN, Ledger, check_everywhere
 from tests.support.processes.terms import move_leader
 from tests.support.processes.workload import LibraryWorkload, gap_s
 from tests.support.relay import Relay
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

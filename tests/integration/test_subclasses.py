@@ -6,7 +6,7 @@ import pickle
 import pytest
 
 import raftkv
-from raftkv.testing import Cluster, raftkv_cluster  # noqa: F401
+from raftkv.testing import Cluster
 
 pytestmark = pytest.mark.integration
 
@@ -91,7 +91,7 @@ class Confined(raftkv.Client):
         return super().lock(f"team/{name}", **options)
 
 
-def test_started_calls_do_not_get_around_overridden_methods(raftkv_cluster):  # noqa: F811
+def test_started_calls_do_not_get_around_overridden_methods(raftkv_cluster):
     with Confined() as kv:
         kv.start(lambda kv: kv.put("k", "v")).result(20)
         with pytest.raises(raftkv.InvalidRequest, match=r"Confined\.lock"):

@@ -26,9 +26,9 @@ from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions, Place
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.process import RAFTKV, run_raftkv
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.in_process import run_in_process
 from tests.support.real_cluster import StartCluster, clusters_key
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -16,8 +16,8 @@ from raftkv.common.varints import varint
 from raftkv.errors import InvalidRequest
 from raftkv.torch import Lighthouse
 from raftkv_jepsen.machines.process import RAFTKV, raftkv_environment
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.in_process import raftkv_
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

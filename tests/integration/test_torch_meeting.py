@@ -10,7 +10,7 @@ from raftkv.client.recipes.rendezvous.round import round_prefix, shared_lease_id
 from raftkv.errors import DeadlineExceeded, InvalidRequest, LockLost
 from raftkv.torch import meeting
 from raftkv.torch.meeting import meet, report_alive
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

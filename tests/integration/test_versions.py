@@ -11,8 +11,8 @@ from raftkv.wire.protocol import MEMBERS
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import RAFTKV
-from raftkv_jepsen.machines.waiting import wait_until
 from raftkv_jepsen.testbuild import program, versions
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

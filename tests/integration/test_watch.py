@@ -16,26 +16,14 @@ import raftkv
 from raftkv.common.limits import MIB
 from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
 from raftkv_jepsen.machines.process import RAFTKV, Process, log_tail, raftkv_environment
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.terms import move_leader
 from tests.support.processes.watchers import Watcher, history, put
 from tests.support.processes.workload import LibraryWorkload
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 
 INTERRUPTED = 130
-
-
-@pytest.fixture
-def real_cluster(healthy):
-    """The file's cluster, empty and all members up: one that is killed is started again for the next test."""
-    for node in healthy.nodes:
-        if node.paused:  # by a test that failed
-            node.resume()
-            node.wait_ready()
-    with raftkv.Client(healthy.endpoints, timeout=20) as kv:
-        kv.delete_range(b"\0", b"\0")
-    return healthy
 
 
 @pytest.fixture
@@ -67,28 +55,28 @@ def change_leader(cluster: Cluster, how: str) -> None:
     leader.wait_ready()
 
 
-def test_changes_of_the_leader_under_a_watch_leave_no_gap_and_no_duplicate(real_cluster, watchers):
-    begin = put(real_cluster.endpoints, "begin")
-    watchers += [Watcher(real_cluster.endpoints), Watcher(real_cluster.followers()[0].client_endpoint)]
-    with LibraryWorkload(real_cluster.endpoints, pause_s=0.01) as workload:
+def test_changes_of_the_leader_under_a_watch_leave_no_gap_and_no_duplicate(empty_cluster, watchers):
+    begin = put(empty_cluster.endpoints, "begin")
+    watchers += [Watcher(empty_cluster.endpoints), Watcher(empty_cluster.followers()[0].client_endpoint)]
+    with LibraryWorkload(empty_cluster.endpoints, pause_s=0.01) as workload:
         for how in CHANGES:
             workload.wait_acknowledged(80)
-            change_leader(real_cluster, how)
+            change_leader(empty_cluster, how)
         workload.wait_acknowledged(50)
         workload.stop()
-    put(real_cluster.endpoints, "end")
-    expected = history(real_cluster.endpoints, begin + 1, b"end")
+    put(empty_cluster.endpoints, "end")
+    expected = history(empty_cluster.endpoints, begin + 1, b"end")
     assert len(expected) > 80 * len(CHANGES)
     for watcher in watchers:
         watcher.wait_for(b"end")
         assert watcher.heard == expected
 
 
-def test_a_member_that_shuts_down_sends_its_watches_on(real_cluster, watchers):
-    leader = real_cluster.leader()
-    watchers.append(Watcher(real_cluster.endpoints))
+def test_a_member_that_shuts_down_sends_its_watches_on(empty_cluster, watchers):
+    leader = empty_cluster.leader()
+    watchers.append(Watcher(empty_cluster.endpoints))
     leader.terminate()
-    put(real_cluster.others(leader)[0].client_endpoint, "after")
+    put(empty_cluster.others(leader)[0].client_endpoint, "after")
     watchers[0].wait_for(b"after")
     assert len(watchers[0].heard) == 1
 
@@ -108,12 +96,12 @@ def test_a_watch_on_a_member_that_is_cut_off_moves_on(network, separated, watche
     network.heal()
 
 
-def test_a_watch_on_a_member_that_stands_still_moves_on(real_cluster, watchers):
+def test_a_watch_on_a_member_that_stands_still_moves_on(empty_cluster, watchers):
     """Not a byte comes any more, also no reset: only the missing signs of life tell."""
-    leader = real_cluster.leader()
-    watchers.append(Watcher(real_cluster.endpoints))
+    leader = empty_cluster.leader()
+    watchers.append(Watcher(empty_cluster.endpoints))
     leader.pause()
-    put(",".join(node.client_endpoint for node in real_cluster.others(leader)), "after")
+    put(",".join(node.client_endpoint for node in empty_cluster.others(leader)), "after")
     watchers[0].wait_for(b"after")
     leader.resume()
 
@@ -206,11 +194,11 @@ def test_a_thousand_watches_and_a_thousand_waits(healthy):
     asyncio.run(main())
 
 
-def test_a_member_that_missed_a_compaction_reports_it_to_a_watch(real_cluster):
-    away = real_cluster.followers()[0]
-    old = put(real_cluster.endpoints, "k", "1")
+def test_a_member_that_missed_a_compaction_reports_it_to_a_watch(empty_cluster):
+    away = empty_cluster.followers()[0]
+    old = put(empty_cluster.endpoints, "k", "1")
     away.kill()
-    with raftkv.Client(real_cluster.endpoints, timeout=20.0) as kv:
+    with raftkv.Client(empty_cluster.endpoints, timeout=20.0) as kv:
         for number in range(5):
             newest = kv.put("k", str(number)).revision
         kv.compact(newest)
@@ -224,21 +212,21 @@ def test_a_member_that_missed_a_compaction_reports_it_to_a_watch(real_cluster):
             assert next(watch).value == b"4"
 
 
-def test_the_command_line_goes_on_across_a_leader_change_and_ends_with_ctrl_c(real_cluster, tmp_path):
+def test_the_command_line_goes_on_across_a_leader_change_and_ends_with_ctrl_c(empty_cluster, tmp_path):
     output = tmp_path / "watch.out"
-    first = put(real_cluster.endpoints, "job/1", "a")
+    first = put(empty_cluster.endpoints, "job/1", "a")
     watching = Process(
         [*RAFTKV, "watch", "job/", "--prefix", "--rev", str(first)],
         tmp_path / "watch.log",
-        environment=raftkv_environment({"RAFTKV_ENDPOINTS": real_cluster.endpoints}),
+        environment=raftkv_environment({"RAFTKV_ENDPOINTS": empty_cluster.endpoints}),
         stdout_path=output,
     )
     try:
         wait_until(lambda: output.read_bytes() == b"PUT\njob/1\na\n", "the first change, written out at once")
-        leader = real_cluster.leader()
+        leader = empty_cluster.leader()
         leader.kill()
-        put(real_cluster.endpoints, "job/2", "b")
-        with raftkv.Client(real_cluster.endpoints, timeout=20.0) as kv:
+        put(empty_cluster.endpoints, "job/2", "b")
+        with raftkv.Client(empty_cluster.endpoints, timeout=20.0) as kv:
             kv.delete("job/1")
         expected = b"PUT\njob/1\na\nPUT\njob/2\nb\nDELETE\njob/1\n"
         wait_until(lambda: output.read_bytes() == expected, "the others", seen=output.read_bytes)

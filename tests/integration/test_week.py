@@ -17,7 +17,7 @@ import pytest
 import raftkv
 from raftkv_cli.supervision.supervisor import MARK_VARIABLE, Supervisor
 from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.crowd]
 

@@ -6,9 +6,9 @@ import pytest
 
 import raftkv
 from raftkv_jepsen.machines.process import raftkv_environment
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.contract.processes.untended_jobs import LATE_S, done, leave_work
 from tests.support.processes.console import Browser
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

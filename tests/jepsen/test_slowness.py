@@ -13,7 +13,7 @@ from raftkv_jepsen.machines.disk import DiskFaultUnavailable
 from raftkv_jepsen.machines.netns import NamespacesUnavailable, Network
 from raftkv_jepsen.machines.network_links import run_tool
 from raftkv_jepsen.machines.slowness import slow_syncs, starved, thin_uplink
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -10,15 +10,15 @@ from .control_plane import ControlPlane, install
 
 
 @pytest.fixture(scope="module")
-def real_cluster() -> Iterator[Cluster]:
+def storage_cluster() -> Iterator[Cluster]:
     install()
     with Cluster() as cluster:
         yield cluster.start()
 
 
 @pytest.fixture(scope="module")
-def kubernetes(real_cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
-    control_plane = ControlPlane(tmp_path_factory.mktemp("kubernetes"), real_cluster.endpoints)
+def kubernetes(storage_cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
+    control_plane = ControlPlane(tmp_path_factory.mktemp("kubernetes"), storage_cluster.endpoints)
     try:
         control_plane.start()
         yield control_plane

@@ -12,8 +12,8 @@ import trustme
 
 from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.process import Process, log_tail
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.etcd_clients.environments import missing
+from tests.support.waiting import wait_until
 
 VERSION = "1.34.3"
 PACKAGES = {"kubernetes-server": VERSION, "kubernetes-client": VERSION, "kubernetes-helm": "4"}

@@ -19,9 +19,9 @@ import pytest
 
 from raftkv.server.config.config import DaemonConfig, add_arguments, load_config
 from raftkv_jepsen.machines.process import run_raftkv
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.etcd_clients.environments import missing
 from tests.support.runbook import block, row, section
+from tests.support.waiting import wait_until
 
 from .control_plane import HELM, KUBECTL_SECONDS_MAX, ControlPlane, custom_resource
 from .local_pods import LOGIN, LocalPods, variables

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from raftkv_jepsen.machines.cluster import Cluster
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.runbook import block
+from tests.support.waiting import wait_until
 
 from .control_plane import ControlPlane, custom_resource
 
@@ -40,7 +40,7 @@ def test_lists_come_from_the_watch_cache_and_are_current(kubernetes: ControlPlan
 
 
 def test_watches_and_writes_go_on_when_the_leader_is_killed(
-    kubernetes: ControlPlane, real_cluster: Cluster, tmp_path: Path
+    kubernetes: ControlPlane, storage_cluster: Cluster, tmp_path: Path
 ) -> None:
     objects = tmp_path / "objects.json"
     objects.write_text(config_maps("failover", OBJECTS_COUNT))
@@ -48,7 +48,7 @@ def test_watches_and_writes_go_on_when_the_leader_is_killed(
     watching = kubernetes.start_kubectl("get", "configmaps", "--watch", "-o", "name")
     creating = kubernetes.start_kubectl("create", "-f", str(objects))
     wait_until(lambda: "failover9\n" in watching.log_text(), "the first events", deadline_s=WAIT_SECONDS)
-    leader = real_cluster.leader()
+    leader = storage_cluster.leader()
     leader.kill()
     creating.wait_exit(WAIT_SECONDS)
 
@@ -65,7 +65,7 @@ def test_watches_and_writes_go_on_when_the_leader_is_killed(
     )
     watching.kill()
     leader.start()
-    real_cluster.wait_ready()
+    storage_cluster.wait_ready()
 
 
 def test_the_api_server_compacts_and_expires(kubernetes: ControlPlane) -> None:

@@ -33,7 +33,7 @@ from raftkv_jepsen.machines.netns import Network
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import run_raftkv
 from raftkv_jepsen.machines.slowness import starved
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 PROJECT = Path(__file__).parents[2]
 RECORDINGS = Path(__file__).parent / "recordings"

@@ -17,14 +17,14 @@ from .programs import Airflow, Dagster, Prefect
 
 
 @pytest.fixture(scope="session")
-def real_cluster():
+def session_cluster():
     with Cluster() as cluster:
         yield cluster.start()
 
 
 @pytest.fixture
-def kv(real_cluster):
-    with raftkv.Client(real_cluster.endpoints, timeout=30) as client:
+def kv(session_cluster):
+    with raftkv.Client(session_cluster.endpoints, timeout=30) as client:
         yield client
 
 
@@ -49,15 +49,15 @@ def running(kind, cluster, tmp_path_factory):
 
 
 @pytest.fixture(scope="session")
-def airflow(real_cluster, tmp_path_factory):
-    yield from running(Airflow, real_cluster, tmp_path_factory)
+def airflow(session_cluster, tmp_path_factory):
+    yield from running(Airflow, session_cluster, tmp_path_factory)
 
 
 @pytest.fixture(scope="session")
-def prefect(real_cluster, tmp_path_factory):
-    yield from running(Prefect, real_cluster, tmp_path_factory)
+def prefect(session_cluster, tmp_path_factory):
+    yield from running(Prefect, session_cluster, tmp_path_factory)
 
 
 @pytest.fixture(scope="session")
-def dagster(real_cluster, tmp_path_factory):
-    yield from running(Dagster, real_cluster, tmp_path_factory)
+def dagster(session_cluster, tmp_path_factory):
+    yield from running(Dagster, session_cluster, tmp_path_factory)

@@ -10,8 +10,8 @@ from contextlib import suppress
 from pathlib import Path
 from urllib.request import ProxyHandler, Request, build_opener
 
-from raftkv_jepsen.machines import waiting
 from raftkv_jepsen.machines.process import Process, raftkv_environment
+from tests.support import waiting
 
 HERE = Path(__file__).parent
 PAGE = HERE.parents[1] / "docs" / "integrations.md"

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv_jepsen.machines.waiting import holds_for
+from tests.support.waiting import holds_for
 
 from .programs import HERE, kill, wait_until, waiter
 
@@ -24,7 +24,7 @@ def pid_of_task(kv, name, run):
     return int(wait_until(lambda: kv.get(f"{name}/pid"), "the task to begin", run.log))
 
 
-def test_a_deferred_task_keeps_its_place_when_triggerers_and_the_leader_fail(airflow, real_cluster, kv, pool, name):
+def test_a_deferred_task_keeps_its_place_when_triggerers_and_the_leader_fail(airflow, session_cluster, kv, pool, name):
     with pool.acquire({"gpu": 1}, ttl=60):
         run = airflow.trigger("hold", name, ttl=300)
         run.wait("deferred")
@@ -41,7 +41,7 @@ def test_a_deferred_task_keeps_its_place_when_triggerers_and_the_leader_fail(air
         airflow.triggerer.wait_exit(120)
         airflow.start_triggerer()
         wait_until(lambda: reports() == 2, "the second triggerer", run.log)
-        leader = real_cluster.leader()
+        leader = session_cluster.leader()
         leader.kill()
         leader.start()
         kill(airflow.triggerer)

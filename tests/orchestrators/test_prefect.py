@@ -11,18 +11,18 @@ both_kinds = pytest.mark.parametrize("flow", ["blocking", "coroutine"])
 
 
 @both_kinds
-def test_a_flow_waits_through_an_outage_and_then_holds_its_grant(prefect, real_cluster, kv, pool, name, flow):
+def test_a_flow_waits_through_an_outage_and_then_holds_its_grant(prefect, session_cluster, kv, pool, name, flow):
     with pool.acquire({"gpu": 1}, ttl=300):
         process = prefect.start("python", FLOWS, flow, name)
         request = waiter(pool, process.log_text)
         assert request.id.startswith(f"prefect/{flow}/") and request.weight == 7
         wait_until(lambda: f"{request.id} waits: " in process.log_text(), "the reason", process.log_text)
-        for node in real_cluster.nodes:
+        for node in session_cluster.nodes:
             node.kill()
         try:
             wait_until(lambda: "still waiting for" in process.log_text(), "the outage", process.log_text)
         finally:
-            real_cluster.start()
+            session_cluster.start()
     granted = wait_until(lambda: kv.get_text(f"{name}/began"), "the block", process.log_text)
     assert [row.id for row in pool.queue() if row.token] == [granted]
     kv.put(f"{name}/end", "")

@@ -12,15 +12,15 @@ pytestmark = [pytest.mark.integration, pytest.mark.long]
 
 
 def test_the_documented_examples_run_in_the_order_of_their_weights(
-    airflow, prefect, dagster, real_cluster, kv, tmp_path
+    airflow, prefect, dagster, session_cluster, kv, tmp_path
 ):
-    with closing(Program(real_cluster, tmp_path)) as here:
+    with closing(Program(session_cluster, tmp_path)) as here:
         (tmp_path / "backup.sh").write_text("#!/bin/sh\nuntil test -e finished; do sleep 1; done\n")
         (tmp_path / "backup.sh").chmod(0o755)
         shell = here.start("sh", "-ec", example("raftkv pool create gpu"))
         wait_until(lambda: kv.get("raftkv.pools/g/backup"), "the shell command", shell.log_text)
 
-        shop = example("Celery(", PAGE.with_name("celery.md")).replace("127.0.0.1:2379", real_cluster.endpoints)
+        shop = example("Celery(", PAGE.with_name("celery.md")).replace("127.0.0.1:2379", session_cluster.endpoints)
         (tmp_path / "shop.py").write_text(shop + example("def embed"))
         here.start("celery", "-A", "shop", "worker", "-c", "1")
         embed = here.start(sys.executable, "-c", "import shop; print(shop.embed.delay().get(timeout=500))")

@@ -5,9 +5,8 @@ import pytest
 import raftkv
 from raftkv.client.recipes.base.adapter import blocking, run
 from raftkv.client.recipes.rendezvous.runs import show_run
-from raftkv_jepsen.machines.waiting import wait_until
-from tests.pytorch.hosts import STEPS
-from tests.pytorch.programs import output_of
+from tests.pytorch.programs import STEPS, output_of
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture

@@ -12,6 +12,7 @@ from raftkv_jepsen.machines.netns import NamespacesUnavailable
 from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.process import raftkv_environment
 
+from .agents import agent, shell  # noqa: F401 (fixtures)
 from .programs import Start, torch_environment
 
 

@@ -21,13 +21,12 @@ from multiprocessing import forkserver
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.fork_server import die_with_parent
 from raftkv_jepsen.machines.netns import CLIENTS, Network, enter_namespace
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
-from .programs import SCRIPTS, output_of
+from .programs import STEPS, output_of
 
 MEMBERS = ("n1", "n2", "n3")
 HOSTS = ("n4", "n5", "n6")
-STEPS = SCRIPTS / "steps.py"
 
 _forks = multiprocessing.get_context("forkserver")
 _forks.set_forkserver_preload(["pytest", "torch._dynamo", "torch.distributed.run", "raftkv.torch.elastic"])

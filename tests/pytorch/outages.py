@@ -2,7 +2,7 @@
 
 import time
 
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 from .hosts import HOSTS, agent, groups, tail, wait_for_group
 from .programs import finish

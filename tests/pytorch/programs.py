@@ -8,9 +8,10 @@ from pathlib import Path
 from typing import Any, Callable
 
 from raftkv_jepsen.machines.process import RAFTKV, raftkv_environment
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 SCRIPTS = Path(__file__).parent / "scripts"
+STEPS = SCRIPTS / "steps.py"
 LONG = timedelta(seconds=60)  # the timeout of calls that should succeed, also on a busy machine
 Start = Callable[..., "subprocess.Popen[str]"]
 

@@ -8,7 +8,7 @@ import pytest
 
 import raftkv
 from raftkv_jepsen.machines.process import raftkv_environment
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 from .programs import finish, output_of, torch_environment
 

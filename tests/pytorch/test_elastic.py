@@ -13,7 +13,7 @@ import pytest
 import raftkv
 from raftkv.client.recipes.base.adapter import blocking, run
 from raftkv.client.recipes.rendezvous.runs import close_run, show_run
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture

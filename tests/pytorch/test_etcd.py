@@ -1,5 +1,4 @@
 """torchrun on a real etcd cluster: `--rdzv-backend=raftkv --rdzv-endpoint=etcd://...`."""
-# ruff: noqa: F811 (the fixtures are imported)
 
 import os
 import re
@@ -10,11 +9,13 @@ import pytest
 
 from raftkv_jepsen.machines.etcd_program import binary
 from raftkv_jepsen.machines.process import RAFTKV
-from tests.etcd_clients.tls_servers import guarded  # noqa: F401
+from tests.etcd_clients import tls_servers
 from tests.support.etcd import OverEtcd
 
-from .hosts import STEPS, groups, wait_for_group
-from .programs import finish, output_of
+from .hosts import groups, wait_for_group
+from .programs import STEPS, finish, output_of
+
+guarded = tls_servers.guarded
 
 PHASE_S_MAX = 900
 TORCHRUN = (

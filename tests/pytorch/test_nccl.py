@@ -17,7 +17,7 @@ import raftkv
 from raftkv.client.recipes.rendezvous.store import AsyncStore
 from raftkv.torch.nccl import READ_PAUSE_S
 from raftkv.torch.proxy import Proxy
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 from tests.unit.torch.proxy_writes import check
 
 RANKS = 1024

@@ -1,5 +1,4 @@
 """What torch's own clients read through a proxy, and what is reported while they wait."""
-# ruff: noqa: F811 (the fixtures are imported)
 
 import subprocess
 import sys
@@ -7,9 +6,8 @@ import sys
 import pytest
 
 from raftkv_jepsen.machines.process import RAFTKV, raftkv_environment
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
-from .agents import shell  # noqa: F401
 from .programs import finish, output_of, start_proxy, tcp_store
 
 LATE_RANK = """

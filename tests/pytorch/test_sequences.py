@@ -10,10 +10,10 @@ from itertools import permutations
 import pytest
 
 import raftkv
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
-from .hosts import HOSTS, MEMBERS, STEPS, HostProcess, agent, fails, groups, tail, wait_for_group
-from .programs import SCRIPTS, finish, output_of
+from .hosts import HOSTS, MEMBERS, HostProcess, agent, fails, groups, tail, wait_for_group
+from .programs import SCRIPTS, STEPS, finish, output_of
 
 PHASE_S_MAX = 600
 

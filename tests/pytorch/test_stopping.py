@@ -11,12 +11,10 @@ import raftkv
 from raftkv.client.recipes.base.adapter import blocking, run
 from raftkv.client.recipes.rendezvous.runs import show_run
 from raftkv_jepsen.machines.process import RAFTKV
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
-from .agents import agent, fails, shell, states, wait_for  # noqa: F401
+from .agents import fails, states, wait_for
 from .programs import SCRIPTS, output_of
-
-# ruff: noqa: F811 (fixtures)
 
 
 def is_running(pid):

@@ -12,7 +12,7 @@ import pytest
 from raftkv.torch.proxy import GET, MULTI_GET, VALIDATE, VALIDATION_MAGIC, WAIT
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.ports import PortReservations
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 from .programs import LONG, Start, finish, output_of, script, start_proxy, tcp_store
 

@@ -3,7 +3,7 @@
 import os
 import signal
 
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 from .programs import finish, script
 from .torchft_job import Job, torchft_environment

@@ -1,5 +1,4 @@
 """torchrun with the raftkv backend: the same command again, nodes that join and leave."""
-# ruff: noqa: F811 (the fixtures are imported)
 
 import os
 import re
@@ -11,9 +10,9 @@ import pytest
 
 import raftkv
 from raftkv_jepsen.machines.process import RAFTKV
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
-from .agents import agent, fails, shell, states, wait_for  # noqa: F401
+from .agents import fails, states, wait_for
 from .programs import finish, output_of
 
 

@@ -11,7 +11,7 @@ import pytest
 import raftkv
 from raftkv.client.recipes.rendezvous.torchft_quorum import CALL_BYTES, QUORUM, Quorum, job_prefix
 from raftkv_jepsen.machines.process import RAFTKV
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 from .programs import output_of, script, torch_environment
 

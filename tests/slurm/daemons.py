@@ -45,7 +45,7 @@ PartitionName=urgent Nodes=localhost PriorityTier=2 PreemptMode=OFF
 """
 
 
-def until(condition, what):
+def wait_for_slurm(condition, what):
     return wait_until(condition, what, deadline_s=DEADLINE_S, interval_s=0.3)
 
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import pytest
 
 import raftkv
-from tests.slurm.daemons import CPUS, DEADLINE_S, until
+from tests.slurm.daemons import CPUS, DEADLINE_S, wait_for_slurm
 from tests.support.replay import PROJECT
 
 PAGE = (PROJECT / "docs/job-state.md").read_text()
@@ -88,27 +88,29 @@ def test_an_interrupted_job_saves_and_runs_again(slurm, shell, healthy, tmp_path
             for row in IN_SLURM
         )
         assert shell("\n".join(submissions)).wait_exit(DEADLINE_S) == 0
-        until(lambda: all(has(row, "started") for row in TABLE), "the trainers")
+        wait_for_slurm(lambda: all(has(row, "started") for row in TABLE), "the trainers")
         shell(f"exec python examples/slurm/dispatcher.py {queue} --interval 1")
         slurm("scontrol", "update", "PartitionName=all", "State=DOWN")  # no job starts again until all have stopped
 
         preempted = sum(row.event == "preemption" for row in TABLE)
         assert shell(f"sbatch -p urgent -c {CPUS - len(IN_SLURM) + preempted} --wrap true").wait_exit(DEADLINE_S) == 0
-        until(lambda: slurm("squeue", "-h", "-tall", "-plow", "-OPreemptTime").count("N/A") == 0, "the preemptions")
+        wait_for_slurm(
+            lambda: slurm("squeue", "-h", "-tall", "-plow", "-OPreemptTime").count("N/A") == 0, "the preemptions"
+        )
         slurm("scontrol", "update", "PartitionName=low", "State=DOWN")
         for row in IN_SLURM:
             if cause := EVENTS[row.event][1]:
                 slurm(*cause.format(jobs.show(row.id).owners[0].rpartition(":")[2]).split())
         for pod in pods:
             pod.send(signal.SIGTERM)
-        until(lambda: not jobs.list(state="running"), "the exit of all trainers")
+        wait_for_slurm(lambda: not jobs.list(state="running"), "the exit of all trainers")
         assert outcomes("saved") == {row.id: ("queued", 0, True) for row in TABLE}
         if number:
             return  # the second runs have no race
 
         for partition in ("all", "low"):
             slurm("scontrol", "update", f"PartitionName={partition}", "State=UP")
-        until(lambda: all(job.has_ended for job in jobs.list()), "the second runs")
+        wait_for_slurm(lambda: all(job.has_ended for job in jobs.list()), "the second runs")
         assert outcomes("resumed") == {row.id: ("succeeded", 1, True) for row in TABLE}
 
 
@@ -133,7 +135,7 @@ def test_the_script_of_the_page_saves_and_publishes_only_finished_work(slurm, sh
         for name in in_slurm:
             partition = "low" if name == "preemption" else "all"
             shell(f"sbatch --no-requeue -p {partition} -J {name} examples/slurm/batch.sh {queue} {name} 14400")
-        until(lambda: reached("started") == set(payloads), "the trainers")
+        wait_for_slurm(lambda: reached("started") == set(payloads), "the trainers")
 
         shell(f"sbatch -p urgent -c {CPUS} --wrap true")  # it preempts when the others have exited
         for name, options in {"steps": "-s TERM", "warning": "-b -s USR1", "scancel": "", "scancel-srun": ""}.items():
@@ -141,7 +143,7 @@ def test_the_script_of_the_page_saves_and_publishes_only_finished_work(slurm, sh
         jobs.cancel("cancel")
         for name, pod in pods.items():
             pod.send(signal.SIGUSR1 if name.startswith("warning") else signal.SIGTERM)
-        until(lambda: not jobs.list(state="running") and not slurm("squeue", "-h"), "the exit of all trainers")
+        wait_for_slurm(lambda: not jobs.list(state="running") and not slurm("squeue", "-h"), "the exit of all trainers")
         assert (reached("saved"), reached("published")) == (set(payloads), set())
         counted = {job.id: job.state for job in jobs.list() if (job.state, job.attempt) != ("queued", 0)}
         assert counted == {"cancel": "cancelled", "limit": "timed_out"}

@@ -5,7 +5,7 @@ import re
 from functools import partial
 
 import raftkv
-from tests.slurm.daemons import DEADLINE_S, until
+from tests.slurm.daemons import DEADLINE_S, wait_for_slurm
 from tests.support.replay import PROJECT
 from tests.support.waiting import holds_for
 
@@ -44,11 +44,11 @@ def test_jobs_finish_through_failures(slurm, shell, healthy, tmp_path):
         jobs.submit_all(raftkv.NewJob(PAYLOAD, job_id=job_id) for job_id in (*first, "unwanted"))
         jobs.submit(PAYLOAD, job_id="dependent", needs=["steady", "killed"])
         dispatcher = shell(dispatch)
-        until(lambda: batches("unwanted"), "the batch jobs")
+        wait_for_slurm(lambda: batches("unwanted"), "the batch jobs")
         slurm("scancel", *batches("steady"))
         jobs.cancel("unwanted")
         slurm("scontrol", "update", "PartitionName=all", "State=UP")
-        until(lambda: all(map(runs, first)), "the first runs")
+        wait_for_slurm(lambda: all(map(runs, first)), "the first runs")
 
         dispatcher.kill()
         jobs.submit(PAYLOAD, job_id="late")
@@ -58,18 +58,20 @@ def test_jobs_finish_through_failures(slurm, shell, healthy, tmp_path):
         slurm("scontrol", "requeue", *runs("requeued"))
         slurm("scancel", "--batch", "--signal=KILL", *runs("killed"))
         jobs.cancel("cancelled")
-        until(lambda: jobs.show("killed").state == "queued", "the expiry of the killed job's claim")
-        until(lambda: not batches("cancelled"), "the exit of the cancelled job")
-        until(lambda: len(runs("requeued")) == 2, "Slurm's own second run")
+        wait_for_slurm(lambda: jobs.show("killed").state == "queued", "the expiry of the killed job's claim")
+        wait_for_slurm(lambda: not batches("cancelled"), "the exit of the cancelled job")
+        wait_for_slurm(lambda: len(runs("requeued")) == 2, "Slurm's own second run")
 
         dispatcher = shell(dispatch)
-        until(lambda: runs("late") and len(runs("killed")) == len(runs("scancelled")) == 2, "the second dispatcher")
+        wait_for_slurm(
+            lambda: runs("late") and len(runs("killed")) == len(runs("scancelled")) == 2, "the second dispatcher"
+        )
         healthy.leader().kill()
         holds_for(lambda: not runs("dependent"), "the dependency, while all claims need a renewal", seconds=TTL_S)
         (tmp_path / "finish").touch()
         finished = [jobs.wait(job.id, DEADLINE_S) for job in jobs.list()]
 
-    until(lambda: not slurm("squeue", "-h"), "the exit of all batch jobs")
+    wait_for_slurm(lambda: not slurm("squeue", "-h"), "the exit of all batch jobs")
     assert {job.id: (job.state, len(runs(job.id))) for job in finished} == {
         **dict.fromkeys(("steady", "late", "dependent"), ("succeeded", 1)),
         **dict.fromkeys(("scancelled", "requeued", "killed"), ("succeeded", 2)),
@@ -105,7 +107,7 @@ def test_a_broken_launch_uses_up_the_attempts(slurm, shell, healthy, tmp_path):
 
         dispatcher = shell(f"export SBATCH_PARTITION=missing\n{DISPATCH}")
         jobs.retry(job.id)
-        until(lambda: "invalid partition" in jobs.explain(job.id), "the refusal of sbatch")
+        wait_for_slurm(lambda: "invalid partition" in jobs.explain(job.id), "the refusal of sbatch")
         assert jobs.cancel(job.id).attempt == 0
 
 
@@ -119,14 +121,14 @@ def test_a_killed_job_runs_again_long_before_its_ttl(slurm, shell, healthy, tmp_
         jobs.submit(f"trap '' TERM\n{PAYLOAD}", job_id="slow", attempts=1)
         jobs.submit("source /dev/null && exit 3", job_id="broken", attempts=1)
         shell(DISPATCH)
-        until(lambda: "Slurm job 1 is PENDING (PartitionDown)" in jobs.explain("shot"), "the reason of Slurm")
+        wait_for_slurm(lambda: "Slurm job 1 is PENDING (PartitionDown)" in jobs.explain("shot"), "the reason of Slurm")
         slurm("scontrol", "update", "PartitionName=all", "State=UP")
-        until(runs, "the first run")
-        slurm("scancel", *until(partial(runs_in, tmp_path, "slow"), "the run that outlasts KillWait"))
+        wait_for_slurm(runs, "the first run")
+        slurm("scancel", *wait_for_slurm(partial(runs_in, tmp_path, "slow"), "the run that outlasts KillWait"))
         slurm("scancel", "--full", "--signal=KILL", "1")
-        until(lambda: len(runs()) == 2, "the second run")
+        wait_for_slurm(lambda: len(runs()) == 2, "the second run")
         slurm("scontrol", "requeue", runs()[1])  # the payload ignores SIGTERM, so Slurm kills it after KillWait
-        until(lambda: len(runs()) == 3, "the third run")
+        wait_for_slurm(lambda: len(runs()) == 3, "the third run")
         assert "ended as CANCELLED" in jobs.wait("slow", DEADLINE_S).error
         (tmp_path / "finish").touch()
         job = jobs.wait("shot", DEADLINE_S)
@@ -142,20 +144,20 @@ def test_an_outage_costs_no_attempt(slurm, shell, healthy, tmp_path):
         dispatcher = shell(DISPATCH)
         for job_id in ("continues", "finishes"):
             jobs.submit(payloads[job_id], job_id=job_id, attempts=1)
-            until(partial(runs_in, tmp_path, job_id), "the first run")
+            wait_for_slurm(partial(runs_in, tmp_path, job_id), "the first run")
         slurm("scontrol", "update", "PartitionName=all", "State=DOWN")
         jobs.submit(payloads["starts"], job_id="starts", attempts=1)
-        until(lambda: slurm.batches("starts"), "the pending batch job")
+        wait_for_slurm(lambda: slurm.batches("starts"), "the pending batch job")
 
         for node in healthy.nodes:
             node.kill()
         (tmp_path / "outage").touch()
         slurm("scontrol", "update", "PartitionName=all", "State=UP")
-        until(lambda: slurm.batches("starts", "--states=FAILED"), "the failed launch")
+        wait_for_slurm(lambda: slurm.batches("starts", "--states=FAILED"), "the failed launch")
         holds_for(lambda: dispatcher.exit_code is None, "the dispatcher", seconds=OUTAGE_S)
         healthy.start()
 
-        until(partial(runs_in, tmp_path, "starts"), "the next launch")
+        wait_for_slurm(partial(runs_in, tmp_path, "starts"), "the next launch")
         (tmp_path / "finish").touch()
         for job_id in payloads:
             assert (jobs.wait(job_id, DEADLINE_S).state, len(runs_in(tmp_path, job_id))) == ("succeeded", 1)

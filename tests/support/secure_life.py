@@ -10,8 +10,8 @@ from abc import ABC, abstractmethod
 from subprocess import CompletedProcess
 from typing import Callable
 
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.runbook_commands import SecureRunbook
+from tests.support.waiting import wait_until
 
 MEMBERS = ("n1", "n2", "n3")
 LOGINS = ("passwords", "certificates")

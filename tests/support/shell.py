@@ -11,8 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from raftkv_jepsen.machines.process import raftkv_environment
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.systems import IS_LINUX
+from tests.support.waiting import wait_until
 
 PROMPT = "READY> "
 

@@ -14,9 +14,9 @@ from typing import Iterator
 
 from raftkv_jepsen.machines.netns import NamespacesUnavailable, Network
 from raftkv_jepsen.machines.process import Process
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.etcd_clients.environments import missing
 from tests.support.debian import ROOT, SUITE, SUITE_PYTHON, debian
+from tests.support.waiting import wait_until
 
 PROJECT = Path(__file__).resolve().parents[2]
 CHECKOUT = ("pyproject.toml", "setup.py", "constraints.txt", "README.md", "LICENSE", "raftkv", "cli", "deploy")

@@ -12,9 +12,9 @@ from typing import Iterator
 import pytest
 
 from raftkv import __version__
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.openssl_setup import AUTHORITY, ISSUE, RENEW
 from tests.support.runbook_commands import SystemdRunbook
+from tests.support.waiting import wait_until
 
 from .machines import Machine, booted, places
 

@@ -2,7 +2,7 @@
 
 import raftkv
 from raftkv.errors import TransferRefused
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 from tests.upgrade.version import DEADLINE_S
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import raftkv
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -7,7 +7,7 @@ import pytest
 
 import raftkv
 from raftkv.wire.versions import read_version
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -8,7 +8,7 @@ import pytest
 import raftkv
 from raftkv import Get, Put, Range
 from raftkv.errors import AnswerDropped
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 from .installation import installed
 from .leadership import move_leader

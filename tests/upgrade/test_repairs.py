@@ -3,8 +3,8 @@
 import pytest
 
 import raftkv
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.processes.damage import damage, find_in_log
+from tests.support.waiting import wait_until
 
 from .version import DEADLINE_S
 

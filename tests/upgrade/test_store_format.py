@@ -7,9 +7,9 @@ import pytest
 import raftkv
 from raftkv.errors import Unsupported
 from raftkv.wire.versions import read_version
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.differential.real import Etcd
 from tests.etcd_clients.etcdctl import Etcdctl
+from tests.support.waiting import wait_until
 
 from .installation import installed
 from .leadership import move_leader

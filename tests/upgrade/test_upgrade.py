@@ -12,8 +12,8 @@ import pytest
 
 from raftkv_jepsen.machines.cluster import SMALL_LOG
 from raftkv_jepsen.machines.process import Process
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.compatibility.states import wait_equal
+from tests.support.waiting import wait_until
 
 from .leadership import connect, move_leader
 from .version import DEADLINE_S

@@ -34,12 +34,6 @@ pytestmark = pytest.mark.integration
 OK, FAILED, USAGE, NOT_FOUND, NOT_DONE, UNKNOWN, INTERRUPTED = 0, 1, 2, 3, 4, 5, 130
 
 
-@pytest.fixture
-def real_cluster(healthy):
-    """The file's cluster, for tests that kill members: they are started again for the next one."""
-    return healthy
-
-
 def raftkv(
     where: Cluster | str, *arguments: str, standard_input: bytes = b"", code: int = OK, **environment: str
 ) -> bytes:
@@ -140,33 +134,33 @@ def test_status_of_all_members(healthy):
     assert all(member["errors"] == [] for member in members)
 
 
-def test_status_and_health_with_unreachable_members(real_cluster):
+def test_status_and_health_with_unreachable_members(healthy):
     """`status` lists them as such and exits with 0 as long as anybody answers; `health` with 1 as soon as one does not.
 
     With nobody there both say 4.
     """
-    raftkv(real_cluster, "health")
-    dead = real_cluster.followers()[0]
+    raftkv(healthy, "health")
+    dead = healthy.followers()[0]
     dead.kill()
-    members = {member["endpoint"]: member for member in document(real_cluster, "status")}
+    members = {member["endpoint"]: member for member in document(healthy, "status")}
     assert members[dead.client_endpoint]["role"] == "unreachable"
     assert members[dead.client_endpoint]["errors"]
     assert [member["role"] for member in members.values()].count("leader") == 1
-    assert run_raftkv("health", "--endpoints", real_cluster.endpoints).returncode == FAILED
-    for node in real_cluster.nodes:
+    assert run_raftkv("health", "--endpoints", healthy.endpoints).returncode == FAILED
+    for node in healthy.nodes:
         node.kill()
-    done = run_raftkv("status", "-o", "json", environment={"RAFTKV_ENDPOINTS": real_cluster.endpoints})
+    done = run_raftkv("status", "-o", "json", environment={"RAFTKV_ENDPOINTS": healthy.endpoints})
     assert done.returncode == NOT_DONE, done
     assert [member["role"] for member in json.loads(done.stdout)] == ["unreachable"] * 3
-    assert run_raftkv("health", "--endpoints", real_cluster.endpoints).returncode == NOT_DONE
+    assert run_raftkv("health", "--endpoints", healthy.endpoints).returncode == NOT_DONE
 
 
-def test_without_a_quorum(real_cluster, kv):
+def test_without_a_quorum(healthy, kv):
     """Two of three are dead: reads and new writes surely did nothing; stale reads are served where they land."""
     kv.put("kept", "1")
-    survivor = real_cluster.nodes[0]
-    real_cluster.wait_applied_equal()
-    for node in real_cluster.others(survivor):
+    survivor = healthy.nodes[0]
+    healthy.wait_applied_equal()
+    for node in healthy.others(survivor):
         node.kill()
 
     def follows_nobody() -> bool:
@@ -176,13 +170,13 @@ def test_without_a_quorum(real_cluster, kv):
     wait_until(
         follows_nobody, "the survivor to see that it is alone"
     )  # until then a leader takes writes, and cannot finish them
-    raftkv(real_cluster, "get", "kept", "--timeout", "1", code=NOT_DONE)
-    assert raftkv_(real_cluster, "lock", "alone", "--timeout", "1", "--", "true")[0] == NOT_DONE
-    surely_not_done(real_cluster, "put", "kept", "2", "--timeout", "1")
+    raftkv(healthy, "get", "kept", "--timeout", "1", code=NOT_DONE)
+    assert raftkv_(healthy, "lock", "alone", "--timeout", "1", "--", "true")[0] == NOT_DONE
+    surely_not_done(healthy, "put", "kept", "2", "--timeout", "1")
     assert raftkv(survivor.client_endpoint, "get", "kept", "--stale") == b"1\n"
-    for node in real_cluster.others(survivor):
+    for node in healthy.others(survivor):
         node.start()
-    real_cluster.wait_ready()
+    healthy.wait_ready()
     assert kv.get("kept") == b"1"
 
 
@@ -277,18 +271,18 @@ def test_bad_input(healthy, arguments, code):
         assert connection.status()["revision"] == before
 
 
-def test_move_leader(real_cluster):
+def test_move_leader(healthy):
     """To the member that was named."""
-    target = real_cluster.followers()[0]
+    target = healthy.followers()[0]
 
     def is_moved() -> bool:
         """Or the target was too slow: then nothing has changed."""
-        done = run_raftkv("move-leader", target.name, environment={"RAFTKV_ENDPOINTS": real_cluster.endpoints})
+        done = run_raftkv("move-leader", target.name, environment={"RAFTKV_ENDPOINTS": healthy.endpoints})
         assert (done.returncode, done.stderr) == (OK, b"") or is_too_slow(done.stderr.decode()), done
         return done.returncode == OK
 
     wait_until(is_moved, "the target to become the leader", deadline_s=MOVE_DEADLINE_S)
-    assert real_cluster.leader() is target
+    assert healthy.leader() is target
 
 
 def test_changes_without_a_result_print_json(healthy):

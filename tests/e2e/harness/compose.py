@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from raftkv_jepsen.machines.ports import PortReservations
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 from .engine import Engine, run
 from .images import WHEELS

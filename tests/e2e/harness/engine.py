@@ -15,7 +15,7 @@ import tempfile
 from pathlib import Path
 from typing import Iterator, Sequence
 
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 PERMISSION = "RAFTKV_E2E_ENGINE"
 PACKAGES = ("docker.io", "docker-compose", "iptables", "iproute2", "debootstrap")

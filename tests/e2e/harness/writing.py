@@ -10,7 +10,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Sequence
 
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 from .compose import ComposeCluster
 

@@ -15,7 +15,6 @@ import raftkv
 from raftkv.errors import RaftKVError
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.node import Node
-from raftkv_jepsen.machines.waiting import DeadlinePassed, wait_until
 from raftkv_jepsen.nemesis.damage import (
     BROKEN_WALK,
     PAGE_BYTES,
@@ -24,6 +23,7 @@ from raftkv_jepsen.nemesis.damage import (
     pages_in_use,
     place_in_store,
 )
+from tests.support.waiting import DeadlinePassed, wait_until
 
 STORE = "store/store.lmdb"
 STEADY_KEYS = 1500

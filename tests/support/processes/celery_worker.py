@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 from raftkv_jepsen.machines.process import raftkv_environment
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "celery.md"
 

@@ -10,8 +10,8 @@ import pytest
 
 from raftkv.common.limits import MIB
 from raftkv_jepsen.machines.cluster import Cluster
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.real_cluster import StartCluster
+from tests.support.waiting import wait_until
 
 ROOT = Path("/sys/fs/cgroup")
 IS_VERSION_2 = (ROOT / "cgroup.controllers").exists()

@@ -7,7 +7,7 @@ from typing import Any
 
 import raftkv
 from raftkv_jepsen.machines.node import Node
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 def to_id(name: str | bytes) -> str:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.node import Node
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 PROJECT = Path(__file__).parents[3]
 WRITTEN = {

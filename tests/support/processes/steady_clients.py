@@ -24,7 +24,7 @@ import raftkv
 from raftkv.server.protocols.etcd.services import PROCEDURES
 from raftkv.wire.etcd import lock_pb2 as lock
 from raftkv.wire.etcd import rpc_pb2 as rpc
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 PERIOD_S = 0.02
 TTL_S = 120

@@ -10,7 +10,7 @@ from typing import Iterator
 import raftkv
 from raftkv.errors import TransferRefused
 from raftkv_jepsen.machines.cluster import Cluster
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 # With these settings, a slow machine causes no election, and whatever waits for an election timeout misses a deadline
 # of 20 s. At fast failover, followers take turns a heartbeat apart: a longer delay of one could split the votes.

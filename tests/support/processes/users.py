@@ -10,8 +10,8 @@ from raftkv.wire.passwords import hash_password
 from raftkv.wire.watching import UNTIL_EXISTS
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.node import Node
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.real_cluster import clusters_key
+from tests.support.waiting import wait_until
 
 ROOT, ANN = ("root", "root's secret"), ("ann", "ann's secret")
 EVE = ("eve", "eve's secret")  # a user without roles

@@ -3,7 +3,7 @@
 import threading
 
 import raftkv
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 Heard = tuple[int, str, bytes, bytes]
 

@@ -13,7 +13,7 @@ import pytest
 
 from raftkv_cli.job_work import stopping
 from raftkv_cli.supervision import supervisor as supervision
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.skipif(not os.path.isdir("/proc/self"), reason="needs /proc")
 

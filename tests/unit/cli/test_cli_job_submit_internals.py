@@ -1,5 +1,4 @@
 """More on the subject of test_cli_job_submit.py of tests/contract: the tests that need internals."""
-# ruff: noqa: F811 (the fixtures are imported)
 
 import pytest
 
@@ -9,7 +8,9 @@ from raftkv.client.recipes.jobs.placement.records import MachineRecord, pack
 from raftkv.client.recipes.jobs.storage.keys import FleetKeys
 from raftkv_cli.job_work.causes import advice_on_missing_file
 from raftkv_cli.job_work.supervisor import Ending
-from tests.contract.cli.workers import with_workers  # noqa: F401
+from tests.contract.cli import workers
+
+with_workers = workers.with_workers
 
 A100 = {"cpu": 64, "mem_gb": 512, "gpu": 4, "gpu_model": "a100", **RUNS_COMMANDS}
 

@@ -19,9 +19,9 @@ from raftkv_cli.connection.settings import Settings
 from raftkv_cli.local_cluster import Layout, LocalCluster, consecutive_ports, free_ports, load_layout
 from raftkv_cli.signals import SignalInbox
 from raftkv_cli.spec import Failed
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.shell import state_of
 from tests.support.systems import IS_LINUX
+from tests.support.waiting import wait_until
 from tests.unit.cli.stand_ins import STAND_IN, StandIns
 
 DEADLINE_SECONDS = 20.0

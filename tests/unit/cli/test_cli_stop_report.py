@@ -1,4 +1,4 @@
-"""Whoever stops what a command has left running says so: a holder, its watchdog, or a job's supervisor."""
+"""A holder, its watchdog and a job's supervisor each report when they stop a command's leftover processes."""
 
 import json
 import os

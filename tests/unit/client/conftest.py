@@ -2,6 +2,8 @@
 
 import pytest
 
+from tests.unit.client.tls_servers import forge, lone, serve  # noqa: F401 (fixtures)
+
 
 @pytest.fixture
 def kv(fake_cluster, open_client):

@@ -11,9 +11,8 @@ import pytest
 
 import raftkv
 from raftkv.errors import ClientClosed, ConfigError, DeadlineExceeded
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.forked import in_child, start
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, wait_until
 
 
 def test_threads_share_a_small_pool(fake_cluster):

@@ -13,7 +13,6 @@ from contextlib import redirect_stdout
 import pytest
 
 import raftkv
-from raftkv.testing import raftkv_cluster  # noqa: F401
 from tests.support.public import public_members, public_objects
 
 MAIN = [
@@ -67,7 +66,7 @@ async def check(statement, names):
 
 
 @pytest.mark.parametrize("label", EXAMPLES)
-async def test_example(raftkv_cluster, label):  # noqa: F811
+async def test_example(raftkv_cluster, label):
     names = {"raftkv": raftkv, "asyncio": asyncio}
     async with raftkv.connect() as asyncio_client:
         with raftkv.Client() as blocking_client:

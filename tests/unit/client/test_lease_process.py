@@ -21,9 +21,8 @@ from raftkv.client.process import detached
 from raftkv.client.process.lease_table import LeaseTable
 from raftkv.client.sansio.lease_schedule import Renewal, RenewalSchedule
 from raftkv.errors import ConfigError
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 from tests.unit.client.lease_renewals import renewals
-from tests.unit.client.tls_servers import forge, lone, serve  # noqa: F401
 
 pytestmark = pytest.mark.slow
 
@@ -101,10 +100,10 @@ class Program:
                         return pid
             return None
 
-        return until(find, "a lease process")
+        return wait_for(find, "a lease process")
 
 
-def until(condition, what):
+def wait_for(condition, what):
     return wait_until(condition, what, deadline_s=DEADLINE_S, interval_s=0.05)
 
 
@@ -120,7 +119,7 @@ def run(fake_cluster):
     for program in programs:
         with program.process, suppress(ProcessLookupError):
             os.killpg(program.process.pid, signal.SIGKILL)
-        until(lambda program=program: not program.lease_processes(), "the end of the lease process")
+        wait_for(lambda program=program: not program.lease_processes(), "the end of the lease process")
 
 
 def blocked(run, code):
@@ -141,7 +140,7 @@ WITH_GEVENT = pytest.mark.skipif(find_spec("gevent") is None, reason="the enviro
 def test_a_lease_outlives_a_call_that_keeps_the_gil(fake_cluster, run, code):
     program = blocked(run, code)
     before, ends_at = renewals(fake_cluster), time.monotonic() + TTL_S
-    until(lambda: time.monotonic() > ends_at and renewals(fake_cluster) >= before + 2, "more than its TTL")
+    wait_for(lambda: time.monotonic() > ends_at and renewals(fake_cluster) >= before + 2, "more than its TTL")
     program.go_on()
     assert program.line() == "held True"
     assert program.process.wait(DEADLINE_S) == 0
@@ -159,7 +158,7 @@ def test_a_stopped_program_loses_its_lease_and_knows_it_at_once(fake_cluster, ru
             seen[:] = renewals(fake_cluster), time.monotonic()
         return time.monotonic() > seen[1] + TTL_S
 
-    until(is_silent, "a TTL without renewals")
+    wait_for(is_silent, "a TTL without renewals")
     program.go_on()
     program.process.send_signal(signal.SIGCONT)
     assert program.line() == "lost False"
@@ -179,14 +178,14 @@ def test_the_leases_of_a_killed_program_are_revoked_unless_they_are_shared(fake_
     assert {program.line() for _ in range(1 + ("left" in then))} <= {"blocked", "left"}
     assert len(fake_cluster.store.leases) == 2
     program.process.kill()  # perhaps before the lease processes have read anything
-    until(lambda: len(fake_cluster.store.leases) == 1 and not program.lease_processes(), "the revocation")
+    wait_for(lambda: len(fake_cluster.store.leases) == 1 and not program.lease_processes(), "the revocation")
     assert fake_cluster.store.leases == [7]
 
 
 def test_the_leases_of_a_program_that_calls_exec_are_revoked(fake_cluster, run):
     program = run(HOLD + "if not os.fork(): time.sleep(600)\nos.execvp('sh', ['sh', '-c', 'echo replaced; read x'])")
     assert program.line() == "replaced"
-    until(lambda: not fake_cluster.store.leases, "the revocation")
+    wait_for(lambda: not fake_cluster.store.leases, "the revocation")
 
 
 def test_signals_for_all_processes_leave_it_running_and_it_is_no_child(fake_cluster, run):
@@ -203,7 +202,7 @@ def test_signals_for_all_processes_leave_it_running_and_it_is_no_child(fake_clus
     assert program.ready_lease_process() == pid
     assert len(fake_cluster.store.leases) == 1
     os.killpg(program.process.pid, signal.SIGKILL)
-    until(lambda: not fake_cluster.store.leases, "the revocation")
+    wait_for(lambda: not fake_cluster.store.leases, "the revocation")
 
 
 def test_a_killed_lease_process_is_replaced(fake_cluster, run):
@@ -211,13 +210,13 @@ def test_a_killed_lease_process_is_replaced(fake_cluster, run):
     killed = program.ready_lease_process()
     os.kill(killed, signal.SIGKILL)
     assert "the lease process has ended" in program.line(program.process.stderr)
-    until(lambda: program.ready_lease_process() != killed, "another one")
+    wait_for(lambda: program.ready_lease_process() != killed, "another one")
     assert len(fake_cluster.store.leases) == 1
     program.process.kill()
-    until(lambda: not fake_cluster.store.leases, "the revocation")
+    wait_for(lambda: not fake_cluster.store.leases, "the revocation")
 
 
-def test_the_lease_process_logs_in_with_tls_and_hides_the_password(run, forge, serve, lone):  # noqa: F811
+def test_the_lease_process_logs_in_with_tls_and_hides_the_password(run, forge, serve, lone):
     lone.passwords = {"ann": "open sesame"}
     front = serve("127.0.0.1", asks=True)
     tls = raftkv.Tls(forge.ca_file, *forge.issue("ann", stem="ann"))
@@ -228,7 +227,7 @@ def test_the_lease_process_logs_in_with_tls_and_hides_the_password(run, forge, s
     assert not any(b"sesame" in Path(f"/proc/{pid}/{name}").read_bytes() for name in ("cmdline", "environ"))
     assert len(lone.store.leases) == 1
     program.process.kill()
-    until(lambda: not lone.store.leases, "the revocation")
+    wait_for(lambda: not lone.store.leases, "the revocation")
 
 
 @pytest.mark.long

@@ -12,9 +12,8 @@ import uvloop
 import raftkv
 from raftkv.client.sansio.stalls import Stalls
 from raftkv.errors import NotLeader, RaftKVError
-from raftkv_jepsen.machines.waiting import wait_until
 from tests.support.fake_cluster import Threaded
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, wait_until
 from tests.unit.client.lease_renewals import renewals
 
 DEADLINE_S = 30.0

@@ -1,5 +1,4 @@
 """TLS of both clients: certificates of members and clients, and the errors when a connection fails."""
-# ruff: noqa: F811 (the fixtures are imported)
 
 import asyncio
 import contextlib
@@ -15,7 +14,7 @@ from raftkv.client.sansio.protocol import ClientProtocol
 from raftkv.client.threads.connection import BlockingConnection
 from raftkv.client.tls import Tls, TlsConnector
 from tests.support.cases import first_quick
-from tests.unit.client.tls_servers import forge, lone, serve, server_context  # noqa: F401
+from tests.unit.client.tls_servers import server_context
 
 PATIENT = {"timeout": 60.0, "attempt_timeout": 60.0}
 """A busy machine may take long for a handshake: a second attempt would be a further connection."""

@@ -8,11 +8,10 @@ from celery import Celery
 
 import raftkv
 from raftkv.integrations.celery.scheduler import Scheduler
-from raftkv.testing import raftkv_cluster  # noqa: F401
 
 
 @pytest.fixture
-def beat(raftkv_cluster, request):  # noqa: F811
+def beat(raftkv_cluster, request):
     def make(name, **settings):
         app = Celery(name, broker=f"raftkv://127.0.0.1:1/{request.node.name[:30]}", set_as_current=False)
         app.conf.update(beat_schedule={"report": {"task": "report", "schedule": 3600}}, result_expires=0, **settings)

@@ -10,7 +10,6 @@ from celery.beat import PersistentScheduler
 from celery.schedules import crontab
 
 from raftkv.integrations.celery.scheduler import Scheduler
-from raftkv.testing import raftkv_cluster  # noqa: F401
 from tests.support.cases import first_quick
 
 pytestmark = pytest.mark.usefixtures("raftkv_cluster")

@@ -9,7 +9,6 @@ import pytest
 
 import raftkv
 from raftkv.integrations.waiting import PoolBlocks
-from raftkv.testing import raftkv_cluster  # noqa: F401
 
 
 def describe():

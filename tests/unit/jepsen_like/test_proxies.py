@@ -7,7 +7,7 @@ import pytest
 
 from raftkv_jepsen.machines.netns import CLIENTS, NamespacesUnavailable
 from raftkv_jepsen.machines.proxies import ProxyNetwork, owner_of_port
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture

@@ -1,7 +1,6 @@
 """A member whose files are deleted, moved or replaced acknowledges nothing more,
 and keeps the data that it has open.
 """
-# ruff: noqa: F811 (the fixtures are imported)
 
 import asyncio
 import shutil
@@ -15,7 +14,10 @@ from raftkv.server.store.backup import inspect
 from raftkv.wire.commands import OK
 from tests.support.cases import first_quick
 from tests.support.waiting import eventually
-from tests.unit.server.running_server import put, server  # noqa: F401
+from tests.unit.server import running_server
+from tests.unit.server.running_server import put
+
+server = running_server.server
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ import pytest
 
 import raftkv
 from raftkv.torch.meeting import _who_is_missing, report_alive
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 @pytest.mark.parametrize(

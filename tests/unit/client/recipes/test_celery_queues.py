@@ -6,7 +6,6 @@ import pytest
 from raftkv.client.recipes import celery_queues, queue_search
 from raftkv.client.recipes.celery_queues import busiest_queues, find_celery_prefixes, read_details, read_queues
 from raftkv.client.sansio.txn import Put
-from raftkv.testing import raftkv_cluster  # noqa: F401
 
 pytestmark = pytest.mark.asyncio
 
@@ -25,7 +24,7 @@ async def put_all(kv, keys, value):
 
 
 @pytest.fixture
-def kv(raftkv_cluster):  # noqa: F811
+def kv(raftkv_cluster):
     return raftkv_cluster.connect()
 
 

@@ -1,11 +1,12 @@
 """More on the subject of test_common_interface.py of tests/contract: the tests that need internals."""
-# ruff: noqa: F811 (the fixtures are imported)
 
 import pytest
 
 from raftkv.client.sansio import requests
 from raftkv.errors import FencingTokenStale, NotAcquired
-from tests.contract.recipes.clients import kv  # noqa: F401
+from tests.contract.recipes import clients
+
+kv = clients.kv
 
 
 def test_a_delayed_item_is_never_free_before_its_time(raftkv_cluster, kv):

@@ -1,11 +1,12 @@
 """More on the subject of test_pool.py of tests/contract: the tests that need internals."""
-# ruff: noqa: F811 (the fixtures are imported)
 
 import pytest
 
 from raftkv.errors import LockLost
-from tests.contract.recipes.pools import pool  # noqa: F401
+from tests.contract.recipes import pools
 from tests.support.memory_cluster import lose_lease
+
+pool = pools.pool
 
 
 @pytest.mark.parametrize("owner", ["the grant", "the caller"])

@@ -1,7 +1,6 @@
 """Metrics: every figure under its name, etcd's names with etcd's types,
 and a scrape that Prometheus' own parser reads.
 """
-# ruff: noqa: F811 (the fixtures are imported)
 
 from types import SimpleNamespace
 
@@ -13,7 +12,7 @@ from raftkv.server.metrics.etcd_metrics import ETCD_NAMES
 from raftkv.server.server import Server
 from raftkv.server.support.histograms import DISK_BUCKETS, Histogram, RecentMaximum
 from raftkv.server.transport.peers import PeerStatistics
-from tests.unit.server.metrics.scraping import scrape, server  # noqa: F401
+from tests.unit.server.metrics.scraping import scrape
 
 pytestmark = pytest.mark.asyncio
 

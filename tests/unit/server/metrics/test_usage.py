@@ -18,7 +18,7 @@ from raftkv.server.support.logs import LogLimiter
 from raftkv.wire import builders, users
 from raftkv.wire.commands import LEASE_GRANT, LIMITS_SET, PUT, encode_batch
 from raftkv.wire.key_leases import key_lease_id
-from tests.unit.server.metrics.scraping import scrape, server  # noqa: F401
+from tests.unit.server.metrics.scraping import scrape
 
 
 def count(pairs):
@@ -73,7 +73,7 @@ def test_the_largest_writers_are_kept_for_two_windows():
 
 @pytest.mark.slow
 @pytest.mark.asyncio
-async def test_metrics_have_names_only_where_anybody_can_read_the_keys(server, monkeypatch):  # noqa: F811
+async def test_metrics_have_names_only_where_anybody_can_read_the_keys(server, monkeypatch):
     await server.api.execute([PUT, 0, b"secret\n/k", b"v", 0, 0])
     server.member.service.writers.count(None, "10.1.2.3", 100, 1)
     label = ("raftkv_prefix_bytes", (("kind", "live"), ("prefix", "secret\\n/")))
@@ -89,7 +89,7 @@ async def test_metrics_have_names_only_where_anybody_can_read_the_keys(server, m
 
 
 @pytest.mark.asyncio
-async def test_shortened_history_is_logged_once_a_minute(server, caplog):  # noqa: F811
+async def test_shortened_history_is_logged_once_a_minute(server, caplog):
     with caplog.at_level(logging.WARNING, "raftkv.usage"):
         for _ in range(3):
             server.member.service.space.compactions += 1
@@ -98,7 +98,7 @@ async def test_shortened_history_is_logged_once_a_minute(server, caplog):  # noq
 
 
 @pytest.mark.asyncio
-async def test_a_nearly_reached_limit_has_notices_and_metrics(server, monkeypatch):  # noqa: F811
+async def test_a_nearly_reached_limit_has_notices_and_metrics(server, monkeypatch):
     def notices(**options):
         return [found.text for found in diagnose([server.api.view.status(**options)], []) if found.subject == "cluster"]
 
@@ -131,7 +131,7 @@ async def test_a_nearly_reached_limit_has_notices_and_metrics(server, monkeypatc
 
 
 @pytest.mark.asyncio
-async def test_a_report_of_another_member_starts_the_count_for_the_first_scrape(server):  # noqa: F811
+async def test_a_report_of_another_member_starts_the_count_for_the_first_scrape(server):
     await server.api.execute([PUT, 0, b"a/k", b"v", 0, 0])
     server.member.service.answer_report(builders.report(WRITERS))
     await server.api.usage._counting
@@ -139,7 +139,7 @@ async def test_a_report_of_another_member_starts_the_count_for_the_first_scrape(
 
 
 @pytest.mark.asyncio
-async def test_the_limit_of_expiring_keys_is_logged_and_has_a_metric(server, caplog):  # noqa: F811
+async def test_the_limit_of_expiring_keys_is_logged_and_has_a_metric(server, caplog):
     await server.api.execute([LIMITS_SET, 0, {"leases_max": 10}])
     for lease in (1, 2, 3, key_lease_id(b"k", bytes(3))):
         assert b"expiring_keys" not in server.metrics_text()

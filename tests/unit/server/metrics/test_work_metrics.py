@@ -7,15 +7,14 @@ import pytest
 import raftkv
 from raftkv.client.recipes.jobs.queries import gauges
 from raftkv.server.metrics import metrics, work_metrics
-from raftkv.testing import raftkv_cluster  # noqa: F401
-from tests.unit.server.metrics.scraping import scrape, server  # noqa: F401
+from tests.unit.server.metrics.scraping import scrape
 
 
-def endpoint_of(server):  # noqa: F811
+def endpoint_of(server):
     return f"127.0.0.1:{server.client_port._servers[0].sockets[0].getsockname()[1]}"
 
 
-def work_of(server):  # noqa: F811
+def work_of(server):
     found = scrape(server)[0].items()
     return {
         (name.removeprefix("raftkv_"), *(value for _, value in labels)): value
@@ -25,7 +24,7 @@ def work_of(server):  # noqa: F811
 
 
 @pytest.mark.slow
-async def test_the_leader_shows_queues_and_pools(server, monkeypatch):  # noqa: F811
+async def test_the_leader_shows_queues_and_pools(server, monkeypatch):
     monkeypatch.setattr(work_metrics, "TENANTS_MAX", 1)
     monkeypatch.setattr(work_metrics, "QUEUES_MAX", 1)
     async with raftkv.AsyncClient(endpoint_of(server)) as kv:
@@ -62,7 +61,7 @@ async def test_the_leader_shows_queues_and_pools(server, monkeypatch):  # noqa: 
         assert work_of(server) == {}
 
 
-async def test_the_oldest_queued_job_may_have_a_low_priority(raftkv_cluster):  # noqa: F811
+async def test_the_oldest_queued_job_may_have_a_low_priority(raftkv_cluster):
     kv = raftkv_cluster.connect()
     jobs = kv.jobs("train")
     oldest = await jobs.submit("x", priority=-1)

@@ -3,7 +3,7 @@
 import asyncio
 import errno
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from types import SimpleNamespace
 
 import pytest
@@ -19,6 +19,7 @@ from raftkv.server.wal.wal import Wal
 from tests.support.fakedisk import FakeDisk
 from tests.support.member_loop import Run
 from tests.support.systems import needs_linux
+from tests.support.waiting import eventually
 
 LIMITS = Limits(wal_segment_bytes=64 * KIB)
 
@@ -32,30 +33,17 @@ class Bench:
         self.saved: list[int] = []
         self.space: list[NoSpace | None] = []
         self.failures: list[BaseException] = []
-        self.changed = asyncio.Event()
         loop = asyncio.get_running_loop()
         self.journal = WalJournal(wal, loop, durable_index=0, observe_sync_seconds=lambda seconds: None)
-        self.journal.on_saved = self._note(self.saved)
-        self.journal.on_space = self._note(self.space)
-        self.journal.on_failed = self._note(self.failures)
+        self.journal.on_saved = self.saved.append
+        self.journal.on_space = self.space.append
+        self.journal.on_failed = self.failures.append
         self.journal.start()
 
     def save(self, hard_state: HardState | None, entries: Sequence[Entry], snapshot: SnapshotMeta | None) -> int:
         """As the owner does it: all saves of one iteration of the loop, then a sync."""
         asyncio.get_running_loop().call_soon(self.journal.sync)
         return self.journal.save(hard_state, entries, snapshot)
-
-    def _note(self, into: list) -> Callable[[object], None]:
-        def note(what: object) -> None:
-            into.append(what)
-            self.changed.set()
-
-        return note
-
-    async def until(self, condition: Callable[[], bool]) -> None:
-        while not condition():
-            self.changed.clear()
-            await self.changed.wait()
 
 
 def entry(index: int, size_bytes: int = 10) -> Entry:
@@ -67,7 +55,7 @@ def test_saves_are_reported_in_order_and_survive(run: Run) -> None:
         disk = FakeDisk()
         bench = Bench(disk)
         tickets = [bench.save(HardState(1, 1, 0), [entry(index)], None) for index in (1, 2, 3)]
-        await bench.until(lambda: tickets[-1] in bench.saved)
+        await eventually(lambda: tickets[-1] in bench.saved)
         assert bench.saved == sorted(bench.saved)
         assert bench.journal.durable_index == 3
         assert bench.journal.pending_bytes == 0
@@ -98,7 +86,7 @@ def test_saves_that_queue_up_during_a_sync_are_synced_together(run: Run) -> None
         tickets = [bench.save(None, [entry(index)], None) for index in range(2, 50)]
         assert bench.journal.oldest_save_seconds() > 0
         free.set()
-        await bench.until(lambda: tickets[-1] in bench.saved)
+        await eventually(lambda: tickets[-1] in bench.saved)
         assert len(syncs) == 2
         await bench.journal.stop()
 
@@ -119,11 +107,11 @@ def test_a_full_disk_keeps_the_saves_until_there_is_space(run: Run) -> None:
         disk.fault = fault
         full.set()
         ticket = bench.save(None, [entry(1, 1000)], None)
-        await bench.until(lambda: bool(bench.space))
+        await eventually(lambda: bool(bench.space))
         assert isinstance(bench.space[0], NoSpace)
         assert bench.saved == []
         full.clear()
-        await bench.until(lambda: ticket in bench.saved)
+        await eventually(lambda: ticket in bench.saved)
         assert bench.space[-1] is None
         await bench.journal.stop()
         _, recovered = Wal.open(disk, "/wal", LIMITS)
@@ -142,7 +130,7 @@ def test_a_failed_fsync_is_fatal_and_nothing_is_reported_saved(run: Run) -> None
         bench = Bench(disk)
         disk.fault = fault
         bench.save(None, [entry(1)], None)
-        await bench.until(lambda: bool(bench.failures))
+        await eventually(lambda: bool(bench.failures))
         assert isinstance(bench.failures[0], DiskFailure)
         assert bench.saved == []
 
@@ -156,7 +144,7 @@ def test_a_snapshot_replaces_the_log(run: Run) -> None:
         bench.save(None, [entry(1)], None)
         meta = SnapshotMeta(50, 1, Configuration(frozenset({1})))
         ticket = bench.save(HardState(1, 0, 50), [], meta)
-        await bench.until(lambda: ticket in bench.saved)
+        await eventually(lambda: ticket in bench.saved)
         assert bench.journal.durable_index == 50
         await bench.journal.stop()
         _, recovered = Wal.open(disk, "/wal", LIMITS)
@@ -184,7 +172,7 @@ async def earn_the_loop(bench: Bench, first_index: int = 1) -> int:
     """Do enough fast syncs for the loop to take over; returns the next index."""
     for index in range(first_index, first_index + journal.QUICK_SYNCS_MIN):
         ticket = bench.save(None, [entry(index)], None)
-        await bench.until(lambda ticket=ticket: bench.saved[-1:] == [ticket])
+        await eventually(lambda ticket=ticket: bench.saved[-1:] == [ticket])
     return first_index + journal.QUICK_SYNCS_MIN
 
 
@@ -201,13 +189,13 @@ def test_a_fast_disk_is_synced_in_the_loop_and_a_slow_one_in_the_thread(
         syncs.threads.clear()
         tickets = [bench.save(None, [entry(index + number)], None) for number in range(5)]
         assert bench.saved[-1] < tickets[0], "nothing is reported from inside save"
-        await bench.until(lambda: bench.saved[-1] == tickets[-1])
+        await eventually(lambda: bench.saved[-1] == tickets[-1])
         assert syncs.threads == [False], "one sync for all saves of the iteration"
         monkeypatch.setattr(journal, "QUICK_SYNC_SECONDS", -1.0)
         monkeypatch.setattr(journal, "SLOW_SYNC_SECONDS", 0.0)
         for number in (5, 6):
             ticket = bench.save(None, [entry(index + number)], None)
-            await bench.until(lambda ticket=ticket: bench.saved[-1] == ticket)
+            await eventually(lambda ticket=ticket: bench.saved[-1] == ticket)
         assert syncs.threads[-1], "after one slow sync the thread takes over"
         await bench.journal.stop()
         _, recovered = Wal.open(disk, "/wal", LIMITS)
@@ -228,7 +216,7 @@ def test_a_rare_slow_sync_does_not_hand_over_to_the_thread(run: Run, monkeypatch
         monkeypatch.setattr(journal, "STALLED_SYNC_SECONDS", 10.0)
         for number in range(3):
             ticket = bench.save(None, [entry(index + number)], None)
-            await bench.until(lambda ticket=ticket: bench.saved[-1] == ticket)
+            await eventually(lambda ticket=ticket: bench.saved[-1] == ticket)
         assert syncs.threads == [False, False, True], "two series of fast syncs make up for one slow one"
         await bench.journal.stop()
 
@@ -244,11 +232,11 @@ def test_a_disk_that_fills_up_during_a_sync_in_the_loop(run: Run, monkeypatch: p
         index = await earn_the_loop(bench)
         syncs.refuse_writes = True
         first = bench.save(None, [entry(index)], None)
-        await bench.until(lambda: bool(bench.space))
+        await eventually(lambda: bool(bench.space))
         second = bench.save(None, [entry(index + 1)], None)
         assert bench.saved[-1] < first
         syncs.refuse_writes = False
-        await bench.until(lambda: bench.saved[-1] == second)
+        await eventually(lambda: bench.saved[-1] == second)
         assert bench.space[-1] is None
         await bench.journal.stop()
         _, recovered = Wal.open(disk, "/wal", LIMITS)
@@ -266,7 +254,7 @@ def test_compaction_keeps_its_order_with_saves_in_the_loop(run: Run, monkeypatch
         bench.save(None, [entry(index)], None)
         bench.journal.compact(index - 1, 1)
         ticket = bench.save(None, [entry(index + 1)], None)
-        await bench.until(lambda: bench.saved[-1] == ticket)
+        await eventually(lambda: bench.saved[-1] == ticket)
         await bench.journal.stop()
         _, recovered = Wal.open(disk, "/wal", LIMITS)
         assert [found.index for found in recovered.entries][-2:] == [index, index + 1]
@@ -289,7 +277,7 @@ def test_a_failed_fsync_in_the_loop_is_fatal(run: Run, monkeypatch: pytest.Monke
         disk.fault = fault
         reported = len(bench.saved)
         bench.save(None, [entry(index)], None)
-        await bench.until(lambda: bool(bench.failures))
+        await eventually(lambda: bool(bench.failures))
         assert isinstance(bench.failures[0], DiskFailure)
         assert len(bench.saved) == reported
 
@@ -320,7 +308,7 @@ def test_a_sync_that_blocks_the_loop_is_logged_by_the_thread_and_needs_more_fast
 
         disk.fault = fault
         ticket = bench.save(None, [entry(next_index)], None)
-        await bench.until(lambda: ticket in bench.saved)
+        await eventually(lambda: ticket in bench.saved)
         assert heard == [True], "the thread logs it while the loop is blocked"
         assert bench.journal._quick_syncs == 0
         assert bench.journal._quick_syncs_needed == 2 * journal.QUICK_SYNCS_MIN
@@ -349,7 +337,7 @@ def test_waiting_for_a_processor_does_not_make_the_disk_slow(run: Run, monkeypat
         index = await earn_the_loop(bench)
         syncs = Syncs(disk)
         ticket = bench.save(None, [entry(index)], None)
-        await bench.until(lambda: bench.saved[-1] == ticket)
+        await eventually(lambda: bench.saved[-1] == ticket)
         assert syncs.threads == [False], "the loop syncs"
         await bench.journal.stop()
 
@@ -380,10 +368,10 @@ def test_entries_that_a_pending_save_replaces_are_not_durable(run: Run) -> None:
     async def scenario() -> None:
         bench = Bench(FakeDisk())
         first = bench.save(HardState(1, 1, 0), [entry(index) for index in (1, 2, 3)], None)
-        await bench.until(lambda: first in bench.saved)
+        await eventually(lambda: first in bench.saved)
         second = bench.save(HardState(2, 0, 2), [Entry(2, 2, 1, b"new")], None)
         meanwhile = bench.journal.durable_index
-        await bench.until(lambda: second in bench.saved)
+        await eventually(lambda: second in bench.saved)
         await bench.journal.stop()
         assert (meanwhile, bench.journal.durable_index) == (1, 2)
 
@@ -413,7 +401,7 @@ def test_two_slow_syncs_in_a_row_are_not_one_stall(run: Run, monkeypatch) -> Non
                 clock.now += 0.5
                 seen.append(bench.journal.oldest_save_seconds())
             may_finish.release()
-            await bench.until(lambda ticket=ticket: ticket in bench.saved)
+            await eventually(lambda ticket=ticket: ticket in bench.saved)
         monkeypatch.undo()
         await bench.journal.stop()
         assert seen == [0.5, 1.0, 1.5, 0.5, 1.0, 1.5, 2.0, 2.5]

@@ -13,9 +13,7 @@ from raftkv.client.recipes.jobs.worker import choice
 from raftkv.client.recipes.jobs.worker.choice import JobChoice
 from raftkv.client.recipes.jobs.worker.registry import BACK_S
 from raftkv.errors import NotAcquired
-from tests.contract.recipes.jobs.workers import enter, worker  # noqa: F401
-
-# ruff: noqa: F811 (the fixture is imported)
+from tests.contract.recipes.jobs.workers import enter
 
 GPU = {"gpu": 1}
 

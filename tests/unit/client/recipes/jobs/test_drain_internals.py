@@ -1,12 +1,13 @@
 """More on the subject of test_drain.py of tests/contract: the tests that need internals."""
-# ruff: noqa: F811 (the fixtures are imported)
 
 import pytest
 
 from raftkv.wire.commands import TXN
-from tests.contract.recipes.jobs.drain_workers import worker  # noqa: F401
+from tests.contract.recipes.jobs import drain_workers
 from tests.support.cases import first_quick
 from tests.support.outages import intercept
+
+worker = drain_workers.worker
 
 
 @pytest.mark.parametrize("concurrency", first_quick([1, 4]))

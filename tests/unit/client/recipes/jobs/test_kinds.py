@@ -16,9 +16,7 @@ from raftkv.client.recipes.jobs.worker.read_ahead import ReadAhead
 from raftkv.client.recipes.jobs.worker.registry import WorkerTable
 from raftkv.client.sansio.txn import Delete, Put
 from raftkv.errors import NoSpace
-from tests.contract.recipes.jobs.workers import enter, worker  # noqa: F401
-
-# ruff: noqa: F811 (the fixture is imported)
+from tests.contract.recipes.jobs.workers import enter
 
 GPU, DISK = {"gpu": 1}, {"disk": "ssd"}
 SWEEP = [NewJob("x", resources=GPU)] * 1_020

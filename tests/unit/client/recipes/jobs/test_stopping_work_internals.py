@@ -1,12 +1,14 @@
 """More on the subject of test_stopping_work.py of tests/contract: the tests that need internals."""
-# ruff: noqa: F811 (the fixtures are imported)
 
 import asyncio
 import threading
 
 import pytest
 
-from tests.contract.recipes.jobs.stopping import DEADLINE_S, LONG, jobs, outcome  # noqa: F401
+from tests.contract.recipes.jobs import stopping
+from tests.contract.recipes.jobs.stopping import DEADLINE_S, LONG, outcome
+
+jobs = stopping.jobs
 
 pytestmark = pytest.mark.interpreter
 

@@ -1,5 +1,4 @@
 """More on the subject of test_sweeps.py of tests/contract: the tests that need internals."""
-# ruff: noqa: F811 (the fixtures are imported)
 
 import asyncio
 
@@ -10,8 +9,11 @@ from raftkv.client.recipes.jobs.storage import label_waits
 from raftkv.errors import Unreachable
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM
-from tests.contract.recipes.jobs.sweeps import FOLLOWING, RUN, do, other, own_keys, state, sweep, waiting  # noqa: F401
+from tests.contract.recipes.jobs import sweeps
+from tests.contract.recipes.jobs.sweeps import FOLLOWING, RUN, do, own_keys, state, sweep, waiting
 from tests.support.cases import first_quick
+
+other = sweeps.other
 
 
 class Requests:

@@ -1,10 +1,8 @@
 """More on the subject of test_workers.py of tests/contract: the tests that need internals."""
-# ruff: noqa: F811 (the fixtures are imported)
 
 import asyncio
 
 from raftkv.client.recipes.jobs.model.resources import DEMAND, has_all
-from tests.contract.recipes.jobs.workers import worker  # noqa: F401
 
 
 def test_a_worker_matches_only_if_it_meets_every_requirement():

@@ -41,8 +41,7 @@ def keep(stream: KeepAliveStream, *leases: int) -> None:
         stream.on_message(rpc.LeaseKeepAliveRequest(ID=lease))
 
 
-async def until(rig: ServerRig, condition: Callable[[], object]) -> None:
-    """Time passes in the cluster until then."""
+async def pass_time_until(rig: ServerRig, condition: Callable[[], object]) -> None:
     await eventually(condition, step=lambda: rig.cluster.pass_time(25))
 
 
@@ -57,12 +56,12 @@ def test_responses_are_in_order_and_an_unknown_lease_has_ttl_0(run: Run) -> None
         call = RecordingCall()
         stream = KeepAliveStream(rig.server, call)
         keep(stream, 6, 99, 5, 6)
-        await until(rig, lambda: len(call.replies) == 4)
+        await pass_time_until(rig, lambda: len(call.replies) == 4)
         assert answers(call) == [(6, 60), (99, 0), (5, 60), (6, 60)]
         keep(stream, 5)
         stream.on_half_close()
         assert not call.ended, "what was asked is answered first"
-        await until(rig, lambda: call.ended)
+        await pass_time_until(rig, lambda: call.ended)
         assert (answers(call)[4:], call.ended) == ([(5, 60)], [None])
 
     run(scenario())
@@ -76,7 +75,7 @@ def test_a_restored_lease_is_answered_as_one_that_has_ended(run: Run) -> None:
         grant(rig, 6)
         call = RecordingCall()
         keep(KeepAliveStream(rig.server, call), 5, 6)
-        await until(rig, lambda: len(call.replies) == 2)
+        await pass_time_until(rig, lambda: len(call.replies) == 2)
         assert answers(call) == [(5, 0), (6, 60)]
 
     run(scenario())
@@ -92,7 +91,7 @@ def test_a_member_that_stops_answers_and_ends_the_stream(run: Run) -> None:
         rig.server.api.end_waits()
         stopped = (14, "etcdserver: server stopped")
         assert (idle.ended, busy.ended) == ([stopped], [])
-        await until(rig, lambda: busy.ended)
+        await pass_time_until(rig, lambda: busy.ended)
         assert (answers(busy), busy.ended) == ([(5, 60)], [stopped])
         assert not rig.server.api.on_stop
 
@@ -114,7 +113,7 @@ def test_streams_of_one_turn_share_a_request_to_the_leader(run: Run, monkeypatch
         calls = [RecordingCall() for _ in range(5)]
         for lease, call in enumerate(calls, 1):
             keep(KeepAliveStream(rig.server, call), lease)
-        await until(rig, lambda: all(call.replies for call in calls))
+        await pass_time_until(rig, lambda: all(call.replies for call in calls))
         assert [len(commands[0][1]) for commands in asked] == [3, 2]
         assert [answers(call) for call in calls] == [[(lease, 60)] for lease in range(1, 6)]
 
@@ -163,7 +162,7 @@ def test_keep_alives_survive_the_loss_of_the_leader(run: Run) -> None:
         stream = KeepAliveStream(rig.of(follower), call)
         rig.cluster.cut.add(rig.leader.node_id)
         keep(stream, 5)  # forwarded to a leader that has failed
-        await until(rig, lambda: call.replies or call.ended)
+        await pass_time_until(rig, lambda: call.replies or call.ended)
         assert (answers(call), call.ended) == ([(5, 60)], [])
 
     run(scenario())
@@ -176,7 +175,7 @@ def test_keep_alives_without_a_leader_end_in_time(run: Run) -> None:
         rig.cluster.pass_time(5_000)
         call = RecordingCall()
         keep(KeepAliveStream(rig.server, call), 5)
-        await until(rig, lambda: call.ended)
+        await pass_time_until(rig, lambda: call.ended)
         assert call.ended == [(14, "etcdserver: request timed out")]
         assert not rig.server.api.service.leader_wait
 
@@ -215,7 +214,7 @@ def test_commands_wait_for_a_leader_and_are_done_once(run: Run) -> None:
         assert len(waiters.server.api.service.leader_wait) == 6
         assert waiters.batcher.in_flight_bytes
         waiters.rig.cluster.cut.clear()
-        await until(waiters.rig, lambda: len(waiters.writer.responses) == 3 and asked.done() and read.done())
+        await pass_time_until(waiters.rig, lambda: len(waiters.writer.responses) == 3 and asked.done() and read.done())
         assert waiters.writer.responses[3].grantedTTL == 60
         assert not waiters.writer.failures and not waiters.batcher.in_flight_bytes and not waiters.batcher.in_flight
         found = await waiters.server.api.execute([RANGE, 1, b"\0", b"\0", 0, 0, 0, 0, 0, 0, 0, 0])
@@ -229,10 +228,10 @@ def test_commands_wait_until_their_deadline(run: Run) -> None:
     async def scenario() -> None:
         waiters = Waiters()
         waiters.ask(timeout_ms=1_000)
-        await until(waiters.rig, lambda: len(waiters.writer.failures) == 3)
+        await pass_time_until(waiters.rig, lambda: len(waiters.writer.failures) == 3)
         assert set(waiters.writer.failures.values()) == {(14, "etcdserver: request timed out")}
         task = asyncio.ensure_future(waiters.server.api.execute([PUT, 0, b"k", b"", 0, 0]))
-        await until(waiters.rig, task.done)
+        await pass_time_until(waiters.rig, task.done)
         with pytest.raises(DeadlineExceeded):
             await task
         assert not waiters.server.api.service.leader_wait and not waiters.batcher.in_flight_bytes
@@ -251,7 +250,7 @@ def test_a_cancelled_command_that_waits_for_a_leader_is_not_carried_out(run: Run
         waiters.batcher.forget(1)
         waiters.batcher.forget(3)
         waiters.rig.cluster.cut.clear()
-        await until(waiters.rig, lambda: waiters.writer.responses)
+        await pass_time_until(waiters.rig, lambda: waiters.writer.responses)
         found = await waiters.server.api.execute([RANGE, 1, b"\0", b"\0", 0, 0, 0, 0, 0, 0, 0, 0])
         assert [items[0] for items in found[2]] == [b"b"]
         assert not waiters.batcher.in_flight_bytes
@@ -271,7 +270,7 @@ def test_few_commands_wait_for_a_leader_and_they_fail_at_shutdown(run: Run) -> N
             batcher.flush()
         assert writer.failures == {2: (14, "etcdserver: no leader")}
         rig.leader.service.begin_shutdown()
-        await until(rig, lambda: len(writer.failures) == 3)
+        await pass_time_until(rig, lambda: len(writer.failures) == 3)
         assert writer.failures[0] == (14, "etcdserver: server stopped")
 
     run(scenario())
@@ -288,10 +287,10 @@ def test_thousands_of_waiting_commands_are_retried_in_portions_and_once_each(run
             waiters.batcher.flush()
         assert len(waiters.server.api.service.leader_wait) == 5_000
         waiters.rig.cluster.pass_time(2_000)
-        await until(waiters.rig, lambda: len(waiters.writer.failures) == 1_000)
+        await pass_time_until(waiters.rig, lambda: len(waiters.writer.failures) == 1_000)
         assert {tag % 5 for tag in waiters.writer.failures} == {0}
         waiters.rig.cluster.cut.clear()
-        await until(waiters.rig, lambda: len(waiters.writer.responses) == 4_000)
+        await pass_time_until(waiters.rig, lambda: len(waiters.writer.responses) == 4_000)
         found = await waiters.server.api.execute([RANGE, 1, b"\0", b"\0", 0, 0, 0, 0, 0, 0, 0, 0])
         assert (len(found[2]), {items[3] for items in found[2]}) == (4_000, {1})
         assert not waiters.batcher.in_flight_bytes and not waiters.server.api.service.leader_wait
