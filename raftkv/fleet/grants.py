@@ -183,6 +183,8 @@ class Requests:
     def _is_tenant_unknown(self, kind: Kind, pool: PoolInfo) -> bool:
         """Whether the pool has yet to choose the tenant of this kind, or to accept the one that it names."""
         is_new = bool(kind.submitter) and (kind.tenant, kind.submitter) not in self._chosen
+        # A job that needs no grant never asks the pool. It is ordered with its team's jobs only after another job of
+        # its submitter has asked.
         return is_new and binds_users(pool) and bool(demand_of(kind, pool))
 
     def follow(self, mirror: Mirror) -> None:

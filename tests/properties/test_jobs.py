@@ -1,4 +1,4 @@
-"""Jobs under any course of events: every change of a state is one of the table in docs/reference/jobs.md, and caused
+"""Jobs under any course of events: every change of a state is described in docs/reference/jobs.md, and caused
 by those who may.
 
 Workers, submitters and an operator act at random, and their requests take turns at random. Workers lose their leases in

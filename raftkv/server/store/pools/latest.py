@@ -129,6 +129,7 @@ class _Bounds:
         if not self._has_teams or not self._bit & self._requests.able():
             return False
         if not any(line.pool.share for line in lines):
+            # In pools that differ in `age_weight`, the requests gain weight at different rates and can change places.
             return len({line.slope for line in lines if line.ranked}) == 1
         if len(lines) > 1 or self._before or not self._request.is_promoted:
             return False

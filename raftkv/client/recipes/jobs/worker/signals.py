@@ -58,6 +58,8 @@ def listening(listener: Callable[[], None]) -> Iterator[None]:
             former = signal.getsignal(number)
             # A shell starts background commands with SIGINT ignored, so that Ctrl-C does not kill them.
             if not isinstance(former, _Handler) and former != signal.SIG_IGN:
+                # On shutdown, uvicorn restores the handler that it found at its start, and raises the signal again. So
+                # `work` must start before the server, or the default handler kills the process.
                 signal.signal(number, _Handler(former))
         yield
     finally:
