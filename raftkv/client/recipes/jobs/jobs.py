@@ -31,7 +31,7 @@ from raftkv.client.recipes.jobs.model.job import (
     machine_of,
     shortened,
 )
-from raftkv.client.recipes.jobs.model.options import NewJob, Payload
+from raftkv.client.recipes.jobs.model.options import NewJob, Payload, new_job_from
 from raftkv.client.recipes.jobs.placement.avoidance import Failures
 from raftkv.client.recipes.jobs.queries.explain import reason
 from raftkv.client.recipes.jobs.queries.queue_watch import QueueWatches
@@ -212,39 +212,7 @@ class AsyncJobs(AsyncWorkQueue):
             >>> job.state, job.waits_for
             ('submitted', ['a'])
         """
-        job = NewJob(
-            payload,
-            job_id=job_id,
-            priority=priority,
-            attempts=attempts,
-            run_limit=run_limit,
-            workers=workers,
-            labels=labels,
-            hold=hold,
-            delay=delay,
-            every=every,
-            cron=cron,
-            zone=zone,
-            missed=missed,
-            needs=needs,
-            follows=follows,
-            needs_labels=needs_labels,
-            follows_labels=follows_labels,
-            max_failures=max_failures,
-            retry_delay=retry_delay,
-            keep=keep,
-            keep_failed=keep_failed,
-            retry_timed_out=retry_timed_out,
-            progress_limit=progress_limit,
-            resources=resources,
-            tenant=tenant,
-            priority_class=priority_class,
-            directory=directory,
-            env=env,
-            sigterm=sigterm,
-            after=after,
-            pause=pause,
-        )
+        job = new_job_from(locals())
         return (await self.submit_all([job]))[0]
 
     async def submit_all(self, jobs: Iterable[NewJob | Payload]) -> Sequence[Job]:

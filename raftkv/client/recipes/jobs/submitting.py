@@ -20,8 +20,9 @@ from raftkv.client.recipes.base.adapter import is_blocking, runtime_of
 from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import pages
-from raftkv.client.recipes.jobs.model.document import as_json, encode
+from raftkv.client.recipes.jobs.model.document import as_json
 from raftkv.client.recipes.jobs.model.job import (
+    CODEC,
     NAME_BYTES_MAX,
     QUEUED,
     SUBMITTED,
@@ -292,7 +293,7 @@ class Submitter:
         count = size_bytes = 0
         history = as_json(jobs[0].history)  # the queued jobs of a call have equal histories
         for job in jobs:
-            key, document = self._table.job_key(job.id), marked(encode(vars(job), history))
+            key, document = self._table.job_key(job.id), marked(CODEC.encode(vars(job), history))
             operations = [Put(key, document), *entry_changes(self._table.prefix, None, job)]
             job_bytes = len(document) + len(key) * len(operations)
             if batch and (count == QUEUED_JOBS_MAX or size_bytes + job_bytes > QUEUED_BYTES_MAX):

@@ -7,7 +7,7 @@ or a time limit is over. document.py encodes a job.
 import json
 import re
 from collections import Counter
-from dataclasses import dataclass, field, fields
+from dataclasses import asdict, dataclass, field, fields
 from functools import partial
 from itertools import dropwhile
 from operator import itemgetter
@@ -16,7 +16,7 @@ from typing import Any, Callable, Final, Literal, Mapping, Sequence, TypeAlias, 
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.entry_choice import PRIORITY_MAX
 from raftkv.client.recipes.base.reports import as_text
-from raftkv.client.recipes.jobs.model.document import FIRST_FIELDS, UNKNOWN_FIELDS, decode, encode
+from raftkv.client.recipes.jobs.model.document import FIRST_FIELDS, UNKNOWN_FIELDS, Codec
 from raftkv.client.recipes.jobs.model.resources import DEMAND
 from raftkv.client.recipes.jobs.older_clients.documents import stored_workers
 from raftkv.client.results import KeyValue
@@ -61,15 +61,12 @@ MACHINES_MAX: Final = 20
 KEYS_PER_JOB_MAX: Final = 16
 REMARKS_MAX: Final = 20
 
-ARGUMENTS: Final = (
-    *("payload", "attempts_max", "run_limit", "workers", "pause", "keep", "needs", "every"),
-    *("follows", "retry_timed_out", "progress_limit", "keep_failed", "resources"),
-    "max_failures",
-    *("tenant", "priority_class"),
-    *("directory", "env", "sigterm"),
-    *("cron", "zone", "missed"),
+STATUS_FIELDS: Final = (
+    *("state", "attempt", "progress", "result", "error", "dead", "owners", "history", "order", "revision", "link"),
+    *("waits_for", "starts", "returns", "unmet", "priority_before", "failed_on", "logs"),
+    *("runs", "next_run", "scheduled", "skipped", "gap"),
 )
-"""The fields that `Job.is_same` compares. It compares the priority, which can change, and the labels separately."""
+"""The fields that say what has happened to a job. `Job.is_same` compares all others, except the id."""
 TRACE: Final = frozenset({"traceparent", "tracestate"})
 """Labels with the trace of the submitter (W3C Trace Context). They differ when the same job is submitted again."""
 
@@ -297,11 +294,11 @@ class Job:
 
     def pack(self) -> bytes:
         """Encode the document. If it is too large to store, shorten its history and error, and drop its logs."""
-        data = encode(vars(self))
+        data = CODEC.encode(vars(self))
         if len(data) <= DOCUMENT_BYTES_MAX:
             return data
         history, error = cut_history(self.history, SHORT_HISTORY), shortened(self.error, TEXT_BYTES_MAX)
-        return encode({**vars(self), "history": history, "error": error, "logs": []})
+        return CODEC.encode({**vars(self), "history": history, "error": error, "logs": []})
 
     def at_revision(self, revision: Revision) -> "Job":
         """Return a copy of the job with the revision at which it was written."""
@@ -314,7 +311,7 @@ class Job:
     def _arguments(self) -> dict[str, Any]:
         priority = self.priority if self.priority_before is None else self.priority_before
         labels = {label: text for label, text in self.labels.items() if label not in TRACE}
-        return {"priority": priority, "labels": labels} | {name: getattr(self, name) for name in ARGUMENTS}
+        return {name: getattr(self, name) for name in _ARGUMENTS} | {"priority": priority, "labels": labels}
 
     def moved(self, state: State, who: str, note: str = "", **changes: Any) -> "Job":
         """Return the job in another state, with a new entry in its history.
@@ -502,20 +499,28 @@ class Job:
         return done
 
 
+# The revision is that of the job's key, so the document does not have it.
+CODEC: Final = Codec(each.name for each in fields(Job) if each.name != "revision")
+_ARGUMENTS: Final = tuple(each.name for each in fields(Job) if each.name not in ("id", *STATUS_FIELDS))
+
 # `Job(...)` and `dataclasses.replace` make one call for each of the many fields, because the class is frozen.
 # `job_with` and `replaced` set the fields at once. Each field must be in `__dict__`, which serializers read.
-_DEFAULTS: Final = {each.name: getattr(Job, each.name, None) for each in fields(Job)}
+_DEFAULTS: Final = asdict(Job("", ""))
+_LISTS: Final = tuple(name for name, default in _DEFAULTS.items() if default == [])
+_DICTS: Final = tuple(name for name, default in _DEFAULTS.items() if default == {})
 _later_values: Final = itemgetter(*(name for name in _DEFAULTS if name not in FIRST_FIELDS))
 
 
 def job_with(values: Mapping[str, Any]) -> Job:
     """A faster `Job(**values)`. `values` may also have UNKNOWN_FIELDS."""
     job = object.__new__(Job)
-    own = {
-        **_DEFAULTS, "labels": {}, "owners": [], "history": [], "needs": [], "waits_for": [], "unmet": [],
-        "follows": [], "resources": {}, "failed_on": [], "env": {}, "logs": [], "gap": [], **values,
-        "id": values["id"], "payload": values["payload"],  # these two have no default
-    }  # fmt: skip
+    own = _DEFAULTS.copy()
+    for name in _LISTS:
+        own[name] = []
+    for name in _DICTS:
+        own[name] = {}
+    own["id"], own["payload"] = values["id"], values["payload"]  # these two have no default
+    own.update(values)
     object.__setattr__(job, "__dict__", own)
     return job
 
@@ -637,7 +642,7 @@ def _printable(letter: str) -> str:
 
 def unpack_job(kv: KeyValue) -> Job:
     """Decode a job's document. See `find_job` for the errors if the value is something else."""
-    values = decode(kv.value)
+    values = CODEC.decode(kv.value)
     values["revision"] = kv.mod_revision
     return job_with(values)
 

@@ -190,7 +190,8 @@ class NewJob:
 
     def __setstate__(self, state: Mapping[str, Any]) -> None:
         vars(self).update(state)
-        vars(self).setdefault("sigterm", "")  # a pickle of version 0.6.0 or older lacks it
+        for name, default in _DEFAULTS.items():  # the pickle of an earlier release lacks the later options
+            vars(self).setdefault(name, default)
 
     @property
     def delay(self) -> float:
@@ -208,32 +209,25 @@ class NewJob:
         self._check()
         starts_in = self.delay or self.every
         needs, follows = {*self.needs, *entry_for(self.needs_labels)}, {*self.follows, *entry_for(self.follows_labels)}
-        job = Job(
-            job_id,
-            self.payload,
-            priority=checked_priority(self.priority),
-            attempts_max=as_integer(self.attempts, "attempts"),
-            run_limit=float(self.run_limit),
-            workers=as_integer(self.workers, "workers"),
-            labels=as_labels(self.labels),
-            pause=float(self.retry_delay),
-            keep=float(self.keep),
-            needs=sorted(needs),
-            waits_for=sorted(needs | follows),
-            starts=time_in(starts_in) if starts_in else 0.0,
-            every=float(self.every),
-            follows=sorted(follows),
-            max_failures=as_integer(self.max_failures, "max_failures"),
-            keep_failed=float(self.keep_failed),
-            retry_timed_out=bool(self.retry_timed_out),
-            progress_limit=float(self.progress_limit),
-            tenant=_checked_name(self.tenant, "tenant"),
-            priority_class=_checked_name(self.priority_class, "priority_class"),
-            resources=checked_resources(self.resources) | self._implied_resources(),
-            directory=_checked_directory(self.directory),
-            env=_checked_variables(self.env),
-            sigterm=self.sigterm,
-        )
+        values = {
+            "id": job_id,
+            "priority": checked_priority(self.priority),
+            "attempts_max": as_integer(self.attempts, "attempts"),
+            "labels": as_labels(self.labels),
+            "pause": float(self.retry_delay),
+            "needs": sorted(needs),
+            "waits_for": sorted(needs | follows),
+            "starts": time_in(starts_in) if starts_in else 0.0,
+            "follows": sorted(follows),
+            "tenant": _checked_name(self.tenant, "tenant"),
+            "priority_class": _checked_name(self.priority_class, "priority_class"),
+            "resources": checked_resources(self.resources) | self._implied_resources(),
+            "directory": _checked_directory(self.directory),
+            "env": _checked_variables(self.env),
+            **dict.fromkeys(("cron", "zone", "missed"), ""),  # `_with_cron` sets these
+        }
+        # Every other option goes to the job's field of the same name.
+        job = job_with(values | {name: self._converted(name) for name in _SHARED_FIELDS if name not in values})
         if self.cron != "":
             job = self._with_cron(job)
         elif self.zone or self.missed:
@@ -243,6 +237,15 @@ class NewJob:
         if job.is_recurring and (self.needs_labels or self.follows_labels):
             raise InvalidRequest("a recurring job cannot have needs_labels or follows_labels")
         return _checked_size(job)
+
+    def _converted(self, name: str) -> object:
+        """The value of an option. A number or a flag gets the type of the job's field, which JSON can store."""
+        value, kind = getattr(self, name), _SHARED_FIELDS[name]
+        if kind is int:
+            return as_integer(value, name)
+        if kind is float:
+            return float(value)
+        return bool(value) if kind is bool else value
 
     def _implied_resources(self) -> dict[str, str]:
         """The resources that keep the job from workers which would ignore one of its options."""
@@ -270,7 +273,7 @@ class NewJob:
             raise InvalidRequest(f"a job can have fewer than {DEMAND} workers, not {workers}")
         if attempts < 1 or workers < 1:
             raise InvalidRequest(f"a job needs at least 1 attempt and 1 worker, not {attempts} and {workers}")
-        for name in ("run_limit", "after", "every", "pause", "keep", "keep_failed", "progress_limit"):
+        for name in _DURATIONS:
             check_duration(getattr(self, name), name)
         for what, ids in (("needs", self.needs), ("follows", self.follows)):
             is_list = isinstance(ids, Collection) and not isinstance(ids, str)
@@ -306,9 +309,21 @@ class NewJob:
 
 
 _FIELD_NAMES: Final = tuple(each.name for each in fields(NewJob))
-_options_of: Final = attrgetter(*(option.name for option in fields(NewJob) if option.kw_only))
-_DEFAULT_OPTIONS: Final = tuple(option.default for option in fields(NewJob) if option.kw_only)
+_SHARED_FIELDS: Final[Mapping[str, object]] = {
+    each.name: each.type for each in fields(Job) if each.name in _FIELD_NAMES
+}
+"""The type of each field of Job that NewJob has too."""
+_DEFAULTS: Final = {option.name: option.default for option in fields(NewJob) if option.kw_only}
+_DURATIONS: Final = tuple(name for name, default in _DEFAULTS.items() if isinstance(default, float))
+_KEYWORDS: Final = (*_DEFAULTS, "delay", "retry_delay")
+_options_of: Final = attrgetter(*_DEFAULTS)
+_DEFAULT_OPTIONS: Final = tuple(_DEFAULTS.values())
 _DEFAULT_TYPES: Final = tuple(map(type, _DEFAULT_OPTIONS))
+
+
+def new_job_from(arguments: Mapping[str, Any]) -> NewJob:
+    """The job for the `locals()` of a function that has all arguments of NewJob. Other names are ignored."""
+    return NewJob(arguments["payload"], **{name: arguments[name] for name in _KEYWORDS})
 
 
 def plain_job(job_id: str, payload: str) -> Job:

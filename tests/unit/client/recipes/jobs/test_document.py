@@ -9,8 +9,8 @@ from dataclasses import asdict, fields, replace
 
 import pytest
 
-from raftkv.client.recipes.jobs.model.document import FIELDS_LABEL, FIRST_FIELDS, LABEL_FIELDS, RESERVED_LABELS
-from raftkv.client.recipes.jobs.model.job import Job, find_job, replaced, size_bytes_max, unpack_job
+from raftkv.client.recipes.jobs.model.document import FIELDS_LABEL, FIRST_FIELDS, RESERVED_LABELS
+from raftkv.client.recipes.jobs.model.job import CODEC, Job, find_job, replaced, size_bytes_max, unpack_job
 from raftkv.client.recipes.jobs.model.options import NewJob
 from raftkv.client.recipes.jobs.older_clients.documents import LATER_FIELDS
 from raftkv.client.results import KeyValue
@@ -51,7 +51,8 @@ def test_the_bytes_are_those_of_earlier_releases(options, labels):
 
 @pytest.mark.parametrize("name", [each.name for each in fields(Job) if each.name != "revision"])
 def test_each_field_is_stored_once_and_comes_back(name):
-    assert [*FIRST_FIELDS, *LABEL_FIELDS, *(each for names in LATER_FIELDS.values() for each in names)].count(name) == 1
+    later = [each for names in LATER_FIELDS.values() for each in names]
+    assert [*FIRST_FIELDS, *CODEC.label_fields, *later].count(name) == 1
     job = replace(Job("a", "x"), **{name: SAMPLES[type(getattr(Job("a", "x"), name))]})
     document = job.pack()
     assert decoded(document) == job
