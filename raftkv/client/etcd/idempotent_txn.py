@@ -106,19 +106,26 @@ def attempt(session: EtcdSession | None, idempotency_key: IdempotencyKey | None,
                 idempotency_key.version += 1
                 succeeded = found[0].value.startswith(_THEN)
                 return (yield from _rebuild_answer(request, succeeded, found[0].mod_revision))
-            # A copy of this process has put the key. After several puts, an earlier attempt may be one of them.
-            if puts > 0:
-                raise _session_gone(again and puts > 1)
-            if puts < 0 and session is not None:
-                session.gone = True  # Its other keys may have lost puts, too.
-                raise _contradiction()
-            # The key existed before, so it has been deleted with the session's lease.
-            if idempotency_key.version and not found:
-                raise _session_gone(again)
-            # An earlier attempt may have created the key, which was then deleted with the session.
-            if again and not found and session is not None:
-                yield from _check_session(session, again)
+            yield from _check_key(session, idempotency_key, puts, exists=bool(found), again=again)
         return _refused(request, response.responses[0 if idempotency_key is None else 1 :])
+
+
+def _check_key(
+    session: EtcdSession | None, idempotency_key: IdempotencyKey, puts: int, *, exists: bool, again: bool
+) -> Steps:
+    """Raise unless the idempotency key shows that no attempt was applied. `puts` is the change of its version."""
+    # A copy of this process has put the key. After several puts, an earlier attempt may be one of them.
+    if puts > 0:
+        raise _session_gone(again and puts > 1)
+    if puts < 0 and session is not None:
+        session.gone = True  # Its other keys may have lost puts, too.
+        raise _contradiction()
+    # The key existed before, so it has been deleted with the session's lease.
+    if idempotency_key.version and not exists:
+        raise _session_gone(again)
+    # An earlier attempt may have created the key, which was then deleted with the session.
+    if again and not exists and session is not None:
+        yield from _check_session(session, again)
 
 
 def finish_abandoned(session: EtcdSession) -> Steps:

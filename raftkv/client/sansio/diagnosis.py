@@ -724,8 +724,12 @@ def is_short_of_space(row: StatusRow) -> bool:
 
 def _resources(row: StatusRow, slow: MemberDelays | None) -> list[Finding]:
     """Findings about one member's disk, quota, certificate, log output and CPU. Version 0.1.0 does not report these."""
+    return [*_low_space(row), *_expiring_certificate(row), *_bottlenecks(row, slow)]
+
+
+def _low_space(row: StatusRow) -> list[Finding]:
     found = []
-    free_bytes, days = row.get("disk_free_bytes"), row.get("certificate_days_left")
+    free_bytes = row.get("disk_free_bytes")
     used_bytes, quota_bytes = row.get("db_size_in_use_bytes", 0), row.get("quota_bytes", 0)
     if free_bytes is not None and free_bytes < DISK_FREE_BYTES_MIN:
         text = f"has {free_bytes // 1024**2} MiB left on its disk"
@@ -738,12 +742,22 @@ def _resources(row: StatusRow, slow: MemberDelays | None) -> list[Finding]:
         text = "has shortened the history in the last ten minutes, because a store was near its quota"
         repair = "`raftkv doctor --usage` shows who writes the most. For a longer history, raise quota_bytes"
         found.append(Finding(NOTICE, row["name"], text, repair))
+    return found
+
+
+def _expiring_certificate(row: StatusRow) -> list[Finding]:
+    days = row.get("certificate_days_left")
     is_reported = any(cause == causes.CERTIFICATE_EXPIRED for cause, _ in row.get("obstacles", ()))
-    if days is not None and days < CERTIFICATE_DAYS_MIN and not is_reported:
-        end = f"ends in {days:g} days" if days > 0 else "ends today" if days == 0 else "has ended"
-        text = f"has a certificate that {end}" + (f", in {file}" if (file := row.get("certificate_file")) else "")
-        repair = "replace its files, as `raftkv cert renew` does; no restart is needed. For a CA, follow docs/tls.md"
-        found.append(Finding(NOTICE, row["name"], text, repair))
+    if days is None or days >= CERTIFICATE_DAYS_MIN or is_reported:
+        return []
+    end = f"ends in {days:g} days" if days > 0 else "ends today" if days == 0 else "has ended"
+    text = f"has a certificate that {end}" + (f", in {file}" if (file := row.get("certificate_file")) else "")
+    repair = "replace its files, as `raftkv cert renew` does; no restart is needed. For a CA, follow docs/tls.md"
+    return [Finding(NOTICE, row["name"], text, repair)]
+
+
+def _bottlenecks(row: StatusRow, slow: MemberDelays | None) -> list[Finding]:
+    found = []
     own = [delays for delays in row.get("delays", ()) if delays["id"] == row["id"]]
     cpu_ms = own[0]["cpu_ms"] if own else 0
     fsync_ms = max(row.get("fsync_ms") or 0, own[0]["disk_ms"] if own else 0)
