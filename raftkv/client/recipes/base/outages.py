@@ -17,6 +17,7 @@ from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.waiting import Deadline, OutageLog
 from raftkv.client.sansio.retry import REPLACED
 from raftkv.errors import (
+    ClientClosed,
     ClusterMismatch,
     NoSpace,
     OutcomeUnknown,
@@ -110,12 +111,29 @@ async def pause_or_raise(kv: ClientOperations, deadline: Deadline, what: str, er
         raise error
 
 
+def as_one_write(attempt: Callable[[], Awaitable[T]]) -> Callable[[], Awaitable[T]]:
+    """Wrap the attempts of a write, so that an error has `may_have_happened` if that of an earlier attempt had."""
+    is_uncertain = False
+
+    async def wrapped() -> T:
+        nonlocal is_uncertain
+        try:
+            return await attempt()
+        except RaftKVError as error:
+            # Any other error is the cluster's answer, and the attempt has looked for its earlier writes.
+            if is_temporary(error) or isinstance(error, ClientClosed):
+                is_uncertain = error.may_have_happened = is_uncertain or error.may_have_happened
+            raise
+
+    return wrapped
+
+
 async def while_valid(kv: ClientOperations, held: Valid, what: str, attempt: Callable[[], Awaitable[T]]) -> T:
     """Call `attempt` and return its result. Retry after temporary errors, and raise the last one when `held` expires.
 
     `attempt` must be safe to repeat even if its last write took effect. `what` describes the action for the log.
     """
-    log = OutageLog(f"still trying to {what}")
+    log, attempt = OutageLog(f"still trying to {what}"), as_one_write(attempt)
     while True:
         try:
             return await attempt()

@@ -12,7 +12,7 @@ from typing import Callable, Final, NamedTuple
 
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.claims import SharedLease
-from raftkv.client.recipes.base.outages import through_outages, while_valid
+from raftkv.client.recipes.base.outages import as_one_write, through_outages, while_valid
 from raftkv.client.recipes.base.reports import as_text, warn
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.jobs.model.job import (
@@ -84,7 +84,7 @@ class Reporter:
         if own is not None:
             return await while_valid(kv, own.lease, f"report on job {job_id}", report)
         # Another object or process has the lease, so its remaining time is not known here.
-        return await through_outages(kv, Deadline(self._ttl), f"the report on job {job_id}", report)
+        return await through_outages(kv, Deadline(self._ttl), f"the report on job {job_id}", as_one_write(report))
 
     def progress(self, job_id: str, token: Revision, progress: object, link: object) -> Report:
         return lambda: self._write_progress(job_id, token, as_text(progress), as_text(link))
