@@ -26,9 +26,10 @@ async def test_the_last_error_has_the_outcome_of_all_attempts(memory_cluster, wa
         raise Unreachable(may_have_happened=is_applied)
 
     intercept(kv, answer)
+    if way == "token":
+        report = kv.jobs("q").complete(claim.id, claim.token)
+    else:
+        report = claim.ack() if way == "queue" else claim.complete()
     with pytest.raises(Unreachable) as raised:
-        if way == "token":
-            await kv.jobs("q").complete(claim.id, claim.token)
-        else:
-            await (claim.ack() if way == "queue" else claim.complete())
+        await report
     assert raised.value.may_have_happened == is_applied
