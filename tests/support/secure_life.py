@@ -211,7 +211,7 @@ class SecureLife(ABC):
         return serials
 
     def _voters(self) -> dict[str, int]:
-        done = self.own.ask("raftkv member list -o json")
+        done = self.own.ask("raftkv member list -o json 2>/dev/null")  # A terminal would mix in "no answer yet".
         return (
             {}
             if done.returncode
@@ -220,7 +220,7 @@ class SecureLife(ABC):
 
     def _wait_no_findings(self) -> None:
         def findings() -> list[object]:
-            found = json.loads(self.own.ask("raftkv doctor -o json").stdout)
+            found = json.loads(self.own.ask("raftkv doctor -o json 2>/dev/null").stdout)
             # The notice of an even number is right once n4 has been added.
             return [each for each in found if not ("n4" in self.members and each["text"].startswith("4 voters "))]
 
@@ -230,4 +230,4 @@ class SecureLife(ABC):
         self.own.wait(lambda: set(self._voters()) == set(self.members), "all members to vote")
         self._wait_no_findings()
         for endpoint in self._endpoints():
-            assert self.own.type(f"raftkv get saved --endpoints {endpoint}") == "1\n"
+            assert self.own.type(f"raftkv get saved --endpoints {endpoint} 2>/dev/null") == "1\n"
