@@ -12,6 +12,7 @@ from tests.support.secure_life import LOGINS, SecureLife, Shell
 from .harness.compose import ComposeCluster
 
 PHASE_S_MAX = 1500  # the first test may have to build the image
+WAITING = re.compile(r"raftkv: .*: no answer yet, .*\n")  # On a terminal, a slow command prints this before its output.
 
 
 class ComposeLife(SecureLife):
@@ -25,9 +26,9 @@ class ComposeLife(SecureLife):
         # Only root runs the steps with sudo, and the machine may lack it.
         script = 'sudo() { "$@"; }\n' + script.replace("PROJECT", self.cluster.project)
         try:
-            return CompletedProcess(script, 0, self.cluster.type(script), "")
+            return CompletedProcess(script, 0, WAITING.sub("", self.cluster.type(script)), "")
         except CalledProcessError as error:
-            return CompletedProcess(script, error.returncode, error.stdout, error.stderr)
+            return CompletedProcess(script, error.returncode, WAITING.sub("", error.stdout), error.stderr)
 
     def start(self, lines: list[str]) -> None:
         if not self.cluster.engine.is_private:

@@ -181,7 +181,8 @@ class SecureLife(ABC):
             self.own.type(init)
             self.start(start)
         self.own.type(f"timeout --foreground {WAIT_SECONDS} sh -c {shlex.quote(wait)}")
-        assert self.own.type(f"echo {PASSWORD} | {enable}").split() == ["OK"] * 3
+        shown = self.own.type(f"echo {PASSWORD} | {enable}")
+        assert shown.split() == ["OK"] * 3, shown
         if login == "certificates":
             self.own.type(*self.page.further_user)
         else:
@@ -211,7 +212,7 @@ class SecureLife(ABC):
         return serials
 
     def _voters(self) -> dict[str, int]:
-        done = self.own.ask("raftkv member list -o json 2>/dev/null")  # A terminal would mix in "no answer yet".
+        done = self.own.ask("raftkv member list -o json")
         return (
             {}
             if done.returncode
@@ -220,7 +221,7 @@ class SecureLife(ABC):
 
     def _wait_no_findings(self) -> None:
         def findings() -> list[object]:
-            found = json.loads(self.own.ask("raftkv doctor -o json 2>/dev/null").stdout)
+            found = json.loads(self.own.ask("raftkv doctor -o json").stdout)
             # The notice of an even number is right once n4 has been added.
             return [each for each in found if not ("n4" in self.members and each["text"].startswith("4 voters "))]
 
@@ -230,4 +231,4 @@ class SecureLife(ABC):
         self.own.wait(lambda: set(self._voters()) == set(self.members), "all members to vote")
         self._wait_no_findings()
         for endpoint in self._endpoints():
-            assert self.own.type(f"raftkv get saved --endpoints {endpoint} 2>/dev/null") == "1\n"
+            assert self.own.type(f"raftkv get saved --endpoints {endpoint}") == "1\n"
