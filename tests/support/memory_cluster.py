@@ -9,13 +9,14 @@ import pytest
 from raftkv.client.recipes.base import claim_watch
 from raftkv.common.limits import MIB, Limits
 from raftkv.testing import Cluster, raftkv_cluster  # noqa: F401
+from tests.support.virtual_time import use_clock_of
 
 
 def new_cluster(monkeypatch, chance, **limits):
     """Random bytes come from `chance`. Recipes must work without the leader's upkeep, as they do on etcd."""
     cluster = Cluster(Limits(map_bytes=64 * MIB, **limits), upkeep=False, paced=False)
     cluster.started_at = 1_700_000_000.0
-    cluster.set_clocks(monkeypatch.setattr)
+    use_clock_of(cluster, monkeypatch)
     monkeypatch.setattr(os, "urandom", chance.randbytes)
     monkeypatch.setattr(claim_watch, "WATCHED_AFTER_S", 1e9)  # of the event loop's time, which is another one
     return cluster

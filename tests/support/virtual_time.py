@@ -2,11 +2,23 @@
 
 import asyncio
 import selectors
+import threading
 from typing import Any, Callable, Coroutine, TypeVar
 
+from raftkv.client.process import clock
 from raftkv.testing import Cluster
 
 T = TypeVar("T")
+
+
+def use_clock_of(cluster: Cluster, monkeypatch: Any) -> None:
+    """Give the process the cluster's clock, which only this thread can advance by sleeping.
+
+    A blocking client of an earlier test can still have a thread that sleeps in a loop, as for a dropped claim.
+    """
+    cluster.set_clocks(monkeypatch.setattr)
+    own, sleep = threading.current_thread(), clock.source.sleep
+    clock.source.sleep = lambda seconds: (sleep if threading.current_thread() is own else clock.MACHINE.sleep)(seconds)
 
 
 class _Selector(selectors.DefaultSelector):

@@ -21,6 +21,7 @@ from raftkv.testing import cluster as cluster_module
 from tests.sim.fleet.clock import Loop
 from tests.sim.fleet.promises import PROGRESS, PROMISES, Broken, Oracle
 from tests.sim.fleet.world import PEOPLE, TEAMS, Host, Spec, World, use_simulated_processes
+from tests.support.virtual_time import use_clock_of
 
 MINUTE_S, HOUR_S, DAY_S = 60.0, 3600.0, 86_400.0
 QUIET_S = 2.3
@@ -42,7 +43,7 @@ def simulate(scenario: Scenario, seed: int = 0, promises: Iterable[str] = PROMIS
     cluster = Cluster(paced=False)
     cluster.started_at = 1_700_000_000.0
     with pytest.MonkeyPatch.context() as patch:
-        cluster.set_clocks(patch.setattr)
+        use_clock_of(cluster, patch)
         use_simulated_processes(patch)
         patch.setattr(clock.source, "sleep_async", asyncio.sleep)
         patch.setattr(os, "urandom", Random(f"bytes {seed}").randbytes)

@@ -14,6 +14,7 @@ from raftkv_jepsen.recorder import Recorder
 from raftkv_jepsen.workloads.base import WorkloadContext
 from raftkv_jepsen.workloads.queue import Jobs
 from tests.support.cases import first_quick
+from tests.support.virtual_time import use_clock_of
 
 
 @pytest.mark.parametrize(
@@ -37,7 +38,7 @@ async def test_only_a_delayed_job_gets_more_time(tmp_path, monkeypatch, delay_s,
         monkeypatch.context() as patch,
     ):
         patch.setattr("raftkv.testing.cluster.STEP_S", 0.02)  # a waiting client is polled at each step
-        cluster.set_clocks(patch.setattr)
+        use_clock_of(cluster, patch)
         patch.setattr(asyncio.get_running_loop(), "time", lambda: cluster.now_s)
         kv, context = cluster.connect(), WorkloadContext(Recorder(history), (), pause_s=1)
         workload = Jobs(context, [SimpleNamespace(recipes=kv)], 0, Random(1))

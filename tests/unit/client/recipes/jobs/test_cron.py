@@ -25,6 +25,7 @@ from raftkv.errors import (
 )
 from raftkv.testing import Cluster
 from tests.support.cases import first_quick
+from tests.support.virtual_time import use_clock_of
 
 HOUR, DAY = 3600, 86_400
 HOURLY = "0 * * * *"
@@ -41,7 +42,7 @@ START = at("2031-03-28T00:30Z")
 def new_cluster(monkeypatch, *, upkeep):
     cluster = Cluster(upkeep=upkeep, paced=False)
     cluster.started_at = START
-    cluster.set_clocks(monkeypatch.setattr)
+    use_clock_of(cluster, monkeypatch)
     return cluster
 
 

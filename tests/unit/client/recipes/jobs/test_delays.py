@@ -12,6 +12,7 @@ from raftkv.testing import Cluster
 from raftkv.wire.commands import LEASE_TTL, OK
 from raftkv.wire.protocol import MEMBERS
 from tests.support.outages import intercept, set_full
+from tests.support.virtual_time import use_clock_of
 
 
 @pytest.fixture(autouse=True)
@@ -23,7 +24,7 @@ def all_in_the_index(monkeypatch):
 def led(monkeypatch):
     """A cluster whose leader does the upkeep."""
     cluster = Cluster(paced=False)
-    cluster.set_clocks(monkeypatch.setattr)
+    use_clock_of(cluster, monkeypatch)
     return cluster
 
 
