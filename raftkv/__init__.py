@@ -87,7 +87,7 @@ if TYPE_CHECKING:
     from raftkv.errors import FencingTokenStale, LockLost, NotAcquired, NotHeld, RaftKVError, WatchCompacted
     from raftkv.integrations.filelock import FileLock as FileLock
 
-__version__ = "0.7.2"
+__version__ = "0.8.0"
 
 _NAMES = {
     "client.aio.watch": "AsyncWatch",
