@@ -8,10 +8,12 @@ for its election timeout of 1 to 2 s. Writes a JSON file with every single gap.
 
 import argparse
 import bisect
+import contextlib
 import itertools
 import json
 import os
 import signal
+import socket
 import statistics
 import sys
 import time
@@ -21,7 +23,7 @@ from typing import Callable, Sequence
 from drivers.worker import Spec
 from generator import Row, answer, go, worker
 from machine import machine
-from processes import BenchError, Cluster
+from processes import HOST, BenchError, Cluster, Member
 from raftkv_cluster import RaftkvKind
 
 RESULTS = Path(__file__).parent / "results" / "fast-failover.json"
@@ -45,18 +47,30 @@ def longest_gap(acknowledged: Sequence[float], begin: float, end: float) -> floa
     return max(later - earlier for earlier, later in itertools.pairwise(times))
 
 
+def kill(member: Member) -> float:
+    """SIGKILL the member, and return the seconds until its connections close. Linux first unmaps its memory."""
+    with socket.create_connection((HOST, member.client_port), timeout=10.0) as connection:
+        began = time.monotonic()
+        os.kill(member.pid, signal.SIGKILL)
+        with contextlib.suppress(ConnectionResetError):
+            connection.recv(1)
+        return time.monotonic() - began
+
+
 def run_failover(cluster: Cluster, driver: str, kills: int, note: Callable[[str], None]) -> Row:
     """Kill the leader `kills` times under a light write load; each dead member returns on its data before the next
     kill.
     """
     endpoints = [member.endpoint for member in cluster.members]
     spec = Spec(driver=driver, endpoints=endpoints, shape="failover", in_flight=WRITERS, keys=10_000)
-    windows = []
+    windows, resident_mib, closing_ms = [], [], []
     with worker(spec) as writing:
         for _ in range(kills):
             time.sleep(STEADY_SECONDS)
             leader = cluster.leader()
+            resident_mib.append(leader.memory_bytes() / 2**20)
             begin = time.monotonic()
+            closing_ms.append(1e3 * kill(leader))
             cluster.stop([leader], signal.SIGKILL)
             cluster.leader()
             time.sleep(STEADY_SECONDS)
@@ -66,6 +80,8 @@ def run_failover(cluster: Cluster, driver: str, kills: int, note: Callable[[str]
         go(writing)
         acknowledged = answer(writing, 60.0)["acknowledged"]
     gaps_ms = [1e3 * longest_gap(acknowledged, begin, end) for begin, end in windows]
+    for gap, closing, resident in zip(gaps_ms, closing_ms, resident_mib, strict=True):
+        note(f"a gap of {gap:.0f} ms; the leader had {resident:.0f} MiB, and its sockets closed after {closing:.0f} ms")
     note(f"{cluster.kind.name} failover gap: median {statistics.median(gaps_ms):.0f} ms, worst {max(gaps_ms):.0f} ms")
     return {
         "system": cluster.kind.name,
@@ -74,6 +90,8 @@ def run_failover(cluster: Cluster, driver: str, kills: int, note: Callable[[str]
         "median_ms": statistics.median(gaps_ms),
         "worst_ms": max(gaps_ms),
         "gaps_ms": gaps_ms,
+        "closing_ms": closing_ms,
+        "resident_mib": resident_mib,
     }
 
 
