@@ -28,13 +28,15 @@ async def store_log(
     *,
     last_lines: str = "",
     problem: str = "",
+    leftovers: str = "",
     devices: Sequence[str] = (),
     directory: str = "",
 ) -> None:
     """Add the log entry of a claim to its job, or replace the entry.
 
-    `problem` says why output is missing from the file. `devices` are the GPUs of the attempt, and `directory` is where
-    it runs if the job names none. The write is retried through an outage while the claim is valid.
+    `problem` says why output is missing from the file, and `leftovers` which processes were stopped after the
+    command's exit. `devices` are the GPUs of the attempt, and `directory` is where it runs if the job names none.
+    The write is retried through an outage while the claim is valid.
     Raises FencingTokenStale, JobNotFound, NoSpace, and InvalidRequest if the job would become too large.
     """
     entry: dict[str, Any] = {
@@ -47,6 +49,8 @@ async def store_log(
         entry["last_lines"] = _tail(last_lines)
     if problem:
         entry["problem"] = shortened(problem, NOTE_BYTES_MAX)
+    if leftovers:
+        entry["leftovers"] = shortened(leftovers, TEXT_BYTES_MAX)
     if devices:
         entry["devices"] = list(devices)
     if directory:

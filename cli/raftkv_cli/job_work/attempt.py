@@ -192,9 +192,13 @@ class Attempt:
         if not line.endswith(b"\n"):
             await asyncio.to_thread(record.end_processes, setup.grace_seconds)
             return Ending(problem=f"the process that supervises the job has ended with {await supervisor.wait()}")
+        ending = Ending(*json.loads(line))
         with suppress(TimeoutError):  # the supervisor may hang on the disk of the log file
-            await asyncio.wait_for(supervisor.wait(), 1.0)
-        return Ending(*json.loads(line))
+            async with asyncio.timeout(1.0):
+                if (line := await supervisor.stdout.readline()).endswith(b"\n"):  # one of 0.7 has no second line
+                    ending = ending._replace(leftovers=json.loads(line))
+                await supervisor.wait()
+        return ending
 
     def _order(self, words: list[str], descriptor: int) -> Order:
         setup, directory = self._setup, os.path.expanduser(self._claim.job.directory)
@@ -263,6 +267,8 @@ class Attempt:
         claim, interruption, cause = self._claim, self._interruption, cause_of(ending)
         if ending.log_problem:
             self._say(f"output is missing in {self.log_path}: {ending.log_problem}")
+        if ending.leftovers:
+            self._say(ending.leftovers)
         # Check first whether the command was stopped. Its exit code does not show that: a training script that is
         # stopped may exit with 0.
         if ending.was_stopped and interruption is not None and not interruption.is_lost:
@@ -276,8 +282,8 @@ class Attempt:
                 await claim.nack()
             return
         result = await asyncio.to_thread(self._record.result)
-        if cause or ending.log_problem:
-            await self._store_log(last_lines(ending.tail) if cause else "", ending.log_problem)
+        if cause or ending.log_problem or (ending.leftovers and claim.rank < RANKS_LISTED_MAX):
+            await self._store_log(last_lines(ending.tail) if cause else "", ending.log_problem, ending.leftovers)
         if cause:
             self._say(f"failed: {cause}")
             advice = advice_on_missing_file(ending, claim.job, self._setup.machine, self._setup.directory)
@@ -311,7 +317,7 @@ class Attempt:
         if not ending.was_overdue:
             self._say(f"was stopped: {reason or 'its claim has ended'}")
 
-    async def _store_log(self, lines: str = "", problem: str = "") -> None:
+    async def _store_log(self, lines: str = "", problem: str = "", leftovers: str = "") -> None:
         try:
             await store_log(
                 self._claim,
@@ -319,6 +325,7 @@ class Attempt:
                 self.log_path,
                 last_lines=lines,
                 problem=problem,
+                leftovers=leftovers,
                 devices=self._started.devices,
                 directory="" if self._claim.job.directory else self._setup.directory,
             )

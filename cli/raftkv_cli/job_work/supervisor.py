@@ -3,8 +3,8 @@
 The supervisor adopts the job's orphaned processes (Linux: PR_SET_CHILD_SUBREAPER), so the job has finished when the
 supervisor has no children. It also writes the job's log file, so a slow or full disk cannot block the worker.
 
-The first line on stdin is an `Order`. `Orders` describes the further lines. The output is one line: a blank before the
-command is started, and then an `Ending`. This module imports little, so that it starts fast.
+The first line on stdin is an `Order`. `Orders` describes the further lines. The output is a blank before the command
+is started, and then the lines of an `Ending`. This module imports little, so that it starts fast.
 """
 
 import json
@@ -16,7 +16,7 @@ import subprocess
 import threading
 import time
 from contextlib import suppress
-from typing import Final, NamedTuple, Sequence
+from typing import Final, NamedTuple
 
 from raftkv_cli.job_work.stopping import supervisor_for
 from raftkv_cli.supervision.adoption import adopt_orphans
@@ -72,6 +72,12 @@ class Ending(NamedTuple):
     """Why output is missing in the log file."""
     was_overdue: bool = False
     """The command was stopped because its leases were not renewed before the deadline."""
+    leftovers: str = ""
+    """A message about the processes that were stopped after the command's own exit."""
+
+    def lines(self) -> str:
+        """`leftovers` has a second line, because a worker of 0.7 that runs during an upgrade accepts no more fields."""
+        return f"{json.dumps(self[:-1])}\n{json.dumps(self.leftovers)}"
 
 
 class Orders:
@@ -124,14 +130,11 @@ class Output:
         self.problem = ""
         self._chunks: queue.Queue[bytes | None] = queue.Queue(CHUNKS_MAX)
         self._chunks.put(b"")  # create the file even if the job prints nothing
-        self._messages: queue.SimpleQueue[Sequence[str]] = queue.SimpleQueue()
         self._writer = threading.Thread(target=self._write, args=(path,), daemon=True)
         self._writer.start()
         threading.Thread(target=self._read, args=(pipe,), daemon=True).start()
 
-    def finish(self, messages: Sequence[str] = ()) -> None:
-        """Appends the messages to the file, but not to the tail, in which the cause of a failure is searched."""
-        self._messages.put(messages)
+    def finish(self) -> None:
         self._writer.join(DISK_SECONDS)
         if self._writer.is_alive():
             self.problem = self.problem or "the disk does not answer"
@@ -145,8 +148,6 @@ class Output:
                 is_stalled = False
             except queue.Full:
                 is_stalled, self.problem = True, "the disk does not answer"
-        if lines := "".join(f"raftkv: {each}\n" for each in self._messages.get()).encode():
-            self._chunks.put(lines if self.tail[-1:] in (b"", b"\n") else b"\n" + lines)
         self._chunks.put(None)
 
     def _write(self, path: str) -> None:
@@ -236,10 +237,12 @@ def supervise(order: Order, signals: int) -> Ending:
             supervisor.stop(min(graces))
         if supervisor.is_stopping:
             supervisor.kill_if_due(orders.kill_at)
-    output.finish(leftovers.take_messages("the command must wait for those that it needs") if leftovers else ())
+    output.finish()
+    # The log file does not get these messages, because programs parse it as the job's output.
+    messages = leftovers.take_messages("the command must wait for those that it needs") if leftovers else []
     assert child.returncode is not None, "the command is a child of this process"
     tail = output.tail.decode(errors="replace")
-    return Ending(child.returncode, "", was_stopped, had_kill, tail, output.problem, is_late)
+    return Ending(child.returncode, "", was_stopped, had_kill, tail, output.problem, is_late, "; ".join(messages))
 
 
 def reap_children(command: "subprocess.Popen[bytes]") -> bool:
@@ -290,5 +293,5 @@ def main() -> None:
             os.write(1, b" ")  # from here on, the attempt counts
         ending = supervise(order, signals)
         with suppress(BrokenPipeError):
-            print(json.dumps(ending), flush=True)
+            print(ending.lines(), flush=True)
     os._exit(0)  # skip the interpreter's shutdown, because a thread may hang on the disk of the log file

@@ -113,6 +113,8 @@ class Reader:
 
     def finish(self, problem: str) -> None:
         """Says what is missing. After a `problem` of `print_new`, prints the lines that the job has kept."""
+        if "leftovers" in self.log:
+            self.say(self.log["leftovers"])
         if not problem:
             if "problem" in self.log:
                 self.say(f"output is missing in the file: {self.log['problem']}")

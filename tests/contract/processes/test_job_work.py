@@ -436,3 +436,15 @@ def test_torchrun_runs_unchanged_on_two_machines(site):
         (1, 2),
     ]
     assert {log["machine"] for log in job.logs} == {"m1", "m2"}
+
+
+def test_a_log_has_only_the_output_of_its_job_although_a_helper_was_stopped(site):
+    job_id = site.submit("sleep 600 & until grep -q sleep /proc/$!/comm; do :; done; printf '{}'")
+    worker = site.worker()
+    job = site.ended(job_id)
+    assert (job.state, Path(job.logs[0]["path"]).read_text()) == ("succeeded", "{}")
+    for options in ((), ("--follow",), ("--tail", "1")):
+        code, printed, said = raftkv_(site.cluster, "job", "logs", job_id, "--queue", site.queue, *options)
+        assert (code, printed) == (0, "{}")
+        assert mentions(said, "SIGTERM", "sleep")
+    wait_until(lambda: mentions(worker.log_text(), "SIGTERM", "sleep"), "the worker's line", deadline_s=30)

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from raftkv_cli.job_work.supervisor import Ending, Order
+from raftkv_cli.job_work.supervisor import Order
 from raftkv_cli.supervision.supervisor import NEVER
 from tests.support.systems import needs_linux
 
@@ -54,10 +54,10 @@ def test_a_held_command(script, leftovers, code, said):
 @pytest.mark.parametrize(
     ("script", "said"),
     [
-        (SLEEP, f"\nraftkv: {TERMINATED}"),
-        (f"exec > /dev/null 2>&1; setsid {SLEEP}", f"\nraftkv: {TERMINATED}"),
-        (IGNORING, f"\nraftkv: {KILLED}"),
-        ("true | cat", ""),
+        (SLEEP, TERMINATED),
+        (f"exec > /dev/null 2>&1; setsid {SLEEP}", TERMINATED),
+        (IGNORING, KILLED),
+        ("true | cat", "\n"),
     ],
 )
 def test_a_job(tmp_path, script, said):
@@ -66,5 +66,7 @@ def test_a_job(tmp_path, script, said):
     words = [sys.executable, "-c", "from raftkv_cli.job_work.supervisor import main; main()"]
     with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as supervisor:
         print(json.dumps(order), file=supervisor.stdin, flush=True)
-        assert Ending(*json.loads(supervisor.stdout.readline())) == Ending(0, tail="result")
-    assert re.fullmatch(f"result{said}", log.read_text())
+        # A worker of 0.7 accepts exactly these fields.
+        assert json.loads(supervisor.stdout.readline()) == [0, "", False, False, "result", "", False]
+        assert re.fullmatch(said, json.loads(supervisor.stdout.readline()) + "\n")
+    assert log.read_text() == "result"

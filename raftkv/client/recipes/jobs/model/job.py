@@ -155,6 +155,7 @@ class Job:
         logs: Where `raftkv job work` has written the output of the latest attempts. Each entry has `attempt`, `rank`,
             `machine` and `path`, after a failure `last_lines`, and `problem` if output is missing in the file. It
             has `devices` if the attempt got GPUs, and the worker's `directory` if the job names none.
+            `leftovers` is a message about the processes that were stopped after the command's exit.
         cron: The cron expression of a recurring job.
         zone: The time zone of `cron`.
         missed: "once" or "skip": whether a run is created after times of `cron` were missed.
