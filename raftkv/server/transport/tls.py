@@ -481,9 +481,9 @@ class _ServerSide(ssl.SSLObject):
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             raise
         except ssl.SSLError as error:
-            # A browser or curl that was given http:// gets an answer that it can show. `raftkv health` sends no Accept
-            # header and gets none, because its exit code would then say that the member was reached.
-            is_browser = error.reason == "HTTP_REQUEST" and b"\r\naccept:" in self._incoming.read().lower()
+            # A browser that was given http:// gets an answer that it can show. Other clients get none, because curl
+            # would then exit with 0, and `raftkv health` would say that the member was reached.
+            is_browser = error.reason == "HTTP_REQUEST" and b"\r\naccept: text/html" in self._incoming.read().lower()
             error.alert = PLAIN_HTTP_ANSWER if is_browser else self._outgoing.read()  # type: ignore[attr-defined]
             raise
 

@@ -131,7 +131,7 @@ def test_data_in_one_packet_with_the_end_of_the_handshake_is_not_lost(run: Run, 
 def test_a_browser_without_tls_is_told_to_use_https(run: Run, authority: Authority) -> None:
     async def scenario() -> None:
         async with Port(TlsContexts(authority.files("localhost"))) as port:
-            answer = await plainly(port.port, b"GET / HTTP/1.1\r\nAccept: */*\r\n\r\n")
+            answer = await plainly(port.port, b"GET / HTTP/1.1\r\nAccept: text/html,*/*\r\n\r\n")
             assert answer.startswith(b"HTTP/1.1 400 ")
             assert b"https://" in answer
 
