@@ -114,9 +114,7 @@ def test_back_up_and_restore(terminal: Terminal) -> None:
 
 def restore(terminal: Terminal, lines: list[str]) -> None:
     for line in lines:
-        terminal.type(line.partition(" #")[0])
-        if "# wait until raftkv-0 is ready" in line:
-            terminal.wait_ready("raftkv-0")
+        terminal.type(line)
     terminal.wait_ready(*MEMBERS)
     terminal.wait_voters(*MEMBERS)
 

@@ -1,7 +1,6 @@
 """The runbooks for compose, word for word from the manual. In the order of this file, on one cluster."""
 
 import re
-import subprocess
 from typing import Iterator
 
 import pytest
@@ -30,26 +29,8 @@ def compose_cluster(built: ComposeCluster) -> Iterator[ComposeCluster]:
 
 
 def follow(cluster: ComposeCluster, lines: list[str]) -> None:
-    """Types the lines; a line again, until it says healthy, if its comment says so."""
     for line in lines:
-        command = line.partition(" #")[0].replace("PROJECT", cluster.project)
-        if "# until" in line:
-            wait_done(cluster, command)
-        else:
-            cluster.type(command)
-
-
-def wait_done(cluster: ComposeCluster, command: str) -> None:
-    """Repeats the command until it succeeds."""
-
-    def succeeds() -> bool:
-        try:
-            cluster.type(command)
-        except subprocess.CalledProcessError:
-            return False
-        return True
-
-    wait_until(succeeds, command, deadline_s=WAIT_SECONDS, interval_s=0.5)
+        cluster.type(line.replace("PROJECT", cluster.project))
 
 
 def in_container(command: str) -> str:

@@ -55,7 +55,7 @@ class Machine:
 
     def follow(self, step):
         """Runs the commands of a step, and returns their output."""
-        return "".join(self.run(self.adapt(line)) for line in re.findall(r"^    (\S.*)$", step, re.MULTILINE))
+        return "".join(self.run(self.adapt(line)) for line in re.findall(r"^ {4,}(.*?)(?: &&)?$", step, re.MULTILINE))
 
     def run(self, line):
         if line == "systemctl disable --now etcd":
@@ -69,6 +69,8 @@ class Machine:
         assert line.split()[0] in ("raftkv", "etcdctl", "time", "rm"), line
         folders = (Path(sys.executable).parent, Path(binary("etcdctl")).parent)
         environment = raftkv_environment()
+        if "--user root" in line:  # The test has no terminal to type the password on.
+            environment[f"{line.split()[0].upper()}_PASSWORD"] = PASSWORD
         environment["PATH"] = ":".join((*map(str, folders), environment["PATH"]))
         words = ["bash", "-c", line]
         done = subprocess.run(words, cwd=self.folder, env=environment, capture_output=True, text=True, timeout=WAIT_S)

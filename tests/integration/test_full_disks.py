@@ -1,6 +1,7 @@
 """A cluster with users on small file systems: one disk is full, or all are."""
 
 import json
+import re
 import secrets
 import subprocess
 import time
@@ -132,7 +133,7 @@ def follow(words: str, cluster: Cluster, node: Node | None = None) -> None:
         spare.mkdir(exist_ok=True)
         commands = commands.replace("/spare", str(spare)).replace("/var/lib/raftkv", str(node.data_directory))
     environment = raftkv_environment(variables_of(cluster))
-    for line in commands.replace(" && systemctl", "\nsystemctl").splitlines():
+    for line in filter(str.strip, re.split(r"(?: && )?(systemctl \w+ raftkv)(?: &&)?", commands)):
         if line == "systemctl stop raftkv":
             assert node.terminate() == 0
         elif line == "systemctl start raftkv":
@@ -140,7 +141,7 @@ def follow(words: str, cluster: Cluster, node: Node | None = None) -> None:
             wait_until(node.status, "the member to listen")
         else:
             script = f'raftkv() {{ {subprocess.list2cmdline(RAFTKV)} "$@"; }}; {line}'
-            done = subprocess.run(["sh", "-c", script], env=environment, capture_output=True, text=True, timeout=90)
+            done = subprocess.run(["sh", "-ec", script], env=environment, capture_output=True, text=True, timeout=90)
             assert done.returncode == 0, (line, done.stdout, done.stderr)
 
 

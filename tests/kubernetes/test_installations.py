@@ -20,7 +20,7 @@ import pytest
 from raftkv.server.config.config import DaemonConfig, add_arguments, load_config
 from raftkv_jepsen.machines.process import run_raftkv
 from tests.etcd_clients.environments import missing
-from tests.support.runbook import block, row, section
+from tests.support.runbook import block, row, section, steps
 from tests.support.waiting import wait_until
 
 from .control_plane import HELM, KUBECTL_SECONDS_MAX, ControlPlane, custom_resource
@@ -380,7 +380,8 @@ def test_an_upgrade_can_repair_a_member_as_the_manual_says(here: Namespace, serv
     here.helm("install", "raftkv", CHART, f"--server-side={server_side}")
     here.set_ready("-++")
     strategies = []
-    for line in block("Upgrade while a member is down").splitlines():
+    heading = "Upgrade while a member is down"
+    for line in steps(block(heading) + block(heading, after="Only when")):
         program, *words = (str(CHART) if word.startswith("deploy/") else word for word in shlex.split(line, True))
         (here.helm if program == "helm" else here.kubectl)(*words)
         members = here.objects()["StatefulSet raftkv"]
@@ -392,7 +393,8 @@ def test_an_upgrade_can_repair_a_member_as_the_manual_says(here: Namespace, serv
 def test_the_newest_backup_is_fetched_as_the_manual_says(here: Namespace, tmp_path: Path) -> None:
     """The commands in the pod run on a local folder."""
     here.helm("install", "raftkv", CHART, "--set=backup.enabled=true")
-    start, _, fetch, delete = block("Fetch a backup").splitlines()
+    start, _, fetch, _, delete = steps(block("Fetch a backup"))
+    fetch = fetch.strip("()").partition(" && ")[2]
     here.kubectl("apply", "-f", str(PROJECT / start.split()[3]))
     reader = json.loads(here.kubectl("get", "pod", fetch.split()[2], "-o", "json"))["spec"]
     writer = pod(here.objects()["CronJob raftkv-backup"])["spec"]
@@ -402,7 +404,7 @@ def test_the_newest_backup_is_fetched_as_the_manual_says(here: Namespace, tmp_pa
         (tmp_path / f"raftkv-2026-01-0{end}").write_text(end)
     command = fetch.partition(" -- ")[2].replace(f"{mount['mountPath']}/", f"{tmp_path}/")
     subprocess.run(["sh", "-c", command], cwd=tmp_path, check=True)
-    assert (tmp_path / "backup.rkv").read_text() == "2T000000Z.rkv"
+    assert (tmp_path / "backup.new").read_text() == "2T000000Z.rkv"
     here.kubectl(*shlex.split(delete, comments=True)[1:])
 
 
@@ -475,7 +477,7 @@ def test_the_volumes_grow_as_the_manual_says(here: Namespace) -> None:
     here.kubectl("patch", "pvc", "raftkv-backups", "-p", '{"spec": {"storageClassName": "growing"}}')
     here.kubectl("patch", "pvc", *names, "raftkv-backups", "--subresource=status", "-p", '{"status":{"phase":"Bound"}}')
 
-    grow, delete, upgrade = block("Grow the volumes").splitlines()
+    grow, delete, upgrade = steps(block("Grow the volumes"))
     grow = grow.replace("kubectl", f"kubectl --namespace={here.name}")
     subprocess.run(["sh", "-c", grow], env=here.kubernetes.environment, timeout=KUBECTL_SECONDS_MAX, check=True)
     here.kubectl(*delete.split()[1:], "--wait=false")

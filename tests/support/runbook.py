@@ -22,6 +22,16 @@ def block(heading: str, after: str = "", page: str = RUNBOOKS) -> str:
     return found[1] or re.sub("^    ", "", found[2], flags=re.MULTILINE)
 
 
+def steps(script: str) -> list[str]:
+    """The lines of a chain of commands, without the `&&` at their ends. The caller must stop at one that fails."""
+    return [line.strip().removesuffix(" &&") for line in script.splitlines()]
+
+
+def statements(script: str) -> list[str]:
+    """The lines of a script, with each chain of commands on one line."""
+    return re.sub(r"&&\n *", "&& ", script).splitlines()
+
+
 def row(heading: str, platform: str) -> list[str]:
     """The commands in a section's table for this platform, in their order."""
     (text,) = re.findall(rf"^\| {platform} \|(.*)$", section(heading), re.MULTILINE)

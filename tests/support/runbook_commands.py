@@ -5,7 +5,7 @@ Those tests need Docker or systemd. Making one of these objects needs neither, a
 
 import re
 
-from tests.support.runbook import RUNBOOKS, block, row, section
+from tests.support.runbook import RUNBOOKS, block, row, section, statements, steps
 
 
 def inline(heading: str, start: str, page: str = RUNBOOKS) -> str:
@@ -18,7 +18,9 @@ class Runbook:
     """What all platforms have."""
 
     def __init__(self, platform: str, restore_after: str) -> None:
-        self.restore = block("Restore a backup", after=restore_after).splitlines()
+        # With systemd, the comment at the end of a chain names the machines for all of it.
+        split = statements if platform == "systemd" else steps
+        self.restore = split(block("Restore a backup", after=restore_after))
         self.replace = row("Replace a member", platform)
         self.recover = inline("A majority is lost for good", r"raftkv\s+recover ")
         assert len(self.restore) >= 4 and self.replace

@@ -147,9 +147,9 @@ def test_recover_a_lost_quorum(machines: dict[str, Machine]) -> None:
     """As for a backup, with another command in the second step."""
     machines["n1"].run("raftkv put last 1")
     recover = SystemdRunbook().recover
-    stop, _, *others = SystemdRunbook().restore
+    stop, restore, *others = SystemdRunbook().restore
     follow(machines, [stop])
-    machines["n1"].run(recover, given="n1\n")
+    machines["n1"].run(re.sub("^.*(?= && )", recover, restore), given="n1\n")
     follow(machines, others)
     wait_voters(machines, *MEMBERS)
     assert machines["n3"].run("raftkv get last --endpoints 10.0.0.3:2379") == "1\n"

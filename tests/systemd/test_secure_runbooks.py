@@ -65,7 +65,8 @@ class SystemdLife(SecureLife):
     def restore(self) -> None:
         shutil.copy(self.machines["n4"].checkout / "backup.rkv", self.machines["n1"].checkout)
         self._give_login("n3")  # n2 has had it since it was replaced
-        self.shells["n1"].type(self.page.member_variables)
+        for name in MEMBERS:  # n4 has the variables of the operator
+            self.shells[name].type(self.page.member_variables)
         for line in self.page.restore:
             names = places(line)
             for name in (*names, *self.members[3:]) if "n3" in names else names:

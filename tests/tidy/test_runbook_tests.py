@@ -35,7 +35,7 @@ def test_their_commands_are_in_the_docs_and_are_accepted(runbook: type) -> None:
     texts = [each if isinstance(each, str) else "\n".join(each) for each in vars(runbook()).values()]
     assert all(texts)
     # Also `compose run ... n1 snapshot restore`, whose first word is the entry point of the image.
-    pattern = r"(?:(?:^|&& |-- |n\d |/bin/)raftkv | n1 (?=snapshot))([a-z-][^#&>\n]+)"
+    pattern = r"(?:(?:^|&& |-- |n\d |/bin/)raftkv | n1 (?=snapshot))([a-z-][^#&;>\n]+)"
     lines = {line for text in texts for line in re.findall(pattern, text, re.MULTILINE)}
     assert any("snapshot restore" in line for line in lines)
     for line in lines:
