@@ -14,6 +14,7 @@ import time
 from flask import Flask
 
 import raftkv
+from raftkv import Put
 
 app = Flask(__name__)
 kv = raftkv.Client()
@@ -41,11 +42,15 @@ def stay_a_candidate() -> None:
 threading.Thread(target=stay_a_candidate, daemon=True).start()
 
 
-@app.post("/merge/<int:model>")
-def merge(model: int) -> dict[str, int]:
+@app.post("/merge/<int:model>/<shard>")
+def merge(model: int, shard: str) -> dict[str, int]:
     with kv.lock(f"merges/{model}", timeout=float(config.get_text("config/wait", "10"))) as lock:
+        record = f"models/{model}/merged/{shard}"
+        if earlier := kv.get(record):  # the caller has repeated its request
+            return {"version": int(earlier)}
         version = int(kv.get(f"models/{model}") or 0) + 1  # the merge itself goes here
-        lock.guard().put(f"models/{model}", str(version))  # refused if the lock was lost meanwhile
+        writes = Put(f"models/{model}", str(version)), Put(record, str(version))
+        lock.guard().txn().then(*writes).commit()  # refused if the lock was lost meanwhile
     return {"version": version}
 
 

@@ -12,6 +12,7 @@ from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse
 
 import raftkv
+from raftkv import Put
 
 
 async def count_rounds(election: raftkv.AsyncElection, config: raftkv.AsyncFollow) -> None:
@@ -43,13 +44,17 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
 app = FastAPI(lifespan=lifespan)
 
 
-@app.post("/merge/{model}")
-async def merge(model: int) -> dict[str, int]:
+@app.post("/merge/{model}/{shard}")
+async def merge(model: int, shard: str) -> dict[str, int]:
     kv: raftkv.AsyncClient = app.state.kv
     wait_s = float(app.state.config.get_text("config/wait", "10"))
     async with kv.lock(f"merges/{model}", timeout=wait_s) as lock:
+        record = f"models/{model}/merged/{shard}"
+        if earlier := await kv.get(record):  # the caller has repeated its request
+            return {"version": int(earlier)}
         version = int(await kv.get(f"models/{model}") or 0) + 1  # the merge itself goes here
-        await lock.guard().put(f"models/{model}", str(version))  # refused if the lock was lost meanwhile
+        writes = Put(f"models/{model}", str(version)), Put(record, str(version))
+        await lock.guard().txn().then(*writes).commit()  # refused if the lock was lost meanwhile
     return {"version": version}
 
 

@@ -13,8 +13,13 @@ def test_a_merge_is_refused_while_another_one_runs(raftkv_cluster):
         other.put("config/wait", "0")
         with TestClient(app) as web:
             with other.lock("merges/7"):
-                assert web.post("/merge/7").status_code == 409
-            assert web.post("/merge/7").json() == {"version": 1}
+                assert web.post("/merge/7/a").status_code == 409
+            assert web.post("/merge/7/a").json() == {"version": 1}
+
+
+def test_a_repeated_request_merges_once(raftkv_cluster):
+    with TestClient(app) as web:
+        assert [web.post(f"/merge/7/{shard}").json()["version"] for shard in "aaba"] == [1, 1, 2, 1]
 
 
 def test_the_next_candidate_leads_as_soon_as_the_service_has_ended(raftkv_cluster):

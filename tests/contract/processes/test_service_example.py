@@ -38,7 +38,7 @@ def request(port, method, path):
 @pytest.mark.parametrize("server", SERVERS)
 def test_two_instances(healthy, kv, start, server):
     pytest.importorskip(server, reason=f"{server} is not installed: make setup")
-    kv.delete("models/7")
+    kv.delete_prefix("models/7")
     kv.put("config/wait", "60")
     election = kv.election("scheduler")
     with closing(PortReservations()) as reserved, ThreadPoolExecutor(4) as clients:
@@ -47,13 +47,18 @@ def test_two_instances(healthy, kv, start, server):
             instances.append(start(sys.executable, *SERVERS[server].format(folder=FOLDER, port=port).split()))
             wait_until(lambda: request(port, "GET", "/status"), "the service", seen=instances[-1].log_text)  # noqa: B023
             leader = wait_until(election.leader, "a leader")
-        merges = [clients.submit(request, ports[number % 2], "POST", "/merge/7") for number in range(60)]
+        merges = [clients.submit(request, ports[number % 2], "POST", f"/merge/7/{number}") for number in range(60)]
         merges[10].result()
         healthy.leader().kill()
         answers = [merge.result() for merge in merges]
         versions = [body["version"] for status, body in answers if status == 200]
         assert {status for status, _ in answers} <= {200, 503}
         assert len(set(versions)) == len(versions) > 50
+        repeated = [request(ports[0], "POST", f"/merge/7/{number}") for number in range(60)]
+        assert all(
+            first == second for first, second in zip(answers, repeated, strict=True) if first[0] == second[0] == 200
+        )
+        assert int(kv.get("models/7")) == len(kv.get_prefix("models/7/merged/")) <= 60
 
         # A lease lasts for six seconds at least, so only a resignation passes.
         instances[0].send(signal.SIGTERM)
@@ -62,7 +67,7 @@ def test_two_instances(healthy, kv, start, server):
         assert "Traceback" not in instances[0].log_text() and "was lost" not in instances[0].log_text()
         rounds = kv.get_kv("rounds")
         kv.wait("rounds", until="changed", after=rounds.mod_revision)
-        assert request(ports[1], "POST", "/merge/7")[0] == 200
+        assert request(ports[1], "POST", "/merge/7/last")[0] == 200
         instances[1].send(signal.SIGTERM)
         instances[1].wait_exit(30)
         assert election.leader() is None
