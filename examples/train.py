@@ -3,14 +3,25 @@ docs/quick-start.md runs it.
 """
 
 import os
+import uuid
 
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
-CHECKPOINT = "checkpoint.pt"  # on several hosts: in a folder that they share
+CHECKPOINT = "checkpoint.pt"  # Each job needs its own, in a folder that all its hosts share.
 EPOCHS = int(os.environ.get("EPOCHS", "50"))
+
+
+def save(state):
+    """Replaces the checkpoint in one step. A rank that is killed here leaves a .new file, which you can delete."""
+    name = f"{CHECKPOINT}.{uuid.uuid4().hex}.new"  # A host that was cut off may be saving too.
+    with open(name, "wb") as file:
+        torch.save(state, file)
+        file.flush()
+        os.fsync(file)  # Otherwise a power failure can destroy the only checkpoint.
+    os.replace(name, CHECKPOINT)
 
 
 def main():
@@ -23,7 +34,7 @@ def main():
         if first >= EPOCHS and dist.get_rank() == 0:
             print(f"{CHECKPOINT} has all {EPOCHS} epochs: delete it to train again", flush=True)
     model = DistributedDataParallel(model)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)  # With momentum or Adam, save its state too.
     inputs = torch.randn(4096, 8, generator=torch.Generator().manual_seed(1))
     data = TensorDataset(inputs, inputs.sum(1, keepdim=True))
     sampler = DistributedSampler(data)
@@ -36,8 +47,7 @@ def main():
             loss.backward()
             optimizer.step()
         if dist.get_rank() == 0:
-            torch.save({"model": model.module.state_dict(), "epoch": epoch}, CHECKPOINT + ".new")
-            os.replace(CHECKPOINT + ".new", CHECKPOINT)
+            save({"model": model.module.state_dict(), "epoch": epoch})
             print(f"epoch {epoch} with {dist.get_world_size()} ranks: loss {loss.item():.4f}", flush=True)
     dist.destroy_process_group()
 

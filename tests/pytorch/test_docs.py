@@ -1,6 +1,8 @@
 """The commands and scripts of the README, the quick start and the pages on PyTorch, each run as it stands there."""
 
+import os
 import re
+import runpy
 import sys
 from pathlib import Path
 
@@ -136,6 +138,29 @@ def test_preemptions_lose_no_saved_step(start, folder, environment, shared_clust
     wait_for_group(preemptions + 1)
     assert steps("from")[::2] == steps("from")[1::2] == [0, *steps("saving")]
     assert len(list(folder.glob("step-*.pt"))) == preemptions
+
+
+def test_the_example_keeps_an_intact_checkpoint(tmp_path, monkeypatch):
+    """Another host begins to save before this one has renamed its file, and is interrupted."""
+    import torch
+
+    save = runpy.run_path(str(DOCS.parent / "examples" / "train.py"))["save"]
+    monkeypatch.chdir(tmp_path)
+    synced_bytes = []
+
+    class Interrupts:
+        def __reduce__(self):
+            raise InterruptedError
+
+    def fsync(file):
+        synced_bytes.append(os.path.getsize(file.name))
+        with pytest.raises(InterruptedError):
+            save({"epoch": Interrupts()})
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    save({"epoch": 7})
+    assert torch.load("checkpoint.pt") == {"epoch": 7}
+    assert synced_bytes == [os.path.getsize("checkpoint.pt")]
 
 
 def test_the_lock_in_python(start, folder, environment):

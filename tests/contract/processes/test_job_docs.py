@@ -1,5 +1,7 @@
 """The first commands of the pages on workers, sweeps, usage, users and teams work as they stand there."""
+# ruff: noqa: F811 (the fixture is imported)
 
+import os
 import re
 import shlex
 import signal
@@ -8,7 +10,7 @@ import sys
 import pytest
 
 import raftkv
-from tests.contract.processes.job_site import Site
+from tests.contract.processes.job_site import Site, site  # noqa: F401
 from tests.contract.snippets import PROJECT, run, snippets
 from tests.contract.support import ANN, ENVIRONMENT, RAFTKV, ROOT, Process, raftkv_environment
 
@@ -57,6 +59,119 @@ def test_sweeps(healthy, kv, shell, tmp_path):
     finally:
         site.close()
     assert "2 succeeded" in said and said.endswith("0.01 wins\n")
+
+
+def pasted(script):
+    """A user's shell goes on after an error. The last line of the output has the exit code."""
+    return f'set +e\n{script}echo "exit $?"'
+
+
+@pytest.mark.long
+def test_the_best_is_chosen_from_the_whole_sweep(healthy, site, shell, tmp_path):
+    (tmp_path / "best.py").write_text("import os; os.system('echo *.loss | tee chosen > $RAFTKV_JOB_RESULT_FILE')")
+    script = pasted(commands("sweeps")[0].replace("--max-failures", "--attempts 1 --max-failures"))
+    lines = "touch a.loss\ntest -e mended && touch b.loss\n"
+    (tmp_path / "commands.txt").write_text(lines)
+    site.worker()
+    assert shell(healthy, script, RAFTKV_QUEUE=site.queue).endswith("exit 1\n")
+    assert not (tmp_path / "chosen").exists()
+    retry = "touch mended; raftkv job retry --sweep lr\n"
+    assert shell(healthy, retry + script, RAFTKV_QUEUE=site.queue).endswith("a.loss b.loss\nexit 0\n")
+    (tmp_path / "commands.txt").write_text(lines + "touch c.loss\n")
+    assert shell(healthy, script, RAFTKV_QUEUE=site.queue).endswith("a.loss b.loss c.loss\nexit 0\n")
+    refused = script.replace("gpu=1", "gpu=2")
+    assert not shell(healthy, refused, RAFTKV_QUEUE=site.queue).endswith("exit 0\n")
+
+
+@pytest.mark.parametrize("has_failure", [False, True])
+def test_a_sweep_in_python_that_is_extended(healthy, monkeypatch, has_failure):
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", healthy.endpoints)
+    (code,) = (code for code in snippets("docs/sweeps.md") if "submit_all" in code)
+    code = code.replace('"tuning"', f'"extended-{has_failure}"').replace('lambda claim: "done"', "handle")
+    handled = []
+
+    def handle(claim):
+        handled.append(claim.job.payload)
+        if has_failure and claim.job.id == "lr-0.01":
+            raise ValueError("diverged")
+
+    if has_failure:
+        with pytest.raises(AssertionError):
+            exec(code.replace("max_failures=2", "attempts=1"), {"handle": handle})
+    else:
+        exec(code, {"handle": handle})
+        exec(code.replace("0.001)", "0.001, 0.5)"), {"handle": handle})
+    assert handled.count("choose the best") == (0 if has_failure else 2)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("page", "work"), [("../README", "echo hello from a job"), ("quick-start", "echo training")])
+def test_a_first_job_that_fails(healthy, shell, tmp_path, page, work):
+    (script,) = (script for script in commands(page) if work in script)
+    script = script.replace(work, "false").replace("job submit", "job submit --attempts 1")
+    script = script.replace("job-logs/jobs", f"job-logs/{tmp_path.name}").replace("job work", "job work --name first")
+    said = shell(healthy, pasted(script), RAFTKV_QUEUE=tmp_path.name)
+    assert "failed" in said and said.endswith("exit 1\n")
+
+
+SAVES_AT_SIGTERM = """#!/bin/sh
+[ "$1" = long ] || exit "$1"
+trap 'echo TERM >> signals' TERM
+echo $$ > trainer
+until [ -e signals ]; do sleep 0.02; done
+sleep 0.2
+"""
+
+
+@pytest.mark.parametrize(
+    ("event", "state"), [("0", "succeeded"), ("3", "failed"), ("stop all", "queued"), ("cancel", "cancelled")]
+)
+def test_a_handler_with_a_child_process(healthy, site, start, tmp_path, event, state):
+    (handler,) = (code for code in snippets("docs/workers.md") if "Popen" in code)
+    (tmp_path / "train").write_text(SAVES_AT_SIGTERM)
+    (tmp_path / "train").chmod(0o755)
+    program = (
+        f"import os, subprocess, raftkv\nos.chdir({str(tmp_path)!r})\nos.environ['PATH'] += ':.'\n{handler}"
+        f"with raftkv.Client({healthy.endpoints!r}) as kv: kv.jobs({site.queue!r}).work(train, timeout=0, grace=600)"
+    )
+    job = site.jobs.submit(event if event.isdigit() else "long", attempts=1)
+    worker = start(sys.executable, "-c", program)
+    if event == "stop all":
+        trainer = site.pid("trainer")
+        worker.send(signal.SIGTERM)
+        os.kill(trainer, signal.SIGTERM)
+    elif event == "cancel":
+        site.pid("trainer")
+        site.jobs.cancel(job.id)
+    assert worker.wait_exit(60) == 0, worker.log_text()
+    assert site.jobs.show(job.id).state == state
+    assert event.isdigit() or (tmp_path / "signals").read_text() == "TERM\n"
+
+
+def test_the_shell_leaves_the_password_of_a_worker_alone(healthy, shell, tmp_path):
+    (script,) = re.findall(r"^install .*?^END\n", commands("workers")[1], re.DOTALL | re.MULTILINE)
+    password = "a$$b`true`$c"
+    shell(healthy, script.replace("/etc/raftkv/", "").replace("...", password))
+    assert password in (tmp_path / "worker.env").read_text()
+    assert (tmp_path / "worker.env").stat().st_mode & 0o777 == 0o600
+
+
+@pytest.mark.parametrize("failing", ["0", "1", "none"])
+@pytest.mark.parametrize("word", ["ranks.py", "torch-proxy", "on-etcd"])
+def test_a_failed_rank_fails_the_script(healthy, shell, word, failing):
+    (script,) = (script for script in commands("torch-store") + commands("torch") if word in script)
+    programs = (
+        f'python() {{ [ "$RANK" != {failing} ]; }}\ntorchrun() {{ [ {failing} = none ]; }}\n'
+        'raftkv() { [ "$1" != torch-proxy ] || exec sleep 60; }\n'
+    )
+    assert shell(healthy, programs + pasted(script)).endswith("exit 0\n" if failing == "none" else "exit 1\n")
+
+
+async def test_a_claim_writes_the_model_of_its_own_job(kv):
+    (code,) = (code for code in snippets("docs/jobs.md") if "claim.guard()" in code)
+    kv.jobs("shared").submit("another", job_id="urgent", priority=9)
+    await run(code.replace('"train"', '"shared"').partition("    done =")[0], {"kv": kv})
+    assert kv.get_text("model/urgent") == "weights"
 
 
 async def test_usage(healthy, kv, shell):
