@@ -107,6 +107,8 @@ def test_curl_counts_each_run_and_writes_nothing_after_a_failed_read(healthy, kv
     assert [shell(script, tmp_path, kv=url).returncode for _ in range(2)] == [0, 0]
     failing_read = 'curl() { case "$*" in *PUT*) command curl "$@";; *) return 7;; esac; }\n'
     assert shell(failing_read + script, tmp_path, kv=url).returncode
+    cut_read = failing_read.replace("return 7", 'command curl -o /dev/null "$@"; return 18')  # only the headers arrive
+    assert shell(cut_read + script, tmp_path, kv=url).returncode
     assert kv.get("count") == b"2"
     assert not list(tmp_path.iterdir()), "concurrent runs would read each other's value from a file"
 
