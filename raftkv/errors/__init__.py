@@ -1,7 +1,7 @@
 """The errors of raftkv. All derive from RaftKVError, have a stable code, and say whether the write may have happened.
 
 Check `may_have_happened` before you retry a write. If it is False, the request has changed nothing and never will. If
-it is True, the outcome is unknown: read before you write again.
+it is True, the write may have been applied, or may still be: repeat it only with a condition such as `if_revision`.
 
 Protocols carry the code, and `from_code` turns it back into an error. Two classes with the same code fail at import.
 A class's `default_message` is what programs print, so keep it when you reword the docstring.
@@ -71,8 +71,8 @@ class Overloaded(RaftKVError):
 class OutcomeUnknown(RaftKVError):
     """The write may have happened: the connection failed, the leader changed or the time ran out before the answer.
 
-    It is raised when the client cannot safely retry, mainly with `session=False`. Read the key before you write again,
-    or write with a transaction that compares `mod_revision`.
+    It is raised when the client cannot safely retry, mainly with `session=False`. The write can still be applied
+    later, so repeat it only with a condition such as `if_revision`.
     """
 
     code = "outcome_unknown"
@@ -85,7 +85,7 @@ class OutcomeUnknown(RaftKVError):
 class LeadershipLost(RaftKVError):
     """The leader lost leadership before the write was committed; the next leader may still commit it.
 
-    A client with a session retries by itself. Otherwise, read the key before you write again.
+    A client with a session retries by itself. Otherwise, repeat the write only with a condition.
     """
 
     code = "leadership_lost"
@@ -632,7 +632,7 @@ class MissingExtra(RaftKVError):
 class Internal(RaftKVError):
     """A bug in raftkv. Please report it with the logs.
 
-    The request may have been applied, so read before you repeat a write.
+    The request may have been applied, so repeat a write only with a condition.
     """
 
     code = "internal"

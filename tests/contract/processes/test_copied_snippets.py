@@ -111,6 +111,10 @@ def test_curl_counts_each_run_and_writes_nothing_after_a_failed_read(healthy, kv
     assert shell(cut_read + script, tmp_path, kv=url).returncode
     assert kv.get("count") == b"2"
     assert not list(tmp_path.iterdir()), "concurrent runs would read each other's value from a file"
+    for text in ("many", "PATH[$(touch ran)]"):
+        kv.put("count", text)
+        assert shell(script, tmp_path, kv=url).returncode
+        assert (kv.get_text("count"), list(tmp_path.iterdir())) == (text, [])
 
 
 @pytest.mark.parametrize(("code", "output"), [(0, b"written\n"), (255, b"")])
