@@ -49,6 +49,10 @@ PODS, STOPS = "pods", "stops"
 """The job queues with what version 0.7 has added."""
 LEASED = "leased/"
 """The prefix of the keys whose write has also granted their lease."""
+BATCH = "batch"
+"""The job queue with what version 0.8 has added."""
+MIXED = "mixed/"
+"""The prefix of the recipes that share their names with other data."""
 
 
 def text(data: bytes) -> str:

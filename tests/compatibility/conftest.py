@@ -12,7 +12,7 @@ from tests.support.systems import IS_LINUX
 from tests.support.waiting import wait_until
 
 from . import common
-from .stored import FORMATS, QUICK_REFUSAL, Opened, cluster_key, stored_cluster
+from .stored import QUICK_REFUSAL, Opened, cluster_key, folders_with, stored_cluster
 
 TURN_DEADLINE_S = 120.0
 
@@ -40,7 +40,7 @@ def addresses() -> Iterator[None]:
     turn.close()
 
 
-@pytest.fixture(scope="module", params=FORMATS, ids=lambda path: path.name)
+@pytest.fixture(scope="module", params=folders_with("cluster.json"))
 def data(request: pytest.FixtureRequest) -> Path:
     """The folder of one format."""
     return Path(request.param)

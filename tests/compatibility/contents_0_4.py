@@ -113,15 +113,17 @@ def finish_sweeps(cem: raftkv.Client) -> None:
 
 
 def use_imported(endpoint: str, directory: Path) -> None:
-    """Jobs with `cron`, indexed delays, sums of usage, a job of `job work`, and runs of torchrun."""
+    """Jobs with `cron`, indexed delays, sums of usage, jobs of `job work`, and runs of torchrun."""
     with connect(endpoint) as kv, kv.jobs(CALENDAR, worker="gpu-2:1", resources={"gpu": 1}) as work:
         work.submit("true", job_id="has-a-log")
+        work.submit("sleep 60 &", job_id="has-leftovers")
         login = ("--endpoints", endpoint, "--user", "root", "--password", USERS["root"])
         folders = ("--logs", str(directory / "logs"), "--state-dir", str(directory / "state"))
         machine = ("--name", "gpu-3", "--address", "127.0.0.1", "--idle-timeout", "2")
         with chdir(directory):  # The job stores the directory of its worker, which must not be the checkout.
             run("job", "work", "--queue", CALENDAR, *machine, *folders, *login)
         assert work.show("has-a-log").logs
+        assert work.show("has-leftovers").logs[0]["leftovers"]
 
         def has_sums() -> bool:
             """One report in 16 folds the records of usage into sums."""

@@ -61,6 +61,8 @@ def certificate_files(folder: Path) -> dict[str, str]:
     run("cert", "init", "n1=192.0.2.1", "n2=[2001:db8::2]:3379:3380", *options, "--dir", str(folder))
     run("cert", "member", *ADDED_MEMBER, "--dir", str(folder))
     run("cert", "user", "ann", "--dir", str(folder))
+    run("cert", "user", "guest", "--days", "7", "--dir", str(folder))
+    run("cert", "renew", "n1", "--host", "first.invalid", "--dir", str(folder))
     files = {str(path.relative_to(folder)): path.read_text() for path in folder.rglob("*") if path.is_file()}
     return {name: "" if "PRIVATE KEY" in text else text for name, text in files.items()}
 

@@ -11,11 +11,13 @@ import raftkv
 from raftkv import Put, RaftKVError, missing
 
 from .common import (
+    BATCH,
     CALENDAR,
     EXPIRING,
     FLEET,
     LAB,
     LEASED,
+    MIXED,
     NIGHTLY,
     PODS,
     STOPS,
@@ -287,14 +289,38 @@ def leased(kv: raftkv.Client) -> Any:
     }
 
 
+def reports(kv: raftkv.Client) -> Any:
+    """Jobs on which an executor has reported, and the lists that begin with the newest job or at a time."""
+    work = kv.jobs(BATCH)
+    first, second = (work.show(job_id).history[0]["when"] for job_id in ("waits", "never-started"))
+    return {
+        "jobs": [fields(job, (*JOB_FIELDS, "link", "returns")) for job in work.list()],
+        "newest": [job.id for job in work.list(newest_first=True, limit=2)],
+        "since": [job.id for job in work.list(since=(first + second) / 2)],
+    }
+
+
+def readers(kv: raftkv.Client) -> Any:
+    """A shared lock that has an overwritten entry and other data below its name."""
+    return [[text(one.key), one.token, text(one.owner), one.holds] for one in kv.lock(f"{MIXED}lock").queue()]
+
+
 QUESTIONS_OF_0_1 = (keys, compaction, past, events, leases, queue, jobs, pool, recipes, access, members)
 QUESTIONS_OF_0_3 = (fleet, machines, letters)
 QUESTIONS_OF_0_4 = (limits, tenants, sweeps)
 QUESTIONS_OF_0_6 = (expiring, teams, suspects)
 QUESTIONS_OF_0_7 = (pods, stops, leased)
+QUESTIONS_OF_0_8 = (reports, readers)
 QUESTIONS: Mapping[str, Callable[[raftkv.Client], Any]] = {
     each.__name__: each
-    for each in (*QUESTIONS_OF_0_1, *QUESTIONS_OF_0_3, *QUESTIONS_OF_0_4, *QUESTIONS_OF_0_6, *QUESTIONS_OF_0_7)
+    for each in (
+        *QUESTIONS_OF_0_1,
+        *QUESTIONS_OF_0_3,
+        *QUESTIONS_OF_0_4,
+        *QUESTIONS_OF_0_6,
+        *QUESTIONS_OF_0_7,
+        *QUESTIONS_OF_0_8,
+    )
 }
 
 
@@ -318,9 +344,15 @@ def has_0_7(release: str) -> bool:
     return [int(number) for number in release.split(".")[:2]] >= [0, 7]
 
 
+def has_0_8(release: str) -> bool:
+    """Whether a release has the reports of executors, and recipes that keep other data below their names."""
+    return [int(number) for number in release.split(".")[:2]] >= [0, 8]
+
+
 def questions_of(release: str) -> list[str]:
     known = QUESTIONS_OF_0_1 + QUESTIONS_OF_0_3 * has_0_3(release) + QUESTIONS_OF_0_4 * has_0_4(release)
     known += QUESTIONS_OF_0_6 * has_0_6(release) + QUESTIONS_OF_0_7 * has_0_7(release)
+    known += QUESTIONS_OF_0_8 * has_0_8(release)
     return [each.__name__ for each in known]
 
 

@@ -70,6 +70,7 @@ def values_of_jobs(kv):
         with jobs.claim(60):
             worker = jobs.workers()[0]
         jobs.drain("other", reason="repair")
+        waiting = jobs.submit("x", job_id="c")
         return {
             "NewJob": raftkv.NewJob("x", priority=1, labels={"a": "b"}),
             "Job": jobs.show("a"),
@@ -80,6 +81,7 @@ def values_of_jobs(kv):
             "Usage": jobs.usage()[0],
             "NewJob, with sigterm": raftkv.NewJob("x", sigterm="all"),
             "Job, with sigterm": jobs.submit("x", job_id="b", sigterm="command"),
+            "Job, reported as waiting": jobs.report_waiting("c", "no free GPU", if_revision=waiting.revision),
         }
 
 

@@ -6,7 +6,7 @@ import tarfile
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Iterator
+from typing import Any, Callable, Iterator
 
 import pytest
 
@@ -15,9 +15,20 @@ from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions, Place
 from . import common
 
 FORMATS = sorted(Path(__file__).parent.glob("format-*"))
+LONG_FORMATS = ("format-3-v0.6",)
+"""CI leaves these to the release check. Later folders have the same store format and all their kinds of data."""
 QUICK_REFUSAL = {"RAFTKV_LIMITS_LOGIN_REFUSAL_MS": "1"}  # by default a wrong password is refused after one second
 ALONE = {**QUICK_REFUSAL, "RAFTKV_ELECTION_TIMEOUT_MS": "300"}  # a cluster of one member elects it after this time
 cluster_key = pytest.StashKey[Cluster]()
+
+
+def folders_with(name: str, marks: Callable[[Path], list[pytest.MarkDecorator]] = lambda path: []) -> list[Any]:
+    """The folders that have this file, as parameters of a test."""
+    return [
+        pytest.param(path, id=path.name, marks=[pytest.mark.long] if path.name in LONG_FORMATS else marks(path))
+        for path in FORMATS
+        if (path / name).exists()
+    ]
 
 
 def unpack(archive: Path, target: Path) -> None:

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from tests.support.in_process import run_in_process
 
 from .contents_0_7 import ADDED_MEMBER
-from .stored import FORMATS
+from .stored import folders_with
 
 pytestmark = pytest.mark.slow
 
@@ -49,9 +49,11 @@ def identity(certificate):
     return certificate.subject, listed
 
 
-@pytest.mark.parametrize(
-    "folder", [path for path in FORMATS if (path / "certificates.json").exists()], ids=lambda path: path.name
-)
+def days_valid(certificate):
+    return round((certificate.not_valid_after_utc - certificate.not_valid_before_utc) / timedelta(days=1))
+
+
+@pytest.mark.parametrize("folder", folders_with("certificates.json"))
 def test_new_certificates_and_settings_match_those_of_the_release(folder, tmp_path):
     recorded = json.loads((folder / "certificates.json").read_text())
     for name, text in recorded.items():
@@ -67,6 +69,7 @@ def test_new_certificates_and_settings_match_those_of_the_release(folder, tmp_pa
             if name.endswith("cert.pem"):
                 load(new).verify_directly_issued_by(authorities[load(old).issuer])
                 assert identity(load(new)) == identity(load(old)), name
+                assert days_valid(load(new)) == days_valid(load(old)), name
             elif name.endswith(".toml"):
                 assert tomllib.loads(new).items() >= tomllib.loads(old).items(), name
 

@@ -13,14 +13,14 @@ from tests.support.waiting import wait_until
 
 from . import questions, write_data
 from .states import wait_equal
-from .stored import ALONE, FORMATS, stored_cluster
+from .stored import ALONE, folders_with, stored_cluster
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 TEN_ELECTIONS_S = 3.0
 
 
-@pytest.fixture(params=[path for path in FORMATS if (path / "repaired.json").exists()], ids=lambda path: path.name)
+@pytest.fixture(params=folders_with("repaired.json"))
 def data(request):
     """The folder of a release that had checksums and repaired its logs."""
     return request.param

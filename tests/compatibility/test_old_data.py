@@ -17,22 +17,19 @@ from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment, run_raftkv
 from tests.support.waiting import wait_until
 
-from . import common, contents, contents_0_4, contents_0_6, contents_0_7, protocols, questions
+from . import common, contents, contents_0_4, contents_0_6, contents_0_7, contents_0_8, protocols, questions
 from .states import wait_equal
-from .stored import ALONE, FORMATS, Opened, unpack
+from .stored import ALONE, Opened, folders_with, unpack
 
 pytestmark = pytest.mark.integration
 
 ROOT = ("root", common.USERS["root"])
 QUICK_FORMATS = ("format-3-v0.5",)
-"""Each folder costs `make test` the start of a cluster. CI opens all of them."""
+"""Each folder costs `make test` the start of a cluster. CI opens all but LONG_FORMATS."""
 
 partly_quick = pytest.mark.parametrize(
     "data",
-    [
-        pytest.param(path, id=path.name, marks=() if path.name in QUICK_FORMATS else pytest.mark.slow)
-        for path in FORMATS
-    ],
+    folders_with("cluster.json", lambda path: [] if path.name in QUICK_FORMATS else [pytest.mark.slow]),
     indirect=True,
 )
 
@@ -56,7 +53,7 @@ def as_json(value: Any) -> Any:
 
 
 # These tests share one cluster, in the order of this file. The lease and the session of the first two run out after
-# about 100 s. Only the last five tests change data.
+# about 100 s. Only the last six tests change data.
 
 
 @pytest.mark.slow
@@ -174,6 +171,14 @@ def test_detached_claims_freed_jobs_and_the_leases_of_writes_hold(opened: Opened
 
 
 @pytest.mark.slow
+def test_reports_of_executors_hold_and_recipes_keep_other_data(opened: Opened) -> None:
+    if "reports" not in opened.expected:
+        pytest.skip("versions up to 0.7.1 had none of these")
+    contents_0_8.finish_0_8(opened.cluster.endpoints)
+    wait_equal(opened.cluster)
+
+
+@pytest.mark.slow
 def test_raftkv_dev_starts_the_stored_cluster(data: Path, addresses: None, tmp_path: Path) -> None:
     expected = json.loads((data / "dev.json").read_text())
     unpack(data / "dev.tar.xz", tmp_path / "data")
@@ -228,9 +233,7 @@ def test_backups_are_verified_and_restored(data: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "folder", [path for path in FORMATS if (path / "restored.tar.xz").exists()], ids=lambda p: p.name
-)
+@pytest.mark.parametrize("folder", folders_with("restored.tar.xz"))
 def test_a_restored_member_keeps_its_revision_and_renews_no_lease_of_the_backup(folder: Path) -> None:
     expected = json.loads((folder / "backup.json").read_text())
     del expected["status"]
@@ -245,9 +248,7 @@ def test_a_restored_member_keeps_its_revision_and_renews_no_lease_of_the_backup(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "folder", [path for path in FORMATS if (path / "restored.tar.xz").exists()], ids=lambda p: p.name
-)
+@pytest.mark.parametrize("folder", folders_with("restored.tar.xz"))
 def test_a_restore_that_replaces_restored_data_exceeds_its_revision(folder: Path, tmp_path: Path) -> None:
     unpack(folder / "backup.tar.xz", tmp_path)
     unpack(folder / "restored.tar.xz", tmp_path)
@@ -257,9 +258,7 @@ def test_a_restore_that_replaces_restored_data_exceeds_its_revision(folder: Path
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "folder", [path for path in FORMATS if (path / "successor.tar.xz").exists()], ids=lambda p: p.name
-)
+@pytest.mark.parametrize("folder", folders_with("successor.tar.xz"))
 def test_a_restored_member_recognizes_the_backups_of_its_predecessor(folder: Path, tmp_path: Path) -> None:
     """`--keep` spares the last of them. It would spare all backups of another cluster."""
     unpack(folder / "backup.tar.xz", tmp_path)

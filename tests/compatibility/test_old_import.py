@@ -11,13 +11,13 @@ import pytest
 from .common import USERS
 from .contents_0_4 import connect, finish_imported
 from .questions import ask_imported
-from .stored import ALONE, FORMATS, stored_cluster
-from .torchrun_program import LEFT_EARLY, finish_early_exit, finish_stores
+from .stored import ALONE, folders_with, stored_cluster
+from .torchrun_program import LEFT_EARLY, PREEMPTED, finish_early_exit, finish_replacement, finish_stores
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
-@pytest.fixture(params=[path for path in FORMATS if (path / "imported.json").exists()], ids=lambda path: path.name)
+@pytest.fixture(params=folders_with("imported.json"))
 def data(request):
     """The folder of a release that restored files of etcd."""
     return request.param
@@ -35,3 +35,5 @@ def test_the_answers_are_those_of_the_release_and_the_work_goes_on(data, address
             asyncio.run(finish_early_exit(node.client_endpoint, *node.login))
             with connect(node.client_endpoint) as kv:
                 finish_stores(kv)
+        if any(run[0] == PREEMPTED for run in found["runs"]):  # Versions up to 0.7.1 replaced no finished node.
+            asyncio.run(finish_replacement(node.client_endpoint, *node.login))

@@ -1,12 +1,12 @@
 """Writes the data of one release for the tests: data directories, backups, and what that release answers about them.
 
-    .venv/bin/python tests/compatibility/write_data.py tests/compatibility/format-3-v0.7
+    .venv/bin/python tests/compatibility/write_data.py tests/compatibility/format-3-v0.8
 
 This takes three minutes and writes cluster, repaired, imported, dev and backup, each as .tar.xz with the data and as
 .json with the answers. The member `restored` has the answers of its backup. A folder is named after the newest store
 format in it. format-1 was written by commit 25f5eab, which repaired no logs, format-1-v0.3 by commit 4482de43,
 format-3-v0.4 by commit 0017c931d, and each later folder by the release in its name. certificates.json has the folder of
-`raftkv cert`, without its private keys.
+`raftkv cert`, without its private keys. Locks and jobs store the host name, so set a neutral one, as with `unshare -u`.
 
 To add the data of a later release, put what it newly stores into a file like contents_0_4.py, and add to QUESTIONS in
 questions.py. Check that release out elsewhere, run `make setup` there, and run this file with the interpreter of that
@@ -82,6 +82,7 @@ from tests.compatibility.contents import (
 from tests.compatibility.contents_0_4 import finish_0_4, use_0_4, use_imported
 from tests.compatibility.contents_0_6 import console_cookies, finish_0_6, use_0_6
 from tests.compatibility.contents_0_7 import certificate_files, finish_0_7, use_0_7
+from tests.compatibility.contents_0_8 import finish_0_8, use_0_8
 from tests.compatibility.etcd_file import etcd_snapshot
 from tests.compatibility.protocols import SESSION_WRITES_OF_0_7, http_status, root_token, snapshot_of, write_in_session
 from tests.compatibility.questions import (
@@ -93,6 +94,7 @@ from tests.compatibility.questions import (
     has_0_4,
     has_0_6,
     has_0_7,
+    has_0_8,
     keys,
     questions_of,
 )
@@ -208,6 +210,7 @@ def write_cluster(target: Path, directory: Path, members: Members) -> None:
     use_0_4(root, ",".join(everybody))
     use_0_6(root, ",".join(everybody))
     use_0_7(root)
+    use_0_8(root)
     expected["cookies"] = console_cookies(second)
     wait_until(lambda: time.monotonic() > granted_s + FADING_SECONDS / 2 + 2, "half of the lease", FADING_SECONDS)
     session = os.urandom(16)
@@ -424,6 +427,8 @@ def fill_member(endpoint: str, release: str) -> None:
         use_0_6(root, endpoint)
     if has_0_7(release):
         use_0_7(root)
+    if has_0_8(release):
+        use_0_8(root)
 
 
 def end() -> NoReturn:
@@ -450,5 +455,7 @@ if __name__ == "__main__":
                 finish_0_6(endpoints)
             if has_0_7(release):
                 finish_0_7(endpoints)
+            if has_0_8(release):
+                finish_0_8(endpoints)
         case [target]:
             main(Path(target))
