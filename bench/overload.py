@@ -30,7 +30,8 @@ CAPACITY_SHARE = 0.5  # The capacity is measured for this part of a flood's leng
 CAPACITY_IN_FLIGHT = {"puts": 2048, "transactions": 256, "scans": 2}
 QUIET_S = 0.7
 NOISE_S = 3.0
-IDLE_CORES_MAX, IDLE_WINDOW_S, BUSY_S_MAX = 0.12, 0.4, 5.0
+BUSY_CORES_MIN = 0.08  # This is added to what the idle members use, which depends on the machine.
+IDLE_WINDOW_S, BUSY_S_MAX = 0.4, 5.0
 THROTTLE_RUN_S, THROTTLE_STOP_S = 0.01, 0.04
 THROTTLED_TIMES = 3  # The flood and its timeout are this much longer, because each answer takes longer.
 GENERATOR_CORES_MAX = 0.9
@@ -92,13 +93,17 @@ def throttled(cluster: Cluster) -> Iterator[None]:
         thread.join()
 
 
-def wait_until_idle(cluster: Cluster) -> str:
+def cores_used(cluster: Cluster) -> float:
+    before_s = sum(member.cpu_seconds() for member in cluster.members)
+    time.sleep(IDLE_WINDOW_S)
+    return (sum(member.cpu_seconds() for member in cluster.members) - before_s) / IDLE_WINDOW_S
+
+
+def wait_until_idle(cluster: Cluster, idle_cores: float) -> str:
     """How long the members stayed busy."""
     began = time.monotonic()
     while (busy_s := time.monotonic() - began) < BUSY_S_MAX:
-        before_s = sum(member.cpu_seconds() for member in cluster.members)
-        time.sleep(IDLE_WINDOW_S)
-        if sum(member.cpu_seconds() for member in cluster.members) - before_s < IDLE_CORES_MAX * IDLE_WINDOW_S:
+        if cores_used(cluster) < idle_cores + BUSY_CORES_MIN:
             return f"{busy_s:.1f} s"
     return f"over {BUSY_S_MAX:.0f} s"
 
@@ -120,16 +125,17 @@ def measure(kind: ClusterKind, name: str, seconds: float, timeout_s: float) -> t
             return result, began
 
         flood.call("connect", row.work, row.clients)
+        if row.is_throttled:
+            stack.enter_context(throttled(cluster))
+            seconds, timeout_s = THROTTLED_TIMES * seconds, THROTTLED_TIMES * timeout_s
+        idle_cores = min(cores_used(cluster) for _ in range(3))
         if row.preparation:
             flood.call(row.preparation)
-            wait_until_idle(cluster)
+            wait_until_idle(cluster, idle_cores)
         if not row.factor:
             neighbour.call("start")
             achieved, began = beside_neighbour(name, NOISE_S)
             return [], [*neighbour.call("cells", began)[0], achieved]
-        if row.is_throttled:
-            stack.enter_context(throttled(cluster))
-            seconds, timeout_s = THROTTLED_TIMES * seconds, THROTTLED_TIMES * timeout_s
         with Remote(cluster, "neighbour") as first_neighbour:  # Its share is not available to the flood either.
             first_neighbour.call("start")
             [capacity] = flood.call("capacity", CAPACITY_IN_FLIGHT[row.work], CAPACITY_SHARE * seconds)
@@ -138,7 +144,7 @@ def measure(kind: ClusterKind, name: str, seconds: float, timeout_s: float) -> t
         [applied_before] = flood.call("applied")
         neighbour.call("start")
         result, began = beside_neighbour("offer", row.factor * capacity, seconds, timeout_s)
-        busy = wait_until_idle(cluster)
+        busy = wait_until_idle(cluster, idle_cores)
         if row.work == "scans":  # A read changes nothing, even if it was sent.
             result |= {"not done": result["not done"] + result["unknown"], "unknown": 0}
         offered = result["offered"] / capacity
