@@ -335,6 +335,12 @@ class AsyncNativeDispatcher:
             self._window.on_queue_empty(session.outstanding)
         session.window = self._window.size
 
+    def _shrink_window(self, write: AsyncCall, now: float) -> None:
+        """This write has run out of time in the leader's backlog."""
+        assert self._sessions is not None, "a WRITE is a write under a session"
+        self._window.on_excess(now, write.sent_at)
+        self._sessions.current.window = self._window.size
+
     # Connections.
 
     def new_wire(self) -> ClientProtocol:
@@ -478,6 +484,7 @@ class AsyncNativeDispatcher:
             if session is not None and causes.cause_of(error) == causes.SHED:
                 # A follower that forwards writes does not know the leader's backlog, so this is the only sign of it.
                 connection.backlog_at, connection.last_write = connection.received_at, call
+                self._shrink_window(call, now)
             elif session is not None and not error.retryable:
                 connection.served_writes += 1  # A failed guard, for example, has taken its turn like any other write.
                 connection.last_write = call
@@ -535,6 +542,8 @@ class AsyncNativeDispatcher:
             )
             decision: Decision
             if now >= call.deadline:
+                if call.kind == WRITE and connection.backlog_at >= call.sent_at:
+                    self._shrink_window(call, now)
                 retry.on_abandoned(connection.progress_at)
                 decision, leaves = retry.on_expired(now), not is_alive
             else:

@@ -4,7 +4,8 @@ The excess of an overload should wait in the client, where it costs the cluster 
 So the window shrinks while answers are late and the leader reports a backlog. Late answers alone change nothing: behind
 a long round trip or a slow disk, a smaller window would only be slower.
 
-The window changes once per round. A round is over when a write that was sent during it has been answered.
+The window changes once per round. A round is over when a write that was sent during it has been answered. If the
+window holds more work than fits into a timeout, no such answer comes. So a write that fails in a backlog shrinks it too.
 """
 
 from typing import Final
@@ -12,7 +13,7 @@ from typing import Final
 from raftkv.common.shedding import must_shed
 
 SIZE_MIN: Final = 16
-"""A quiet client gets reports of a backlog too, and stays below this size."""
+"""A quiet client gets reports of a backlog too, and stays below this size. Only failed writes make a window smaller."""
 QUEUED_S_MAX: Final = 0.25
 """An answer is late after this time, or after an eighth of its timeout, beyond the time for the network."""
 
@@ -20,7 +21,7 @@ QUEUED_S_MAX: Final = 0.25
 class WriteWindow:
     """The window of one client. It need not be told of answers while it `is_idle`, and nothing waits or is refused."""
 
-    __slots__ = ("_answered", "_rates", "_round_began", "_size_max", "is_idle", "size")
+    __slots__ = ("_answered", "_rates", "_round_began", "_shrunk_at", "_size_max", "is_idle", "size")
 
     def __init__(self, size_max: int) -> None:
         self._size_max = size_max
@@ -30,7 +31,7 @@ class WriteWindow:
         """No write waits any more. The next ones may be of another kind, so nothing is remembered."""
         self.size = self._size_max
         self.is_idle = True
-        self._round_began = float("-inf")
+        self._round_began = self._shrunk_at = float("-inf")
         self._answered = 0
         self._rates = (float("inf"), float("inf"))  # writes per second in the last two rounds
 
@@ -42,8 +43,15 @@ class WriteWindow:
         if not self.is_idle:
             self._rates = self._rates[1], max(1, self._answered) / (now - self._round_began)
         self._round_began, self._answered, self.is_idle = now, 0, False
-        size = min(self.size, in_flight) // 2 if is_overloaded else self.size + self.size // 2
-        self.size = min(self._size_max, max(SIZE_MIN, size))
+        if is_overloaded:
+            self.size = max(min(self.size, SIZE_MIN), min(self.size, in_flight) // 2)
+        else:
+            self.size = min(self._size_max, self.size + max(1, self.size // 2))
+
+    def on_excess(self, now: float, sent_at: float) -> None:
+        """A write has timed out or was shed in the leader's backlog. Those that were sent with it count as one."""
+        if sent_at > self._shrunk_at:
+            self.size, self._shrunk_at, self.is_idle = max(1, self.size // 4), now, False
 
     def on_queue_empty(self, in_flight: int) -> None:
         """No write waits for the window."""

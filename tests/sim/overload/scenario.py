@@ -1,7 +1,7 @@
 """Writes arrive at a fixed rate, whether or not earlier ones were answered, at members with a known capacity.
 
 The promises, by the names with which they fail:
-    goodput    at twice the capacity, at least 80 % of the capacity succeeds
+    goodput    at twice and ten times the capacity, at least 80 % of the capacity succeeds
     certain    nearly all other writes fail as certainly not done
     idle       nothing is applied later than IDLE_S after the last timeout
     neighbour  a quiet client keeps its lease, and its writes succeed
@@ -32,6 +32,8 @@ CASES = (
     ("far", "puts", 1),
     ("far flood", "transactions", 1),
     ("slow disks", "puts", 1),
+    ("tenfold", "transactions", 1),
+    ("tenfold", "transactions", 20),
 )
 IDLE_S = 2
 ARRIVAL_INTERVAL_S = 0.02
@@ -47,6 +49,8 @@ class Scenario:
         self.load, self.kind, self._client_count = CASES[seed % len(CASES)]
         self._capacity = random.randint(*CAPACITIES[self.kind])
         self._timeout_s = 5.0 if self.load in ("failover", "slow disks", "far flood") else random.uniform(2, 5)
+        if self.load == "tenfold":  # The first window then holds the work of many timeouts.
+            self._timeout_s, self._capacity = 1.0, CAPACITIES[self.kind][1]
         self._has_threads = self.load.startswith("threads")
         if self._has_threads:
             self._capacity = CAPACITIES[self.kind][0]  # Each write that waits needs a real thread.
@@ -97,7 +101,7 @@ class Scenario:
         try:
             for kv in self._clients:
                 await kv.put("first", "", timeout=30)
-            if self._has_threads or self.load in ("flood", "far flood", "retries", "forwarded", "gather"):
+            if self._has_threads or self.load in ("flood", "far flood", "tenfold", "retries", "forwarded", "gather"):
                 await self._check_overload()
             else:
                 await self._offer_what_fits()
@@ -117,6 +121,9 @@ class Scenario:
         if self.load == "gather":
             flood = self._burst(flood_s)
             counted_s = flood_s = 0.75 * self._timeout_s  # All have one deadline, and are given up before it.
+        elif self.load == "tenfold":
+            flood_s *= 2
+            flood, counted_s = self._arrive(10, flood_s), 0.4 * flood_s
         else:
             flood, counted_s = self._arrive(2, flood_s), 0.4 * flood_s
         flooding = self._loop.create_task(flood)

@@ -47,3 +47,21 @@ def test_what_is_given_up(rounds_s, waited_s, left_s, queued, is_shed):
 def test_a_long_round_trip_does_not_make_an_answer_late():
     assert is_late(0.5, 5, round_trip_s=0.001)
     assert not is_late(0.5, 5, round_trip_s=0.3)
+
+
+def test_writes_that_fail_together_shrink_the_window_once():
+    window = WriteWindow(1024)
+    for sent_at in (0.0, 0.5, 1.0):
+        window.on_excess(1.0 + sent_at, sent_at)
+    assert window.size == 256
+
+
+def test_failed_writes_shrink_the_window_to_one_without_any_answer_and_it_recovers():
+    window = WriteWindow(1024)
+    for now in range(10):
+        window.on_excess(now + 0.9, now)
+    window.on_answers(11, 10, 1, 1, is_overloaded=True)
+    assert window.size == 1
+    for now in range(11, 30):
+        window.on_answers(now + 1, now, window.size, window.size, is_overloaded=False)
+    assert window.size == 1024
