@@ -3,6 +3,7 @@
 The promises, by the names with which they fail:
     goodput    at twice and ten times the capacity, at least 80 % of the capacity succeeds
     certain    nearly all other writes fail as certainly not done
+    held back  at ten times the capacity, nearly all excess stays in the clients: a real leader could not decode it
     idle       nothing is applied later than IDLE_S after the last timeout
     neighbour  a quiet client keeps its lease, and its writes succeed
     patient    no write fails if all can be served in time: in a burst, through a pause or a failover, or from far away
@@ -39,6 +40,7 @@ IDLE_S = 2
 ARRIVAL_INTERVAL_S = 0.02
 FLOOD_TIMEOUTS = 5
 UNKNOWN_SHARE_MAX = 0.05
+SENT_SHARE_MAX = 0.2
 
 
 class Scenario:
@@ -137,6 +139,9 @@ class Scenario:
         goodput = sum(0 <= began + flood_s - at < counted_s for at in self._succeeded_at) / counted_s / self._capacity
         require(goodput >= 0.8, f"goodput: {goodput:.0%}")
         require(self._unknown <= UNKNOWN_SHARE_MAX * len(self._errors), "certain: too many outcomes are unknown")
+        if self.load == "tenfold":
+            sent = sum("leader's queue" in error.message for error in self._errors) / len(self._errors)
+            require(sent <= SENT_SHARE_MAX, f"held back: the leader has got {sent:.0%} of the excess")
         require(is_idle, "idle: the leader still applies writes")
         require(not neighbour_errors, f"neighbour: {neighbour_errors[:1]}")
 
