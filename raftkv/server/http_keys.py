@@ -109,7 +109,7 @@ class HttpKeys:
         certificate_name = "" if "Origin" in request.headers else common_name_of(request.transport)
         authorization = request.headers.get("Authorization")
         if authorization is None and not certificate_name:
-            raise errors.UserEmpty("this cluster needs a login: use `curl -u NAME:PASSWORD`")
+            raise errors.UserEmpty("this cluster needs a login: use `curl -u NAME`, or `--netrc-file` in a script")
         caller = await caller_of(self._api.authenticator, authorization, certificate_name, address)
         access.check_caller(*caller)
         return caller

@@ -5,7 +5,7 @@ So the window shrinks while answers are late and the leader reports a backlog. L
 a long round trip or a slow disk, a smaller window would only be slower.
 
 The window changes once per round. A round is over when a write that was sent during it has been answered. If the
-window holds more work than fits into a timeout, no such answer comes. So a write that fails in a backlog shrinks it too.
+window holds more work than fits into a timeout, no such answer comes. So writes that fail in a backlog shrink it too.
 """
 
 from typing import Final

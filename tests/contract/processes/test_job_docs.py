@@ -186,15 +186,18 @@ async def test_usage(healthy, kv, shell):
     assert kv.jobs("train").usage() == []
 
 
+NO_PASSWORD_IS_LEFT = '[ -z "$(printenv ROOT_PASSWORD ANN_PASSWORD)" ]\n'
+
+
 def test_auth(make_cluster, shell):
     cluster = make_cluster(size=1, environment=ENVIRONMENT).start()
-    said = shell(cluster, commands("auth")[0], ROOT_PASSWORD=ROOT[1], ANN_PASSWORD=ANN[1])
+    said = shell(cluster, commands("auth")[0] + NO_PASSWORD_IS_LEFT, ROOT_PASSWORD=ROOT[1], ANN_PASSWORD=ANN[1])
     assert said.endswith("ann holds the lock\n")
 
 
 def test_teams(make_cluster, shell):
     cluster = make_cluster(environment=ENVIRONMENT).start()
-    shell(cluster, "".join(commands("teams")), ROOT_PASSWORD=ROOT[1], ANN_PASSWORD=ANN[1])
+    shell(cluster, "".join(commands("teams")) + NO_PASSWORD_IS_LEFT, ROOT_PASSWORD=ROOT[1], ANN_PASSWORD=ANN[1])
     with raftkv.Client(cluster.endpoints, user=ANN[0], password=ANN[1]) as kv:
         kv.jobs("speech").submit("train")
         for key in ("rdzv/speech_run-7.nodes/round", "rdzv-state/speech_run-7", "rdzv-state/speech/run-7"):
