@@ -9,7 +9,7 @@ where a call is sent next.
 """
 
 import asyncio
-from typing import Callable, Protocol, cast
+from typing import Callable, Final, Protocol, cast
 
 from raftkv.client.aio.home_loop import detach_from_parent
 from raftkv.client.aio.stall_timeout import StallTolerantTimeout
@@ -31,6 +31,9 @@ from raftkv.client.sansio.tracing import RetryListener
 from raftkv.errors import RaftKVError
 from raftkv.wire.commands import OK, Answer, Command
 from raftkv.wire.protocol import BACKLOG_ID, SLOW_ID
+
+FAR_S: Final = 0.05
+"""A longer round trip is subtracted from the time that the leader gets for a write."""
 
 
 class AsyncCall:
@@ -278,6 +281,9 @@ class Connection(MemberConnection):
             command = wire.forward(command, call.session)
         request_id = wire.last_id + 1
         remaining_s = call.deadline - now
+        if self.route.round_trip_s > FAR_S and call.session is not None:
+            # The leader's refusal must arrive before the deadline. A slow handshake inflates the round trip.
+            remaining_s -= min(self.route.round_trip_s, remaining_s / 4)
         # This is ClientProtocol.request, inlined: the function calls would be a fifth of what a put costs here.
         try:
             frame = wire.pack(

@@ -537,9 +537,9 @@ class AsyncNativeDispatcher:
         due = [(request_id, call) for request_id, call in waiters.items() if call.attempt_deadline <= now]
         for request_id, call in due:
             retry = self._retry_of(call, link)
-            is_alive = connection.received_at > max(
-                call.sent_at, now - max(attempt_s, retry.attempt_s(link.address)) / 2
-            )
+            recently = now - max(attempt_s, retry.attempt_s(link.address)) / 2
+            # A short attempt can end before the first ping. A report of a backlog then explains the silence.
+            is_alive = connection.received_at > max(call.sent_at, recently) or connection.backlog_at > recently
             decision: Decision
             if now >= call.deadline:
                 if call.kind == WRITE and connection.backlog_at >= call.sent_at:

@@ -40,9 +40,7 @@ class WriteWindow:
         self._answered += answered
         if sent_at < self._round_began or now <= self._round_began:
             return
-        if not self.is_idle:
-            self._rates = self._rates[1], max(1, self._answered) / (now - self._round_began)
-        self._round_began, self._answered, self.is_idle = now, 0, False
+        self._end_round(now)
         if is_overloaded:
             self.size = max(min(self.size, SIZE_MIN), min(self.size, in_flight) // 2)
         else:
@@ -50,8 +48,19 @@ class WriteWindow:
 
     def on_excess(self, now: float, sent_at: float) -> None:
         """A write has timed out or was shed in the leader's backlog. Those that were sent with it count as one."""
-        if sent_at > self._shrunk_at:
-            self.size, self._shrunk_at, self.is_idle = max(1, self.size // 4), now, False
+        if sent_at <= self._shrunk_at:
+            return
+        self.size, self._shrunk_at = max(1, self.size // 4), now
+        if self._rates[0] == float("inf") and now > self._round_began:
+            # Without a rate, writes are sent in their last moment, and no answer would ever end a round.
+            self._end_round(now)
+            if self._rates[0] == float("inf"):
+                self._rates = self._rates[1], self._rates[1]
+
+    def _end_round(self, now: float) -> None:
+        if not self.is_idle:
+            self._rates = self._rates[1], max(1, self._answered) / (now - self._round_began)
+        self._round_began, self._answered, self.is_idle = now, 0, False
 
     def on_queue_empty(self, in_flight: int) -> None:
         """No write waits for the window."""

@@ -44,7 +44,7 @@ def test_the_promises_hold_in_all_cases(seed):
     [
         ("goodput|certain", ("far flood", "transactions", 1), (write_window, "must_shed", lambda *_: False)),
         ("goodput|certain", ("threads", "transactions", 1), (write_queue, "must_shed", lambda *_: False)),
-        ("goodput", ("gather", "transactions", 1), (answer_weights, "OF_UNKNOWN_COST", ())),
+        ("goodput", ("gather", "transactions", 1), (answer_weights, "OF_UNKNOWN_COST", frozenset())),
         ("held back", ("tenfold", "transactions", 20), (write_window.WriteWindow, "on_excess", lambda *_: None)),
         ("patient", ("burst", "puts", 1), (write_window, "must_shed", lambda waited, left, *_: left < waited)),
     ],

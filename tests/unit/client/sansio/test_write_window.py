@@ -65,3 +65,10 @@ def test_failed_writes_shrink_the_window_to_one_without_any_answer_and_it_recove
     for now in range(11, 30):
         window.on_answers(now + 1, now, window.size, window.size, is_overloaded=False)
     assert window.size == 1024
+
+
+def test_a_failed_write_ends_the_first_round_so_that_no_write_is_sent_in_its_last_moment():
+    window = after([1.0])
+    assert not window.must_shed(4.9, 0.1, 80_000)
+    window.on_excess(5.0, 0.5)
+    assert window.must_shed(4.9, 0.1, 80_000)
