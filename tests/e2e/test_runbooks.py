@@ -92,6 +92,8 @@ def test_grow_and_shrink(compose_cluster: ComposeCluster) -> None:
     compose_cluster.type(in_container("raftkv member remove n4"))
     remove = ComposeRunbook().remove
     compose_cluster.type(remove.replace("n5", "n4"))
+    # `down --volumes` will not know this volume, and a later test adds a member with the same name.
+    compose_cluster.engine.docker("volume", "rm", f"{compose_cluster.project}_n4")
     file.write_text(before)
     assert voters(compose_cluster) == set(MEMBERS)
 
