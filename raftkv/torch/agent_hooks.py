@@ -6,7 +6,7 @@
 - Workers that are stopped for a new round have 30 s to exit, whatever `--shutdown-timeout` says, and also if another
   group is about to start.
 - The handler learns nothing of SIGTERM, and before the first round that signal kills the agent on the spot.
-- Workers outlive an agent that is killed.
+- Workers outlive an agent that is killed, or that gets a signal while it starts them.
 - A run id with a slash names a folder for logs that nobody creates.
 - A spare that was never needed exits with an AttributeError (pytorch#194710).
 
@@ -16,13 +16,14 @@ So some methods of the agent's class are wrapped. With a handler of another back
 import os
 import signal
 import threading
-from contextlib import contextmanager
-from functools import wraps
+from contextlib import contextmanager, nullcontext
+from functools import partial, wraps
 from pathlib import Path
 from typing import Any, Callable, Final, Iterator
 
 import torch
 from torch.distributed.elastic.agent.server.api import RunResult, SimpleElasticAgent, WorkerState
+from torch.distributed.elastic.multiprocessing import api as processes
 from torch.distributed.elastic.multiprocessing.api import SignalException
 from torch.distributed.elastic.rendezvous.api import RendezvousStateError
 
@@ -46,8 +47,7 @@ def _run(handler: RaftKVRendezvousHandler, agent: Any, run: Callable[[], Any]) -
     handler.is_restartable = spec.max_restarts > 0
     handler.stop_s = max(STOP_S_MIN, agent._shutdown_timeout)
     _make_log_folder(agent, handler.get_run_id())
-    start_workers = type(agent)._start_workers  # only subclasses have its code, so it is wrapped for this agent
-    agent._start_workers = lambda group: handler.watch_workers(lambda: start_workers(agent, group))
+    agent._start_workers = partial(_start_workers, handler, agent)  # only subclasses have its code
     try:
         with _signals_raise():
             result = run()
@@ -92,6 +92,39 @@ def _signals_raise() -> Iterator[None]:
         for number in numbers:
             if signal.getsignal(number) is stop:
                 signal.signal(number, signal.SIG_DFL)
+
+
+def _start_workers(handler: RaftKVRendezvousHandler, agent: Any, group: Any) -> dict[int, Any]:
+    # The start of a function can block on a pipe to its process, so a signal has to interrupt that.
+    is_command = isinstance(group.spec.entrypoint, str)
+    with _signals_deferred() if is_command and threading.current_thread() is threading.main_thread() else nullcontext():
+        return handler.watch_workers(lambda: type(agent)._start_workers(agent, group))
+
+
+@contextmanager
+def _signals_deferred() -> Iterator[None]:
+    """Raise torch's exception for a signal only after the block. torch knows no worker until all have started.
+
+    torch installs its handler just before the first worker, so that function is replaced. Workers would inherit a mask.
+    """
+    stop = processes._terminate_process_handler
+    received: list[int] = []
+    is_deferring = True
+
+    def defer(number: int, _: object) -> None:
+        if is_deferring:
+            received.append(number)
+        else:
+            stop(number, None)
+
+    processes._terminate_process_handler = defer
+    try:
+        yield
+    finally:
+        processes._terminate_process_handler = stop
+        is_deferring = False
+        if received:
+            stop(received[0], None)
 
 
 def _rendezvous(handler: RaftKVRendezvousHandler, agent: Any, rendezvous: Callable[[], Any]) -> None:
@@ -146,7 +179,8 @@ _HOOKS: Final[dict[str, Callable[..., Any]]] = {
 
 def install() -> None:
     """Wrap the methods, once. Raises RendezvousStateError if this version of torch lacks one of them."""
-    if absent := lacking({SimpleElasticAgent: " ".join([*_HOOKS, _USED]), **rank_signals.PRIVATE_NAMES}):
+    wanted = {SimpleElasticAgent: " ".join([*_HOOKS, _USED]), processes: "_terminate_process_handler"}
+    if absent := lacking({**wanted, **rank_signals.PRIVATE_NAMES}):
         raise RendezvousStateError(
             f"{NAME} rendezvous: it supports torch {TORCH_VERSIONS}, and torch {torch.__version__} has no "
             f"{', '.join(absent)}. Install one of those versions, or use the init method raftkv://"

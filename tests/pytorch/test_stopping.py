@@ -45,6 +45,17 @@ def test_a_node_is_leaving_until_the_script_below_a_shell_has_saved(shell, share
     assert "\nhas saved" in said and "Traceback" not in said
 
 
+def test_sigterm_while_the_ranks_start_reaches_those_that_run_already(fork, shared_cluster):
+    first = "trap 'echo has saved; exit' TERM; kill $PPID"
+    node = fork(
+        *("torchrun", "--rdzv-backend=raftkv", f"--rdzv-endpoint={shared_cluster.endpoints}", "--rdzv-id=starting"),
+        *("--nnodes=1", "--nproc-per-node=32", "--local-addr=127.0.0.1", "--no-python", "sh", "-c"),
+        f"test $LOCAL_RANK = 0 || exec sleep 60; {first}; for second in `seq 60`; do sleep 1; done",
+    )
+    said = fails(node)
+    assert "has saved\n" in said and "Traceback" not in said
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("how", ["kill", "terminate"])
 def test_ranks_have_30_s_after_a_vanished_node_and_their_whole_time_after_a_preempted_one(fork, shared_cluster, how):
