@@ -292,11 +292,17 @@ class WalJournal:
                 self._saved_index = save.entries[-1].index
             elif save.snapshot is not None:
                 self._saved_index = save.snapshot.index
-        if unsaved:
-            # The next sync begins now. Counting the wait for this one would make a slow disk look stalled.
-            unsaved[0] = unsaved[0][0], time.monotonic()
+        self._restart_wait()  # The next sync begins now. The wait for this one would make a slow disk look stalled.
         assert self.pending_bytes >= 0, "a save is counted once"
         self.on_saved(ticket)
+
+    def _on_space_again(self) -> None:
+        self._restart_wait()  # The saves are not yet reported as durable, and their wait for space was no stall.
+        self.on_space(None)
+
+    def _restart_wait(self) -> None:
+        if self._unsaved:
+            self._unsaved[0] = self._unsaved[0][0], time.monotonic()
 
     # These methods run in the journal thread.
 
@@ -418,7 +424,7 @@ class WalJournal:
                 )
         if self._disk_full:
             self._disk_full = False
-            self._report(self.on_space, None)
+            self._report(self._on_space_again)
         return True
 
     def _compact(self, items: "Sequence[Save | Compaction | _ThreadCommand]") -> None:

@@ -407,3 +407,32 @@ def test_two_slow_syncs_in_a_row_are_not_one_stall(run: Run, monkeypatch) -> Non
         assert seen == [0.5, 1.0, 1.5, 0.5, 1.0, 1.5, 2.0, 2.5]
 
     run(scenario())
+
+
+@pytest.mark.slow
+@pytest.mark.plain_build
+def test_the_wait_for_space_is_no_stall_when_space_returns(run: Run, monkeypatch) -> None:
+    """The member checks for a stall when it learns of the space, which is before it learns of the save."""
+    clock = SimpleNamespace(now=100.0, monotonic=lambda: clock.now, perf_counter=lambda: clock.now)
+    monkeypatch.setattr(journal, "time", clock)
+
+    def refuse(operation: str, path: str) -> None:
+        if operation == "pwritev":
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    async def scenario() -> None:
+        disk, seen = FakeDisk(), []
+        bench = Bench(disk)
+        bench.journal.on_space = lambda error: seen.append((error is None, bench.journal.oldest_save_seconds()))
+        working, disk.fault = disk.fault, refuse
+        ticket = bench.save(None, [entry(1, 1000)], None)
+        await eventually(lambda: bool(seen))
+        for _ in range(20):
+            clock.now += 0.5
+            bench.journal.oldest_save_seconds()
+        disk.fault = working
+        await eventually(lambda: ticket in bench.saved)
+        await bench.journal.stop()
+        assert seen == [(False, 0.0), (True, 0.0)]
+
+    run(scenario())
