@@ -17,7 +17,8 @@ class JobClaim(ClaimBase):
     Unless the worker has reported already, the end of the claim's `with` block does so. A normal exit or `sys.exit(0)`
     completes the job, and any other exception fails the attempt. An interruption (Ctrl-C, a signal that terminates the
     program, or a cancelled task) gives the job back. A timeout around the whole block cancels the task too, so
-    limit a job's time with `run_limit` instead.
+    limit a job's time with `run_limit` instead. A block that has seen `lost` set may have stopped early, so its normal
+    exit gives the job back and raises FencingTokenStale.
 
     Results, errors and progress can be any value, and are stored as text: bytes are decoded, an exception is stored
     with its type and message, and numbers, lists and dictionaries become JSON.
@@ -61,15 +62,10 @@ class JobClaim(ClaimBase):
         """An event that is set when the work has to stop.
 
         That is the case when the job was cancelled or has exceeded a time limit, when the claim's lease was revoked or
-        may have expired, or when `work` was stopped more than `grace` seconds ago. For `work`, a `valid_for` of 0 or
-        the error of `heartbeat` counts as having seen this event.
+        may have expired, or when `work` was stopped more than `grace` seconds ago. A `valid_for` of 0 counts as having
+        seen this event, and so does the error of `heartbeat` after `work` was stopped.
         """
         return cast("threading.Event", self._async.lost)
-
-    @property
-    def valid_for(self) -> float:
-        """The seconds from now for which the claim cannot expire. It can still be lost earlier: see `lost`."""
-        return self._async.valid_for
 
     def heartbeat(self, progress: object = "", *, link: str = "") -> Job:
         """Report the progress of the job, and check that the claim is still held.

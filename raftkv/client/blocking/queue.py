@@ -15,6 +15,9 @@ class Claim(ClaimBase):
     item to the queue. If the program drops the claim without `ack` or `nack`, the item returns to the queue within
     `ttl` seconds, unless the queue was given a `lease=`.
 
+    A block that has seen `lost` set, or a `valid_for` of 0, may have stopped early. Unless it has called `ack`, its end
+    returns the item and raises LockLost.
+
     A loop variable keeps the last claim until the next one arrives, so call `nack` for an item that you skip. An item
     that `nack` returns with a delay counts as claimed until the delay has passed. A delay lasts at least as long as the
     cluster's shortest lease, 2 seconds by default.

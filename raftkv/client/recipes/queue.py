@@ -202,6 +202,9 @@ class AsyncClaim(AsyncClaimBase):
     item to the queue. If the program drops the claim without `ack` or `nack`, the item returns to the queue within
     `ttl` seconds, unless the queue was given a `lease=`.
 
+    A block that has seen `lost` set, or a `valid_for` of 0, may have stopped early. Unless it has called `ack`, its end
+    returns the item and raises LockLost.
+
     A loop variable keeps the last claim until the next one arrives, so call `nack` for an item that you skip. An item
     that `nack` returns with a delay counts as claimed until the delay has passed. A delay lasts at least as long as the
     cluster's shortest lease, 2 seconds by default.
@@ -331,7 +334,14 @@ class AsyncClaim(AsyncClaimBase):
         if not self._is_open or (error is not None and self._lease.is_inherited):
             return
         try:
-            await (self.ack() if is_success(error) else self._return(0.0, waits=not is_interrupt(error)))
+            if not is_success(error):
+                await self._return(0.0, waits=not is_interrupt(error))
+            elif self._watch.was_seen_lost:
+                # A lease that may have expired can still exist after an outage, so the cluster would accept `ack`.
+                await self._return(0.0, waits=True)
+                raise self._lost_error()
+            else:
+                await self.ack()
         except RaftKVError as failure:
             self._on_block_failed(failure, error)
 

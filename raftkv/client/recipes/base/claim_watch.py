@@ -51,6 +51,7 @@ class ClaimWatch:
         self._task: Any = None
         self._is_watching = False
         self._is_lost = False
+        self._has_returned_zero = False
         self.is_over = False
         """Whether the holder has begun to release the hold. From then on, a deleted key is not a loss."""
         self._watch_from = (monotonic() if acquired_at is None else acquired_at) + WATCHED_AFTER_S
@@ -78,7 +79,16 @@ class ClaimWatch:
         """The lease's `valid_for`, or 0 if the hold is lost. Starts the watch if the hold is WATCHED_AFTER_S old."""
         if not (self._is_watching or self._lease.is_inherited) and monotonic() >= self._watch_from:
             self._begin()
-        return 0.0 if self._is_lost else self._lease.valid_for
+        valid_s = 0.0 if self._is_lost else self._lease.valid_for
+        if valid_s <= 0:
+            self._has_returned_zero = True
+        return valid_s
+
+    @property
+    def was_seen_lost(self) -> bool:
+        """Whether the holder has learnt of the loss from `lost` or `valid_for`, so that its work may be incomplete."""
+        event: Any = self._events.get(0)
+        return self._has_returned_zero or (event is not None and event.was_seen_set)
 
     def lose(self) -> None:
         """Record the loss and set the event. An event that is created later counts as set, too."""

@@ -209,8 +209,9 @@ class AsyncClaimBase:
         self._lease.check_process()
         if not self._is_open:
             raise NotHeld(f"{self._lease.what} has been released")
+        valid_s = self.valid_for  # This comes first, so that either error counts as having seen the loss.
         self._lease.check()
-        if self.valid_for <= 0:
+        if valid_s <= 0:
             raise LockLost(f"{self._lease.what} was taken away")
 
     def guard(self, kv: Any = None) -> "AsyncGuarded":

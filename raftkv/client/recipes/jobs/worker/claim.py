@@ -47,7 +47,8 @@ class AsyncJobClaim(AsyncClaimBase):
     Unless the worker has reported already, the end of the claim's `with` block does so. A normal exit or `sys.exit(0)`
     completes the job, and any other exception fails the attempt. An interruption (Ctrl-C, a signal that terminates the
     program, or a cancelled task) gives the job back. A timeout around the whole block cancels the task too, so
-    limit a job's time with `run_limit` instead.
+    limit a job's time with `run_limit` instead. A block that has seen `lost` set may have stopped early, so its normal
+    exit gives the job back and raises FencingTokenStale.
 
     Results, errors and progress can be any value, and are stored as text: bytes are decoded, an exception is stored
     with its type and message, and numbers, lists and dictionaries become JSON.
@@ -97,16 +98,10 @@ class AsyncJobClaim(AsyncClaimBase):
         """An event that is set when the work has to stop.
 
         That is the case when the job was cancelled or has exceeded a time limit, when the claim's lease was revoked or
-        may have expired, or when `work` was stopped more than `grace` seconds ago. For `work`, a `valid_for` of 0 or
-        the error of `heartbeat` counts as having seen this event.
+        may have expired, or when `work` was stopped more than `grace` seconds ago. A `valid_for` of 0 counts as having
+        seen this event, and so does the error of `heartbeat` after `work` was stopped.
         """
         return super().lost
-
-    @property
-    def valid_for(self) -> float:
-        """The seconds from now for which the claim cannot expire. It can still be lost earlier: see `lost`."""
-        self._tell_if_taken_back()
-        return super().valid_for
 
     async def heartbeat(self, progress: object = "", *, link: str = "") -> Job:
         """Report the progress of the job, and check that the claim is still held.
@@ -125,7 +120,8 @@ class AsyncJobClaim(AsyncClaimBase):
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         self._lease.check_owner()
-        self._tell_if_taken_back()
+        if self._is_taken_back:
+            self._watch.lost.is_set()  # The error below tells the handler of the loss, so `lost` counts as seen.
         self._check_not_taken_back()
         return await self._reporter.send(
             self.id, self.token, self._reporter.progress(self.id, self.token, progress, link)
@@ -273,10 +269,14 @@ class AsyncJobClaim(AsyncClaimBase):
                 await self._end(own.report)
             elif self._was_stopped:
                 await self.nack()
-            elif error is None or is_success(error):
-                await self.complete()
-            else:
+            elif error is not None and not is_success(error):
                 await self.fail(failure(error))
+            elif self._watch.was_seen_lost:
+                # A lease that may have expired can still exist after an outage, so the cluster would accept a success.
+                await self.nack()
+                raise FencingTokenStale(f"job {self.id!r} was given back, because its worker saw `lost` before the end")
+            else:
+                await self.complete()
         except RaftKVError as refusal:
             # If the claim was valid when the block exited and has expired since, only an outage has delayed the report.
             # That is logged instead of raised.
@@ -330,20 +330,16 @@ class AsyncJobClaim(AsyncClaimBase):
         self._is_taken_back = True
         self._watch.lose()
 
-    def _tell_if_taken_back(self) -> None:
-        """Count `lost` as seen, because the caller is about to tell the handler of the loss in another way."""
-        if self._is_taken_back:
-            self._watch.lost.is_set()
-
     def _check_not_taken_back(self) -> None:
-        if self._is_taken_back and _was_seen_set(self._watch.lost):
+        if self._is_taken_back and self._watch.was_seen_lost:
             raise FencingTokenStale(f"job {self.id!r} is given back, because its worker stops")
 
     @property
     def _was_stopped(self) -> bool:
         """Whether a stop may have stopped the handler early. A handler that never saw the stop has run in full."""
-        has_seen_loss = self._is_taken_back and _was_seen_set(self._watch.lost)
-        return self._own.state == CUT_SHORT or has_seen_loss or _was_seen_set(self._stopping)
+        stopping: Any = self._stopping
+        has_seen_loss = self._is_taken_back and self._watch.was_seen_lost
+        return self._own.state == CUT_SHORT or has_seen_loss or stopping.was_seen_set
 
     def _on_work_ended(self) -> None:
         """Record the present time as the end of the attempt, however late its report is sent."""
@@ -351,12 +347,7 @@ class AsyncJobClaim(AsyncClaimBase):
 
     def _on_returned(self, result: object) -> None:
         """Prepare the report of success, so that a later stop or cancellation does not give the job back."""
-        if self._own.state == WORKING and not self._was_stopped:
+        if self._own.state == WORKING and not (self._was_stopped or self._watch.was_seen_lost):
             self._own.become(
                 RETURNED, self._reporter.success(self.job.id, self.token, result, self._known, frees_slot=True)
             )
-
-
-def _was_seen_set(event: Any) -> bool:
-    """Whether the program has observed the event as set. The event must come from `new_event`."""
-    return bool(event.was_seen_set)
