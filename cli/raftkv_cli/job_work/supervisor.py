@@ -238,9 +238,10 @@ def supervise(order: Order, signals: int) -> Ending:
         if supervisor.is_stopping:
             supervisor.kill_if_due(orders.kill_at)
     output.finish()
-    # The log file does not get these messages, because programs parse it as the job's output.
-    messages = leftovers.take_messages("the command must wait for those that it needs") if leftovers else []
     assert child.returncode is not None, "the command is a child of this process"
+    advice = "the command must wait for those that it needs" if child.returncode >= 0 else ""  # a killed one could not
+    # The log file does not get these messages, because programs parse it as the job's output.
+    messages = leftovers.take_messages(advice) if leftovers else []
     tail = output.tail.decode(errors="replace")
     return Ending(child.returncode, "", was_stopped, had_kill, tail, output.problem, is_late, "; ".join(messages))
 

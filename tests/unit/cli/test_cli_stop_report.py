@@ -61,12 +61,22 @@ def test_a_held_command(script, leftovers, code, said):
     ],
 )
 def test_a_job(tmp_path, script, said):
-    log, command = tmp_path / "log", ["sh", "-c", f"printf result; {script}"]
+    ending, leftovers = supervised(tmp_path / "log", script)
+    assert ending == [0, "", False, False, "result", "", False]  # A worker of 0.7 accepts exactly these fields.
+    assert re.fullmatch(said, leftovers + "\n")
+    assert (tmp_path / "log").read_text() == "result"
+
+
+def test_a_job_that_was_killed_is_not_told_to_wait_for_its_processes(tmp_path):
+    ending, leftovers = supervised(tmp_path / "log", f"{SLEEP}\nkill $$")
+    assert ending[0] == -15 and leftovers.endswith("(sleep)")
+
+
+def supervised(log, script):
+    """Runs the script as a job, and returns the two lines of the supervisor."""
+    command = ["sh", "-c", f"printf result; {script}"]
     order = Order(command, "", dict(os.environ), str(log), grace_for(script), (NEVER, NEVER), -1, "")
     words = [sys.executable, "-c", "from raftkv_cli.job_work.supervisor import main; main()"]
     with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as supervisor:
         print(json.dumps(order), file=supervisor.stdin, flush=True)
-        # A worker of 0.7 accepts exactly these fields.
-        assert json.loads(supervisor.stdout.readline()) == [0, "", False, False, "result", "", False]
-        assert re.fullmatch(said, json.loads(supervisor.stdout.readline()) + "\n")
-    assert log.read_text() == "result"
+        return json.loads(supervisor.stdout.readline()), json.loads(supervisor.stdout.readline())
