@@ -14,7 +14,7 @@ import pytest
 
 import raftkv
 from tests.contract.snippets import PROJECT, run, snippets
-from tests.contract.support import holds_for, raftkv_environment, wait_until
+from tests.contract.support import holds_for, needs_linux, raftkv_environment, wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -201,6 +201,20 @@ def test_a_script_that_is_overtaken_in_its_own_hold_fails(example, sh, tmp_path)
         example.command(other)
         text = example.paused().replace(example.pause, f"sh other.sh shard-{other}")
         assert (sh(example.command(0, text)), example.published()) == (1, published)
+
+
+@needs_linux("env --default-signal")
+@pytest.mark.parametrize("example", [Files], indirect=True)
+@pytest.mark.parametrize("shell", ["sh", "bash"])
+def test_a_merge_that_exits_with_0_after_ctrl_c_is_not_published(example, sh, kv, tmp_path, shell):
+    (tmp_path / "partly.py").write_text(
+        "import os, signal\nsignal.signal(signal.SIGINT, signal.SIG_IGN)\nos.kill(os.getppid(), signal.SIGINT)\n"
+        "print(0)"
+    )
+    command = example.command(0, FILES.replace("sort -u", "python partly.py"))
+    # A test run in the background ignores SIGINT, and a shell cannot trap a signal that it has inherited as ignored.
+    code = sh(command.replace(" sh merge.sh", f" env --default-signal=INT {shell} merge.sh"))
+    assert (code, kv.get("models/ranking")) == (130, None)
 
 
 def test_python_merges_several_times_in_one_hold_and_syncs_first(kv, tmp_path, monkeypatch):
