@@ -46,6 +46,7 @@ class ClaimBase(BlockingHold):
         """An event that is set while a renewal of the lease of this claim or grant is overdue.
 
         It is an early warning, which leaves the holder time to finish before the claim or grant is lost.
+        Work that stops early because of it must call `nack`, or the end of the claim's block reports a success.
         """
         return cast("threading.Event", self._async.at_risk)
 

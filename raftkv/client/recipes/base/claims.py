@@ -188,6 +188,7 @@ class AsyncClaimBase:
         """An event that is set while a renewal of the lease of this claim or grant is overdue.
 
         It is an early warning, which leaves the holder time to finish before the claim or grant is lost.
+        Work that stops early because of it must call `nack`, or the end of the claim's block reports a success.
         """
         return self._lease.at_risk
 
