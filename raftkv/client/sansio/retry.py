@@ -669,7 +669,8 @@ class Retry:
 
     def _on_member_timeout(self, now: float, error: RaftKVError) -> Decision:
         """The member's own timeout passed first, or the leader has given up a queued write."""
-        has_mostly_waited = self.deadline - now <= now - self._attempted_at
+        # The leader sheds from half of the time on, by a clock that it reads once per turn. Hence the margin.
+        has_mostly_waited = self.deadline - now <= 1.5 * (now - self._attempted_at)
         if causes.cause_of(error) == causes.SHED and has_mostly_waited and not self.uncertain:
             return Stop(error)  # Another attempt would wait as long again, and time out with an unknown outcome.
         return self._after_uncertain(now, error) if error.may_have_happened else self._next_attempt(now)

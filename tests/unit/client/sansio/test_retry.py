@@ -441,6 +441,15 @@ def test_the_timeout_error_names_every_member():
     assert error.message == "no answer within 5 s: a:1 (gone), b:1 (not the leader)"
 
 
+@pytest.mark.parametrize(("waited_share", "decision"), [(0.1, Send), (0.49, Stop), (0.75, Stop)])
+def test_a_shed_write_is_sent_again_only_if_most_of_its_time_is_left(waited_share, decision):
+    """The leader sheds at half of the time by its own clock. A retry would lose its order among the writes."""
+    call = retry(known_cluster(), WRITE)
+    assert sent_to(call.start(100.0)) == A
+    shed = errors.DeadlineExceeded("it has waited too long", details={"cause": "shed"}, may_have_happened=False)
+    assert type(call.on_refused(100.0 + waited_share * (DEADLINE - 100.0), shed)) is decision
+
+
 def test_a_membership_change_that_stays_busy_has_its_own_error():
     call = retry(known_cluster(), CONTROL)
     assert sent_to(call.start(100.0)) == A
