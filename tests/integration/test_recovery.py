@@ -4,6 +4,7 @@ import json
 import os
 import shutil
 import subprocess
+import threading
 from pathlib import Path
 from subprocess import CompletedProcess
 
@@ -26,6 +27,8 @@ from tests.support.processes.bulk import put_all
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
+
+STALL_S = 6.0
 
 
 def recover(data_directory, *words, typed=""):
@@ -234,6 +237,19 @@ def test_a_cluster_that_lives_is_left_alone(real_cluster):
     stopped.start()
     stopped.wait_ready()
     real_cluster.wait_applied_equal()
+
+
+def test_a_cluster_that_answers_late_is_not_taken_for_lost(real_cluster):
+    (stopped, follower), leader = real_cluster.followers(), real_cluster.leader()
+    assert stopped.terminate() == 0
+    resumptions = [threading.Timer(STALL_S, node.resume) for node in (follower, leader)]
+    for node, resumption in zip((follower, leader), resumptions, strict=True):
+        node.pause()
+        resumption.start()
+    refused = recover(stopped.data_directory, "--yes")
+    for resumption in resumptions:
+        resumption.join()
+    assert (refused.returncode, "still running" in refused.stderr) == (1, True), refused.stderr
 
 
 def test_recover_refuses_a_missing_data_directory_in_one_line(tmp_path):

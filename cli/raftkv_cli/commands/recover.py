@@ -5,6 +5,7 @@ It is the last resort after the quorum is lost permanently.
 
 import os
 import sys
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Sequence
 
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from raftkv.server.storage.recovery import Recovery, Survivor
 
 PROBE_TIMEOUT_SECONDS = 2.0
+SILENCE_SECONDS = 10.0  # An overloaded cluster looks like a lost one, so silent members are asked again for this long.
 TLS_OPTIONS = ("--cacert", "--cert", "--key", "--insecure-skip-tls-verify")
 
 
@@ -92,10 +94,13 @@ def refuse_if_running(survivor: "Survivor", tls: Tls | None) -> list[StatusRow]:
         return []
     # The data directory does not record whether the members use TLS, so try with and without it. This check does not
     # need to verify certificates.
-    running = refuse_if_reachable(survivor, addresses, tls)
-    if tls is None:
-        running += refuse_if_reachable(survivor, addresses, Tls(verify=False))
-    return running
+    ways = [None, Tls(verify=False)] if tls is None else [tls]
+    deadline = time.monotonic() + SILENCE_SECONDS
+    while True:
+        rows = [row for way in ways for row in refuse_if_reachable(survivor, addresses, way)]
+        found = {cause for row in rows for cause in causes.causes_of_row(row)}
+        if not found & {causes.TIMED_OUT, causes.NO_ANSWER} or time.monotonic() >= deadline:
+            return [row for row in rows if row["role"] != UNREACHABLE]
 
 
 def refuse_if_reachable(survivor: "Survivor", addresses: Sequence[str], tls: Tls | None) -> list[StatusRow]:
@@ -131,7 +136,7 @@ def refuse_if_reachable(survivor: "Survivor", addresses: Sequence[str], tls: Tls
             )
     if is_running:
         raise Failed("a majority of the cluster is still running; nothing was changed")
-    return [row for row in rows if row["role"] != UNREACHABLE]
+    return rows
 
 
 def newer_log(survivor: "Survivor", running: Sequence[StatusRow]) -> str:
@@ -226,7 +231,7 @@ VERB = Verb(
     description=(
         "Turns the data directory of a stopped member into a new cluster of one member. Use it only if the quorum, "
         "or every root password, is lost for good. It refuses to run while the old cluster still has a quorum, "
-        "or a running member has a newer log. "
+        "or a running member has a newer log. A silent member delays this check by 10 to 20 seconds. "
         "You confirm it by typing the name of the member."
     ),
     run=run,

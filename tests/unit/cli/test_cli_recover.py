@@ -1,5 +1,6 @@
 """`raftkv recover` refuses to run while the cluster has a quorum, or a running member has a newer log."""
 
+from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -8,7 +9,7 @@ import pytest
 
 from raftkv.errors import AuthFailed, Unreachable, UserEmpty
 from raftkv.server.storage import recovery
-from raftkv.wire.causes import OF_CERTIFICATES
+from raftkv.wire.causes import CONNECTION_REFUSED, NO_ANSWER, OF_CERTIFICATES, TIMED_OUT
 from raftkv_cli.commands import recover
 from raftkv_cli.spec import Failed
 
@@ -85,6 +86,23 @@ def test_refused_if_a_certificate_prevents_asking_a_member(monkeypatch, cause):
 
 def test_allowed_if_the_quorum_is_lost(monkeypatch):
     check(monkeypatch, [FOLLOWER, SLOW_LEADER], Unreachable("no member could be reached"))
+
+
+@pytest.mark.parametrize("silence", [TIMED_OUT, NO_ANSWER])
+@pytest.mark.parametrize("later", [FULL_LEADER, SLOW_LEADER | {"causes": [min(OF_CERTIFICATES)]}])
+def test_refused_if_a_silent_member_answers_later(monkeypatch, silence, later):
+    answers = iter([SLOW_LEADER | {"causes": [silence]}] * 4 + [later] * 2)
+    monkeypatch.setattr(Cluster, "status", lambda self: [FOLLOWER, next(answers)])
+    with pytest.raises(Failed, match="Nothing was changed"):
+        check(monkeypatch, [], Unreachable("no answer in time"))
+
+
+@pytest.mark.parametrize(("cause", "seconds"), [(TIMED_OUT, 10), (CONNECTION_REFUSED, 0)])
+def test_only_a_silent_member_delays_the_recovery(monkeypatch, cause, seconds):
+    clock = count()
+    monkeypatch.setattr(recover, "time", SimpleNamespace(monotonic=clock.__next__))
+    check(monkeypatch, [FOLLOWER, SLOW_LEADER | {"causes": [cause]}], Unreachable("no quorum"))
+    assert next(clock) - 1 == seconds
 
 
 @pytest.mark.parametrize(
