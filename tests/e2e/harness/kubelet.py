@@ -40,6 +40,7 @@ class Kubelet(threading.Thread):
         self._domain = f"raftkv-peers.{namespace}.svc"
         self._containers: dict[str, str] = {}  # uid of the pod -> container
         self._conditions: dict[str, str] = {}
+        self._volumes: set[str] = set()  # the engine may have others with the same prefix, which must stay
         self._stopping = threading.Event()
         engine.docker("network", "create", self._network)
 
@@ -99,6 +100,7 @@ class Kubelet(threading.Thread):
                 options.append(f"--tmpfs={mount['mountPath']}")
                 continue
             volume = f"{self.prefix}{claims[claim]['metadata']['uid']}"
+            self._volumes.add(volume)
             give = (
                 "--rm",
                 "--user=0",
@@ -135,8 +137,8 @@ class Kubelet(threading.Thread):
         containers = self._engine.docker("ps", "--all", "--quiet", "--filter", f"network={self._network}").split()
         if containers:
             self._engine.docker("rm", "--force", *containers)
-        if volumes := self._engine.docker("volume", "ls", "--quiet", "--filter", f"name={self.prefix}").split():
-            self._engine.docker("volume", "rm", *volumes)
+        if self._volumes:
+            self._engine.docker("volume", "rm", "--force", *self._volumes)
         self._engine.docker("network", "rm", self._network)
 
 
