@@ -23,15 +23,19 @@ def _state(thing: Any) -> list[str]:
     if is_held is False:
         return ["not held"]
     try:
-        if not hasattr(thing, "lost"):
+        if peek := getattr(getattr(thing, "_async", thing), "_peek_valid_for", None):
+            valid_s = peek()
+        elif hasattr(thing, "lost"):
+            valid_s = 0.0 if thing.lost.is_set() else thing.valid_for
+        else:
             return []
-        if thing.lost.is_set():
+        if valid_s <= 0:
             return ["lost"]
         found = ["held"] if is_held else []
         if hasattr(thing, "token"):
             found.append(f"token {thing.token}")
         if is_held or not found:
-            found.append(f"{thing.valid_for:.1f} s left")
+            found.append(f"{valid_s:.1f} s left")
         return found
     except RaftKVError:
         return ["not held"]

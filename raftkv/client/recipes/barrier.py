@@ -22,7 +22,7 @@ from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.outages import through_outages
 from raftkv.client.recipes.base.owners import process_name
 from raftkv.client.recipes.base.paging import ranges_of, read
-from raftkv.client.recipes.base.reports import is_interrupt
+from raftkv.client.recipes.base.reports import is_interrupt, is_success
 from raftkv.client.recipes.base.waiting import Deadline, own_timeout, wait_keys
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.requests import Bytes, LeaseId, as_bytes, as_integer
@@ -268,7 +268,7 @@ class AsyncDoubleBarrier(AsyncParticipant):
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
-        if error is None or is_interrupt(error):
+        if is_success(error) or is_interrupt(error):
             await self._end_block(error)
         elif (found := self._holdings.exit_block()) is not None:
             # After an exception in the block, the participant still waits for the others to leave, but it does not wait

@@ -18,7 +18,7 @@ from raftkv.client.recipes.base.holding import TTL_S, AsyncFencedRecipe, OwnerPl
 from raftkv.client.recipes.base.key_queue import is_entry, oldest_entry
 from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary, pause_or_raise
-from raftkv.client.recipes.base.reports import is_interrupt
+from raftkv.client.recipes.base.reports import is_interrupt, is_success
 from raftkv.client.recipes.base.waiting import Deadline, OutageLog
 from raftkv.client.recipes.lock import LockQueue
 from raftkv.client.sansio.debug_log import warn
@@ -163,6 +163,8 @@ class AsyncElection(AsyncFencedRecipe):
                     # Without a pause this could spin, because a campaign can succeed while the request of `work` keeps
                     # failing.
                     await runtime_of(self._kv).sleep(PAUSE_S)
+                elif was_lost and is_success(error):
+                    raise LockLost(f"{self._what} was lost before its work called sys.exit") from error
                 elif not (was_lost and isinstance(error, (FencingTokenStale, LockLost))):
                     raise
             else:

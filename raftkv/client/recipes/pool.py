@@ -25,7 +25,7 @@ from raftkv.client.recipes.base.claims import AsyncClaimBase
 from raftkv.client.recipes.base.holding import TTL_S, acquire_on_lease, fail_acquisition
 from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.outages import PAUSE_S, Expiring, release, through_outages
-from raftkv.client.recipes.base.reports import is_interrupt
+from raftkv.client.recipes.base.reports import is_interrupt, must_raise
 from raftkv.client.recipes.base.waiting import Deadline, check_duration, check_seconds, wait_keys
 from raftkv.client.sansio import pool_requests
 from raftkv.client.sansio.pool_requests import Demands
@@ -411,8 +411,8 @@ class AsyncGrant(AsyncClaimBase):
             return
         try:
             await self._release(waits=not is_interrupt(error))
-        except RaftKVError:
-            if error is None:  # otherwise the program has to see its own exception
+        except RaftKVError as failure:
+            if must_raise(failure, error):
                 raise
 
     async def _follow(self) -> None:

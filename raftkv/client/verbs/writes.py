@@ -1,7 +1,7 @@
 # generate-blocking: rewrite blocking/verbs_writes.py
 """The verbs that change keys, and guarded writes."""
 
-from typing import TYPE_CHECKING, Any, Awaitable, Coroutine
+from typing import TYPE_CHECKING, Any, Awaitable, Coroutine, Iterable
 
 from raftkv.client.options import Options
 from raftkv.client.process.clock import monotonic
@@ -73,8 +73,8 @@ class AsyncWrites:
     """Sends a command, given its kind (see retry.py) and a timeout in seconds. None uses the client's timeout."""
     _write_kind: int
     _guards: tuple[tuple[bytes, Revision], ...] = ()
-    _void_reasons: tuple[list[str], ...] = ()
-    """For each guard that the client itself can invalidate, a list that gets the reason (recipes/base/claims.py)."""
+    _void_reasons: tuple[Iterable[str], ...] = ()
+    """The reasons of each guard that the client itself can invalidate (recipes/base/claim_watch.py)."""
 
     async def put(
         self,
@@ -613,7 +613,8 @@ class AsyncGuarded(AsyncWrites):
 
     def _submit(self, command: Command, kind: int, timeout_s: float | None) -> Awaitable[Answer]:
         if command[0] != RANGE:  # reads need no guards
-            for reason in filter(None, self._void_reasons):
-                raise FencingTokenStale(reason[0])
+            for reasons in self._void_reasons:
+                for reason in reasons:
+                    raise FencingTokenStale(reason)
             command = requests.guarded(self._guards, command)
         return self._client._submit(command, kind, timeout_s)

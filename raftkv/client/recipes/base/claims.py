@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Awaitable, Callable, Collection, Mapping,
 
 from raftkv.client.process.pickling import PickledByArguments, refuse_pickle
 from raftkv.client.recipes.base.adapter import LeaseHandle
-from raftkv.client.recipes.base.claim_watch import ClaimWatch
+from raftkv.client.recipes.base.claim_watch import ClaimWatch, SeenExpiry, add_void_reasons
 from raftkv.client.recipes.base.holding import enter_lease
 from raftkv.client.recipes.base.idle_workers import IdleWorker
 from raftkv.client.recipes.base.names import prefix_of, printable
@@ -233,7 +233,8 @@ class AsyncClaimBase:
         for key, token in self._keys.items():
             guarded = guarded.guarded(key, token)
         if self._void_reason is not None:
-            getattr(guarded, "kv", guarded)._void_reasons += (self._void_reason,)  # `kv`: of a SyncAdapter
+            add_void_reasons(guarded, self._void_reason)
+        add_void_reasons(guarded, SeenExpiry(self._watch, self._lease))
         return cast("AsyncGuarded", guarded)
 
     def _close(self) -> None:

@@ -27,7 +27,7 @@ from raftkv.client.process.fork import inherited_error
 from raftkv.client.process.pickling import PickledByArguments
 from raftkv.client.recipes.base import owners
 from raftkv.client.recipes.base.adapter import LeaseHandle, is_blocking, runtime_of
-from raftkv.client.recipes.base.claim_watch import ClaimWatch
+from raftkv.client.recipes.base.claim_watch import ClaimWatch, SeenExpiry, add_void_reasons
 from raftkv.client.recipes.base.key_queue import is_entry, newest_entries
 from raftkv.client.recipes.base.names import prefix_of, printable
 from raftkv.client.recipes.base.operations import ClientOperations
@@ -41,7 +41,7 @@ from raftkv.client.recipes.base.outages import (
 )
 from raftkv.client.recipes.base.owners import PlacesByOwner, Thread, current_task
 from raftkv.client.recipes.base.paging import read
-from raftkv.client.recipes.base.reports import is_interrupt
+from raftkv.client.recipes.base.reports import is_interrupt, must_raise
 from raftkv.client.recipes.base.waiting import Deadline, OutageLog, check_reachable, check_seconds, own_timeout
 from raftkv.client.sansio.requests import Bytes, as_integer, check_number
 from raftkv.client.sansio.txn import CreateRevision, Delete
@@ -193,8 +193,9 @@ class OwnerPlace:
 
     def check(self) -> None:
         """Raise LockLost if the place is lost, or its lease may have expired."""
+        valid_s = self.watch.valid_for  # This comes first, so that either error counts as having seen the loss.
         self.lease.check()
-        if self.watch.valid_for <= 0:
+        if valid_s <= 0:
             raise LockLost(f"{self.lease.what}: its key was deleted or overwritten")
 
     async def leave(self, *, repeats_until: float = 0.0) -> bool:
@@ -340,6 +341,11 @@ class AsyncParticipant(PickledByArguments):
         """
         self._owned().check()
 
+    def _peek_valid_for(self) -> float:
+        """`valid_for` for `repr`. It starts no watch, and a 0 does not count as having seen the loss."""
+        place = self._held()[1]
+        return 0.0 if place.watch.is_lost else place.lease.valid_for
+
     def _held(self, *, to_release: bool = False) -> tuple[object, OwnerPlace]:
         """Return the owner and its place. Raises NotHeld if there is none."""
         found = self._holdings.find(to_release=to_release)
@@ -456,8 +462,8 @@ class AsyncParticipant(PickledByArguments):
             return
         try:
             await self._release(*found, waits=not is_interrupt(error))
-        except RaftKVError:
-            if error is None:  # otherwise the program has to see its own exception
+        except RaftKVError as failure:
+            if must_raise(failure, error):
                 raise
 
 
@@ -503,7 +509,9 @@ class AsyncFencedRecipe(AsyncParticipant):
         """
         place = self._owned()
         client: ClientOperations = self._kv if kv is None else kv
-        return cast("AsyncGuarded", client.guarded(place.key, place.token))
+        guarded = client.guarded(place.key, place.token)
+        add_void_reasons(guarded, SeenExpiry(place.watch, place.lease))
+        return cast("AsyncGuarded", guarded)
 
     async def break_hold(self, token: Revision) -> bool:
         """Release the hold that has this fencing token, whichever client has it.

@@ -3,6 +3,8 @@
 import json
 from typing import Final
 
+from raftkv.errors import LockLost, RaftKVError
+
 INTERRUPTS: Final = frozenset({"KeyboardInterrupt", "CancelledError", "GreenletExit"})
 """The exceptions that interrupt work from outside. They are matched by name, to avoid importing asyncio and gevent."""
 ENDING_SIGNALS: Final = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT")
@@ -40,6 +42,14 @@ def is_success(error: BaseException | None) -> bool:
     if isinstance(error, SystemExit) and not is_interrupt(error):
         return error.code is None or (isinstance(error.code, int) and error.code == 0)
     return error is None
+
+
+def must_raise(failure: RaftKVError, error: BaseException | None) -> bool:
+    """Whether the end of a block raises the `failure` of its release. `error` is the block's own exception, if any.
+
+    A program that has failed has to see its own exception. `sys.exit(0)` is no failure, and must not hide a loss.
+    """
+    return error is None or (isinstance(failure, LockLost) and is_success(error))
 
 
 def is_interrupt(error: BaseException | None) -> bool:
