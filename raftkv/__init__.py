@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from raftkv.client.recipes.queue import Item as Item
     from raftkv.client.recipes.rendezvous.store import AsyncStore as AsyncStore
     from raftkv.client.recipes.semaphore import AsyncSemaphore as AsyncSemaphore
+    from raftkv.client.recipes.stopping import stoppable as stoppable
     from raftkv.client.results import (
         DeleteResult,
         GrantedLease,
@@ -121,6 +122,7 @@ _NAMES = {
     "client.recipes.queue": "AsyncClaim AsyncQueue Item",
     "client.recipes.rendezvous.store": "AsyncStore",
     "client.recipes.semaphore": "AsyncSemaphore",
+    "client.recipes.stopping": "stoppable",
     "client.results": "KeyValue PutResult DeleteResult RangeResult TxnResult WaitResult Member GrantedLease LeaseInfo",
     "client.sansio.txn": "Value Version CreateRevision ModRevision Lease exists missing Put Delete Get Range Txn",
     "client.sansio.watch_state": "Event WatchBatch",

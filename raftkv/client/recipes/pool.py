@@ -330,6 +330,8 @@ class AsyncGrant(AsyncClaimBase):
         ending: The older name of `preempted`.
     """
 
+    _is_work = False
+
     def __init__(
         self, request_id: str, token: Revision, lease: LeaseHandle, machines: Mapping[str, str], pool: str
     ) -> None:

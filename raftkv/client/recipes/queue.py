@@ -6,6 +6,7 @@
 | `NAME/i/ID` | an item. ID is `<priority>/<number>`, so key order is queue order. Its version counts its claims |
 | `NAME/c/ID` | the claim of that item, on the worker's lease |
 | `NAME/x/ID`, `NAME/n/ID` | an item that was claimed too often, and the number of its claims |
+| `NAME/n/ID` without `NAME/x/ID` | its version counts the claims that `stoppable` has returned, which use no attempt |
 | `NAME/n` | the counter that numbers the items |
 
 One transaction claims an item if the item exists and its claim does not. Another one acknowledges it: it deletes both
@@ -31,6 +32,7 @@ from raftkv.client.recipes.base.entry_choice import EntryChoice, checked_priorit
 from raftkv.client.recipes.base.holding import TTL_S
 from raftkv.client.recipes.base.idle_workers import IdleWorker, wake_workers
 from raftkv.client.recipes.base.names import printable
+from raftkv.client.recipes.base.open_block import is_stop
 from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.outages import PAUSE_S, Expiring, release, through_outages, while_valid
 from raftkv.client.recipes.base.paging import page, ranges_of
@@ -261,9 +263,10 @@ class AsyncClaim(AsyncClaimBase):
         """
         self._check_open()
         kv, item = self._queue.kv, self._item.key
+        keys = [item, self._claim, self._stops] if self.attempt > 1 else [item, self._claim]
 
         async def attempt(may_have_happened: bool) -> None:
-            txn = kv.txn().if_(self._is_ours).then(Delete(item), Delete(self._claim))
+            txn = kv.txn().if_(self._is_ours).then(*map(Delete, keys))
             done = await (txn.else_(Range(item, keys_only=True)) if may_have_happened else txn).commit()
             # If the item is gone and an earlier attempt had no answer, that attempt is taken to have succeeded.
             if not done.succeeded and not (may_have_happened and not ranges_of(done)[0].kvs):
@@ -292,7 +295,7 @@ class AsyncClaim(AsyncClaimBase):
     give_back = nack
     """The older name of `nack`."""
 
-    async def _return(self, delay: float, *, waits: bool) -> None:
+    async def _return(self, delay: float, *, waits: bool, counts: bool = True) -> None:
         """Delete the claim, or with a `delay` turn it into a placeholder that expires when the delay is over."""
         queue, delayed = self._queue, Expiring(delay)
         if delay:
@@ -301,6 +304,10 @@ class AsyncClaim(AsyncClaimBase):
             self._void_reason.append("the item was returned to the queue")
 
         async def attempt(may_have_happened: bool) -> None:
+            if not counts and queue._attempts:
+                is_first_try = ModRevision(self._stops) < self.token
+                with suppress(NoSpace):  # A full cluster still takes the item back, and the claim then counts.
+                    await queue.kv.txn().if_(self._is_ours, is_first_try).then(Put(self._stops, "")).commit()
             if (left_s := delayed.valid_for) > 0:
                 was_held = await queue._delay(self._claim, self._is_ours, left_s)
             else:
@@ -313,6 +320,10 @@ class AsyncClaim(AsyncClaimBase):
     @property
     def _is_ours(self) -> Compare:
         return CreateRevision(self._claim) == self.token
+
+    @property
+    def _stops(self) -> bytes:
+        return self._queue._prefix + b"n/" + self.id
 
     def _check_open(self) -> None:
         if not self._is_open:
@@ -327,6 +338,7 @@ class AsyncClaim(AsyncClaimBase):
         await self._queue._withdraw_claim(self._lease, self._claim, self._is_ours)
 
     async def __aenter__(self) -> "AsyncClaim":
+        await self._check_block_order(partial(self._return, 0.0, waits=True, counts=False))
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
@@ -335,11 +347,13 @@ class AsyncClaim(AsyncClaimBase):
             return
         try:
             if not is_success(error):
-                await self._return(0.0, waits=not is_interrupt(error))
+                await self._return(0.0, waits=not is_interrupt(error), counts=not is_stop(error))
             elif self._watch.was_seen_lost:
                 # A lease that may have expired can still exist after an outage, so the cluster would accept `ack`.
                 await self._return(0.0, waits=True)
                 raise self._lost_error()
+            elif self._is_unfinished:
+                await self._return(0.0, waits=True, counts=False)
             else:
                 await self.ack()
         except RaftKVError as failure:
@@ -561,9 +575,10 @@ class AsyncQueue(AsyncWorkQueue):
         item = as_bytes(item)
         if not item_number(item):
             return False
-        for table, other in ((b"i/", b"c/"), (b"x/", b"n/")):
+        others = [Delete(self._prefix + table + item) for table in (b"c/", b"n/")]
+        for table in (b"i/", b"x/"):
             key = self._prefix + table + item
-            done = await self.kv.txn().if_(exists(key)).then(Delete(key), Delete(self._prefix + other + item)).commit()
+            done = await self.kv.txn().if_(exists(key)).then(Delete(key), *others).commit()
             if done.succeeded:
                 return True
         return False
@@ -621,6 +636,12 @@ class AsyncQueue(AsyncWorkQueue):
                 self.kv, lease, "return an item", partial(free_claim, self.kv, self._prefix, claim, ours), waits=False
             )
 
+    async def _has_used_attempts(self, item: KeyValue) -> bool:
+        if not self._attempts or item.version <= self._attempts:
+            return False
+        stops = await self.kv.get_kv(self._prefix + b"n/" + item.key[len(self._prefix) + 2 :])
+        return item.version - (stops.version if stops else 0) > self._attempts
+
     async def _find_unclaimed(self) -> Unclaimed:
         """Read the first unclaimed items. Items that have used up their attempts are moved to the failed ones."""
         start, limit, length = b"", min(max(self._read_max, self._choice.spread), ITEMS_READ_MAX), len(self._prefix) + 2
@@ -639,7 +660,7 @@ class AsyncQueue(AsyncWorkQueue):
             known_to = claims.kvs[-1].key[length:] if claims.more else None
             seen = [item for item in items.kvs if known_to is None or item.key[length:] <= known_to]
             free = [item for item in seen if item.key[length:] not in taken and self._is_item(item)]
-            poisoned = [item for item in free if self._attempts and item.version > self._attempts]
+            poisoned = [item for item in free if self._attempts and await self._has_used_attempts(item)]
             for item in poisoned:
                 await self._move(b"i/", b"x/", item.key[length:])
             unclaimed += [item for item in free if item not in poisoned]

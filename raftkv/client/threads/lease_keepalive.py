@@ -83,8 +83,12 @@ class Event(threading.Event):
     def __bool__(self) -> bool:
         return self.is_set()
 
+    def is_set_unseen(self) -> bool:
+        """Like `is_set`, but do not change `was_seen_set`."""
+        return self.is_inherited or super().is_set() or (self.is_due is not None and self.is_due(clock()))
+
     def is_set(self) -> bool:
-        if self.is_inherited or super().is_set() or (self.is_due is not None and self.is_due(clock())):
+        if self.is_set_unseen():
             self.was_seen_set = True
             return True
         return False

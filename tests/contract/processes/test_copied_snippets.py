@@ -53,10 +53,9 @@ def test_a_worker_that_has_lost_its_lease_fails(kv):
         kv.lease_revoke(kv.get_kv("worker/7").lease)
         assert names["lease"].lost.wait(60)
 
-    names = {"kv": kv, "work_a_little": work_a_little}
-    with pytest.raises(SystemExit) as ended:
+    names = {"kv": kv, "work_a_little": work_a_little, "raftkv": raftkv}
+    with pytest.raises(raftkv.LockLost):
         exec(block("client.md", "kv.lease").replace("lease(10)", "lease(3)"), names)
-    assert ended.value.code
 
 
 def test_a_lock_without_a_block_is_released_after_an_exception(kv):

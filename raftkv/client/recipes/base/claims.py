@@ -14,6 +14,7 @@ from raftkv.client.recipes.base.claim_watch import ClaimWatch, SeenExpiry, add_v
 from raftkv.client.recipes.base.holding import enter_lease
 from raftkv.client.recipes.base.idle_workers import IdleWorker
 from raftkv.client.recipes.base.names import prefix_of, printable
+from raftkv.client.recipes.base.open_block import DeadlineOrStop, enclosing_block, innermost, is_saving
 from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.outages import Expiring, is_temporary, release, through_outages
 from raftkv.client.recipes.base.reports import is_success
@@ -87,14 +88,35 @@ class SharedLease:
         find: Callable[[IdleWorker], Awaitable[C]],
         withdraw: Callable[[C], Awaitable[None]],
         on_failure: Callable[[], None] = lambda: None,
+        *,
+        checks_block: bool = True,
     ) -> C:
         """Return the claim that `find` waits for. If the worker's own lease is lost meanwhile, continue with a new one.
 
         `find` is called again after a temporary error. Before it raises, it must withdraw whatever it may have claimed.
         `withdraw` undoes a claim that cannot be returned because the caller was interrupted. `on_failure` is called
         before `find` is called again.
+
+        Inside a `stoppable` block, the call is one of its checks, so that an idle worker stops too.
         """
-        deadline, is_first = Deadline(timeout), True
+        if not checks_block or (block := enclosing_block()) is None:
+            return await self._claim(prefix, Deadline(timeout), find, withdraw, on_failure)
+        block.check()
+        try:
+            return await self._claim(prefix, DeadlineOrStop(timeout, block), find, withdraw, on_failure)
+        except RaftKVError:
+            block.check()
+            raise
+
+    async def _claim(
+        self,
+        prefix: bytes,
+        deadline: Deadline,
+        find: Callable[[IdleWorker], Awaitable[C]],
+        withdraw: Callable[[C], Awaitable[None]],
+        on_failure: Callable[[], None],
+    ) -> C:
+        is_first = True
         what = f"work from {printable(prefix[:-1])!r}"
 
         async def attempt(idle: IdleWorker) -> C:
@@ -139,7 +161,7 @@ def _shown(hold: Any) -> str:
     """
     name = printable(hold.id) if isinstance(hold.id, bytes) else hold.id
     own = getattr(hold, "_async", hold)
-    is_held = not own._watch.is_lost and own._lease.valid_for
+    is_held = own._watch.peek_valid_for() > 0
     return f"<{type(hold).__name__} {name!r}: {f'token {hold.token}' if is_held else 'lost'}>"
 
 
@@ -150,6 +172,10 @@ class AsyncClaimBase:
     __repr__ = _shown
     _void_reason: list[str] | None = None
     """For a hold whose key can outlast it: a list that its guards share. They refuse all writes once it has a text."""
+    _is_work = True
+    """Whether the end of the hold's block reports an outcome, as it does for items and jobs."""
+    _is_unfinished = False
+    """Whether the latest `stoppable` block of this claim was stopped, so that a normal exit is no success."""
 
     def __init__(self, lease: LeaseHandle, keys: Mapping[bytes, Revision], *, has_timer: bool = True) -> None:
         """`keys` maps the keys of the hold to their create revisions, of which the first is the fencing token.
@@ -236,6 +262,20 @@ class AsyncClaimBase:
             add_void_reasons(guarded, self._void_reason)
         add_void_reasons(guarded, SeenExpiry(self._watch, self._lease))
         return cast("AsyncGuarded", guarded)
+
+    @property
+    def _what(self) -> str:
+        """The hold's name in messages."""
+        return self._lease.what
+
+    async def _check_block_order(self, withdraw: Callable[[], Awaitable[None]]) -> None:
+        """Refuse to begin the claim's block inside a `stoppable` block that would save after the claim's release."""
+        if (block := innermost.get()) is not None and not is_saving.get() and block.saves_after(self):
+            await withdraw()
+            raise RuntimeError(
+                "the `stoppable` block around this claim would save after the claim is released. Claim first: "
+                "`with queue.claim() as claim, raftkv.stoppable(claim, save=save) as check:`"
+            )
 
     def _close(self) -> None:
         """Mark the hold as released by its holder, and stop watching it."""

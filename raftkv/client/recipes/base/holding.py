@@ -342,9 +342,7 @@ class AsyncParticipant(PickledByArguments):
         self._owned().check()
 
     def _peek_valid_for(self) -> float:
-        """`valid_for` for `repr`. It starts no watch, and a 0 does not count as having seen the loss."""
-        place = self._held()[1]
-        return 0.0 if place.watch.is_lost else place.lease.valid_for
+        return self._held()[1].watch.peek_valid_for()
 
     def _held(self, *, to_release: bool = False) -> tuple[object, OwnerPlace]:
         """Return the owner and its place. Raises NotHeld if there is none."""

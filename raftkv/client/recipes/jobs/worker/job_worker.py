@@ -53,10 +53,11 @@ class JobWorker:
 
     async def claim_by_id(self, job_id: str, token: Revision | None, timeout: float | None) -> AsyncJobClaim:
         """Implements AsyncJobs.claim with a `job_id`."""
-        call, deadline = ClaimById(self.table, self.starter, self._upkeep, job_id), Deadline(timeout or 0)
+        call = ClaimById(self.table, self.starter, self._upkeep, job_id)
 
         async def find(idle: IdleWorker) -> AsyncJobClaim:
             if token is None:
+                deadline = idle.deadline if timeout else Deadline(0)
                 return AsyncJobClaim(self.reporter, await call.start(idle.lease, self._workers.resources, deadline))
             return AsyncJobClaim(self.reporter, await call.take_over(idle.lease, token))
 
@@ -98,7 +99,7 @@ class JobWorker:
         async def keep(_: None) -> None:
             """There is nothing to withdraw, because the handlers own the claims."""
 
-        await self._shared_lease.claim(self.table.prefix, timeout, run_next, keep)
+        await self._shared_lease.claim(self.table.prefix, timeout, run_next, keep, checks_block=False)
 
     async def _wait(self, idle: IdleWorker) -> StartedJob | None:
         while True:

@@ -5,11 +5,13 @@ Signals, the program's stop event and `close` stop a call, and the wait for a jo
 
 import os
 import threading
+from contextlib import ExitStack
 from contextvars import ContextVar
 from typing import Any, Protocol, cast
 
 from raftkv.client.recipes.base.adapter import is_blocking, run, runtime_of
 from raftkv.client.recipes.base.idle_workers import IdleWorker
+from raftkv.client.recipes.base.open_block import enclosing_block
 from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.jobs.worker.batching import Batcher, Slots
 
@@ -26,6 +28,11 @@ class WorkCall:
     def __init__(self, kv: ClientOperations, stop: StopEvent | None) -> None:
         self._kv = kv
         self._stop = stop
+        self._block = enclosing_block()
+        self.signal_handlers: ExitStack | None = None
+        """Restores the program's handlers. None if the call leaves signals alone, or catches all of them already."""
+        self.wants_stop_signals = False
+        """Whether a handler has used `stoppable`, so that the call is to catch the signals of that block too."""
         self._is_stopped = False
         self._thread = threading.current_thread()
         self._loop = runtime_of(kv).loop()
@@ -47,7 +54,7 @@ class WorkCall:
     @property
     def is_stopped(self) -> bool:
         """Whether the call claims no more jobs. It stays stopped even if the program clears its event."""
-        if self._stop is not None and self._stop.is_set():
+        if (self._stop is not None and self._stop.is_set()) or (self._block is not None and self._block.is_due()):
             self._is_stopped = True
         return self._is_stopped
 
@@ -58,6 +65,14 @@ class WorkCall:
     def on_signal(self) -> None:
         self.is_signalled = True
         self.stop()
+
+    def catch_stop_signals(self) -> None:
+        """Catch SIGUSR1 and repeated signals from now on, if a handler wants that. The supervisor calls this."""
+        if self.wants_stop_signals and self.signal_handlers is not None and self._thread is threading.main_thread():
+            from raftkv.client.process.stop_signals import caught
+
+            self.signal_handlers.enter_context(caught(self.on_signal, reports_later=False))
+            self.signal_handlers = None
 
     def begin(self) -> None:
         """Register the call, so that closing the client stops the call first."""
@@ -96,6 +111,8 @@ claiming_for: ContextVar[WorkCall | None] = ContextVar("claiming_for", default=N
 """The call for which this thread or task claims a job."""
 handling_for: ContextVar[WorkCall | None] = ContextVar("handling_for", default=None)
 """The call whose handler runs in this thread or task."""
+handled_claim: ContextVar[Any] = ContextVar("handled_claim", default=None)
+"""The AsyncJobClaim of that handler."""
 
 
 async def _end_calls(client: object) -> bool:

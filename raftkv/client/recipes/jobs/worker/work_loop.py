@@ -6,6 +6,7 @@ thread or task. While the queue has plain jobs, the report of one job also claim
 The calling thread or task only supervises, so that it can always react to a stop. A stop has four steps:
 1. No more jobs are claimed. The stop is announced for jobs with several workers, and `stopping` is set on each claim.
 2. If a handler still runs after `grace` seconds, `lost` is set on its claim, and an asyncio handler is cancelled.
+   A handler in a `stoppable` block that will save is exempt.
 3. The job of a handler that has stopped early is given back, but only when that handler has finished.
 4. `work` returns.
 """
@@ -14,7 +15,7 @@ import inspect
 import os
 import sys
 import threading
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from contextvars import copy_context
 from queue import Empty, Queue
 from time import monotonic
@@ -41,6 +42,7 @@ from raftkv.client.recipes.base.adapter import run
 from raftkv.client.recipes.base.claim_watch import WATCHED_AFTER_S
 from raftkv.client.recipes.base.handler_threads import handler_mark, running_threads, wait_for_threads, wait_to_end
 from raftkv.client.recipes.base.idle_workers import wake_workers
+from raftkv.client.recipes.base.open_block import is_stop
 from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.base.reports import as_text, is_interrupt, is_success, warn
 from raftkv.client.recipes.base.waiting import check_duration
@@ -51,7 +53,7 @@ from raftkv.client.recipes.jobs.worker.claim_state import (
 )
 from raftkv.client.recipes.jobs.worker.job_worker import JobWorker
 from raftkv.client.recipes.jobs.worker.starting import StartedJob
-from raftkv.client.recipes.jobs.worker.work_call import StopEvent, WorkCall, claiming_for, handling_for
+from raftkv.client.recipes.jobs.worker.work_call import StopEvent, WorkCall, claiming_for, handled_claim, handling_for
 from raftkv.client.sansio.requests import as_integer
 from raftkv.errors import InvalidRequest, NotAcquired, RaftKVError
 
@@ -122,14 +124,18 @@ def _on_raised(claim: AsyncJobClaim, error: BaseException, call: WorkCall) -> No
 
     A signal to the whole process group also kills the handler's child processes, which is not the job's fault.
     """
-    if call.is_signalled and claim._own.is_unreported and not (is_success(error) or claim._was_stopped):
+    if (
+        call.is_signalled
+        and claim._own.is_unreported
+        and not (is_success(error) or is_stop(error) or claim._was_stopped)
+    ):
         claim._own.become(CUT_SHORT)
         warn("job %s is given back, because its handler has failed after a signal: %s", claim.id, as_text(error))
 
 
 def _log(claim: AsyncJobClaim, error: BaseException, was_stopped: bool) -> None:
     """`was_stopped` says that the work was stopped before its claim was closed, so that an error is to be expected."""
-    if not (is_success(error) or is_interrupt(error) or was_stopped or claim._was_stopped):
+    if not (is_success(error) or is_interrupt(error) or is_stop(error) or was_stopped or claim._was_stopped):
         import logging
 
         logging.getLogger("raftkv.worker").error("job %s has not succeeded", claim.id, exc_info=error)
@@ -142,7 +148,8 @@ async def _announce_stop(claims: Sequence[AsyncJobClaim]) -> None:
 
 def _take_back(claims: Collection[AsyncJobClaim], grace: float) -> None:
     for claim in claims:
-        claim._take_back()
+        if not claim._saving_blocks:
+            claim._take_back()
     if claims:
         import logging
 
@@ -168,7 +175,10 @@ def _running(worker: JobWorker, call: WorkCall, signals: bool) -> Iterator[None]
     worker.calls.add(call)
     try:
         call.begin()
-        with listening(call.on_signal) if signals else nullcontext():
+        with ExitStack() as handlers:
+            if signals:
+                handlers.enter_context(listening(call.on_signal))
+                call.signal_handlers = handlers
             yield
     finally:
         worker.calls.discard(call)
@@ -310,6 +320,7 @@ class _Threads(Generic[C]):
             self._start("raftkv-claims", self._claim_all)
             while not self._call.is_stopped and self._is_claiming:
                 self._wait(POLL_S)
+                self._call.catch_stop_signals()
                 self._confirm_checks()
         finally:  # also when the program's own signal handler raises
             self._stop(grace)
@@ -417,6 +428,7 @@ class _Threads(Generic[C]):
 
     def _do(self, claim: AsyncJobClaim, blocking: C) -> None:
         handling_for.set(self._call)
+        handled_claim.set(claim)
         was_stopped = False
         try:
             with blocking:
@@ -552,6 +564,7 @@ class _Tasks:
             self._add_claimers()
             while not self._call.is_stopped:
                 await asyncio.wait([self._stopped], timeout=POLL_S)
+                self._call.catch_stop_signals()
             for task in self._claimers:
                 task.cancel()
             await _announce_stop([*self._running])
@@ -561,7 +574,8 @@ class _Tasks:
                 await asyncio.wait(self._job_tasks, timeout=grace)
             _take_back(self._running, grace)
             for claim in self._running:
-                self._cancel_handler(claim)
+                if claim._is_taken_back:
+                    self._cancel_handler(claim)
             if tasks := self._claimers | self._job_tasks:
                 await asyncio.wait(tasks)
         except asyncio.CancelledError:
@@ -707,6 +721,7 @@ class _Tasks:
         """
         handler_mark.set(mark)
         claiming_for.set(None)
+        handled_claim.set(claim)
         handling_for.set(self._call)
         try:
             with _EndingChildren():
