@@ -87,6 +87,7 @@ class Leftovers:
         """The command exited without being told to. Keeps, stops or awaits the leftovers, as the rules say."""
         choice = self._rules.leftovers or (END if code else KEEP)
         if choice == END:
+            self._report.omit_fork_servers()
             self._supervisor.stop(self._rules.grace_seconds)
             self._say_stopped("--leftovers wait lets them finish")
         if choice != KEEP:

@@ -7,6 +7,7 @@ from raftkv_cli.supervision.supervisor import NEVER, Process, Supervisor
 
 LISTED_MAX: Final = 5
 LEFT: Final = "processes that the command has left running"
+FORK_SERVER_PROGRAM: Final = b"from multiprocessing.forkserver import main"
 
 
 def listed(items: Sequence[object]) -> str:
@@ -22,6 +23,15 @@ class StopReport:
         self._reported = set(supervisor.terminated)
         self._is_kill_reported = supervisor.killed_at != NEVER
 
+    def omit_fork_servers(self) -> None:
+        """Leaves out the fork server of multiprocessing, which does no work and exits just after its program.
+
+        Its children have the same command line. They do the work, so they are reported. Call this before the signal.
+        """
+        for each in self._supervisor.find():
+            if _runs_fork_server(each.pid) and not _runs_fork_server(each.parent):
+                self._reported.add(each.identity)
+
     def take_messages(self, advice: str = "") -> list[str]:
         """Returns the messages about what was sent since the last call. The first of them ends with `advice`."""
         terminated = self._supervisor.terminated.copy()  # other threads add to it
@@ -36,6 +46,14 @@ class StopReport:
         if messages and advice:
             messages[0] += f"; {advice}"
         return messages
+
+
+def _runs_fork_server(pid: int) -> bool:
+    try:
+        with open(f"/proc/{pid}/cmdline", "rb") as file:
+            return FORK_SERVER_PROGRAM in file.read()
+    except OSError:  # it has exited
+        return False
 
 
 def _is_affected(process: Process) -> bool:

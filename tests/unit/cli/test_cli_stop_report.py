@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shlex
 import subprocess
 import sys
 
@@ -80,3 +81,23 @@ def supervised(log, script):
     with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as supervisor:
         print(json.dumps(order), file=supervisor.stdin, flush=True)
         return json.loads(supervisor.stdout.readline()), json.loads(supervisor.stdout.readline())
+
+
+FORK_SERVER = """
+import multiprocessing, os, sys, time
+context = multiprocessing.get_context("forkserver")
+with context.Pool(1) as pool:
+    pool.map(abs, [1])
+if sys.argv[1] == "leaves":
+    worker = context.Process(target=time.sleep, args=(100,))
+    worker.start()
+    print(worker.pid, flush=True)
+    os._exit(0)
+"""
+
+
+@pytest.mark.parametrize("ending", ["finishes", "leaves"])
+def test_only_the_workers_of_a_fork_server_are_reported(ending):
+    words = [sys.executable, "-c", HOLDER, shlex.join([sys.executable, "-c", FORK_SERVER, ending]), "end", "60"]
+    done = subprocess.run(words, input="", capture_output=True, text=True, timeout=60, start_new_session=True)
+    assert (done.returncode, re.findall(r"(\d+) \(", done.stderr)) == (0, done.stdout.split())
