@@ -6,19 +6,18 @@ code. In a pipeline, the terminal goes to the side that has last used it.
 Ctrl-Z stops this process too, so the lease is no longer renewed and expires after its TTL; `fg` resumes the command
 only if the lock is still held. If the lock is lost or this process is killed, the command and all its descendants are
 terminated (supervisor.py, watchdog.py). leftovers.py handles processes that outlive the command.
+
+`raftkv lock` starts faster without dataclasses, shutil and tempfile, so none of them is imported at the top.
 """
 
 import errno
 import os
-import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
 from functools import partial
 from types import FrameType
 from typing import Callable, Iterator, Mapping, NamedTuple, Sequence
@@ -41,7 +40,7 @@ from raftkv_cli.supervision.exit_cause import (
     patience_seconds,
 )
 from raftkv_cli.supervision.leftovers import WAIT, Leftovers, Rules, Sent
-from raftkv_cli.supervision.listener import Listener
+from raftkv_cli.supervision.listener import ChildrenListener, Listener
 from raftkv_cli.supervision.supervisor import (
     MARK_VARIABLE,
     NEVER,
@@ -62,6 +61,8 @@ NOT_FOUND, NOT_EXECUTABLE = 127, 126
 CHECK_SECONDS = 0.05
 FORWARD_DELAY_SECONDS = 0.1
 REAP_SECONDS = 0.5
+LISTENER_LAG_SECONDS = 0.1
+"""How much sooner than this process the command may notice a signal that it and the listener have got."""
 
 
 class Exit(NamedTuple):
@@ -127,20 +128,30 @@ def run_while_held(
         return HeldCommand(child, supervisor, terminal, target, rules, work, time_limit, lost).run(valid_for)
 
 
-@dataclass
 class HeldCommand:
     """A command that has been started. This gathers the facts for exit_cause.py, and acts on its decisions."""
 
-    child: "subprocess.Popen[bytes]"
-    supervisor: WatchedSupervisor
-    terminal: Terminal
-    target: "Target"
-    rules: Rules
-    work: Work | None
-    time_limit: TimeLimit | None
-    lost: threading.Event
-    started_at: float = field(default_factory=time.monotonic)
-    exited_at: float = NEVER
+    def __init__(
+        self,
+        child: "subprocess.Popen[bytes]",
+        supervisor: WatchedSupervisor,
+        terminal: Terminal,
+        target: "Target",
+        rules: Rules,
+        work: Work | None,
+        time_limit: TimeLimit | None,
+        lost: threading.Event,
+    ) -> None:
+        self.child = child
+        self.supervisor = supervisor
+        self.terminal = terminal
+        self.target = target
+        self.rules = rules
+        self.work = work
+        self.time_limit = time_limit
+        self.lost = lost
+        self.started_at = time.monotonic()
+        self.exited_at = NEVER
 
     def run(self, valid_for: Callable[[], float]) -> Outcome:
         """Waits for the command's exit, then until its cause is known, and then for the leftovers."""
@@ -171,6 +182,7 @@ class HeldCommand:
         if self.work:
             self.terminal.listen_in(group)
             self.target.listener.start(group)
+            self.target.children_listener.start()
         if os.isatty(0) and not is_piped():
             self.terminal.give(group)
         tasks = [partial(terminate_when_lost, self.rules, supervisor, ended, self.lost)]
@@ -179,7 +191,8 @@ class HeldCommand:
         # Slurm without cgroups kills only the descendants of a batch script. A program whose shell has died of SIGTERM
         # must remain one, or it would run on beside the next attempt.
         if os.getpid() == 1 or (self.work and self.work.is_assigned and adopt_orphans()):
-            tasks.append(partial(reap_orphans, {group, self.terminal.listener.pid, self.target.listener.pid}, ended))
+            spared = {group, self.terminal.listener.pid, self.target.listener.pid, self.target.children_listener.pid}
+            tasks.append(partial(reap_orphans, spared, ended))
         for task in tasks:
             threading.Thread(target=task, daemon=True).start()
         try:
@@ -187,6 +200,7 @@ class HeldCommand:
         finally:
             ended.set()
             self.target.clear()
+            self.target.children_listener.stop()
 
     def _wait_for_cause(self, code: int) -> Cause:
         while (cause := cause_of(facts := self._facts(code))) is Cause.UNDECIDED:
@@ -363,6 +377,7 @@ class Target:
         self.continued_at = -NEVER
         """When this process last got SIGCONT, as a time of `time.monotonic`."""
         self.listener = Listener("SIGTERM")
+        self.children_listener = ChildrenListener()
 
     def set(self, supervisor: Supervisor) -> None:
         self._supervisor = supervisor
@@ -405,18 +420,22 @@ class Target:
 
     def _send(self, number: int, is_counted: bool) -> None:
         is_first = not self.forwarded
-        has_arrived = is_first and number == signal.SIGTERM and self._has_group_got_sigterm()
+        has_arrived = is_first and number == signal.SIGTERM and self._has_listener_got_sigterm()
         if is_counted:
             self.forwarded.append(Sent.now(number))
         elif number in WARNING:
             self.warning = Sent.now(number)
         if has_arrived:  # a second SIGTERM could interrupt the checkpoint, or kill the program that writes it
             self._supervisor.note_group_terminated()
+            if self.children_listener.have_only_children_got_sigterm():
+                # Processes that the command has started since its signal are spared: they may write the checkpoint.
+                seconds_since_signal = time.monotonic() - self.listener.signalled_at + LISTENER_LAG_SECONDS
+                self._supervisor.terminate_rest_of_group(age_seconds_min=seconds_since_signal)
         else:
             self._supervisor.send_to_group(number)
 
-    def _has_group_got_sigterm(self) -> bool:
-        """Whether the sender signals the group, too. It gets a moment for that, since it may have begun here."""
+    def _has_listener_got_sigterm(self) -> bool:
+        """Whether the sender signals the command, too. It gets a moment for that, since it may have begun here."""
         now = time.monotonic()
         while self.listener.pid and time.monotonic() < now + FORWARD_DELAY_SECONDS:
             time.sleep(POLL_SECONDS)
@@ -440,6 +459,8 @@ def start(command: Sequence[str], environment: Mapping[str, str]) -> "subprocess
     except OSError as error:
         if error.errno != errno.ENOEXEC or not os.path.exists("/bin/sh"):
             raise
+        import shutil
+
         # The file is a script without a #! line. Run it with sh, as a shell would.
         return run(["/bin/sh", shutil.which(command[0]) or command[0], *command[1:]])
 
@@ -455,6 +476,8 @@ def data_variables(name: str, data: bytes) -> Iterator[dict[str, str]]:
     `name`_FILE is the path of a temporary file with the data. `name` has the data itself, unless the data is too long
     or contains a zero byte.
     """
+    import tempfile
+
     with tempfile.TemporaryDirectory(prefix="raftkv-", ignore_cleanup_errors=True) as folder:
         path = os.path.join(folder, "data")
         with open(path, "wb") as file:  # close the file before the command starts, or on Windows it could not open it
@@ -469,6 +492,9 @@ def check_runnable(command: Sequence[str]) -> int:
     A worker calls this first, so that it does not claim work that it cannot do. Raises OSError if temporary files
     cannot be written.
     """
+    import shutil
+    import tempfile
+
     tempfile.gettempdir()
     path = shutil.which(command[0])
     if path is None and os.path.exists(command[0]):

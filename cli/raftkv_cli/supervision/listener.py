@@ -1,5 +1,9 @@
-"""Notices a signal that a command's process group gets from elsewhere, even if the command catches it."""
+"""Notices a signal that a command's process group gets from elsewhere, even if the command catches it.
 
+Only a member of a group can notice a signal to that group, so the command can see the listener, as with `pgrep -g`.
+"""
+
+import select
 import signal
 import subprocess
 import threading
@@ -8,6 +12,10 @@ from contextlib import contextmanager, suppress
 from typing import Final, Iterable, Iterator
 
 EXIT_SECONDS: Final = 5.0
+DESCENT_SECONDS: Final = 0.5
+"""The time that a sender who signals every process has to get from the children to the grandchildren."""
+CAT_BELOW_A_SHELL: Final = "trap '' INT HUP QUIT USR1 USR2 TSTP; cat; exit"
+"""`exit` keeps the shell from replacing itself with `cat`."""
 
 
 class Listener:
@@ -47,6 +55,43 @@ class Listener:
         if (number := -self._process.wait()) in self._numbers:
             self.number, self.signalled_at = number, time.monotonic()
         self.pid = 0
+
+
+class ChildrenListener:
+    """Notices a SIGTERM that is sent to this process's direct children alone, as by `pkill -P`.
+
+    A `Listener` is a direct child too, so it cannot tell that from a signal to its group. This is a shell with an idle
+    `cat` below it, both outside of that group. A signal to the group kills neither, one to every process kills both,
+    and one to the direct children kills only the shell.
+    """
+
+    def __init__(self) -> None:
+        self._shell: subprocess.Popen[bytes] | None = None
+        self.pid = 0
+        """The shell's pid, or 0 if it was not started."""
+
+    def start(self) -> None:
+        words = ["/bin/sh", "-c", CAT_BELOW_A_SHELL]
+        pipe = subprocess.PIPE
+        with suppress(OSError):  # there is no shell
+            self._shell = subprocess.Popen(words, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, process_group=0)
+            self.pid = self._shell.pid
+
+    def have_only_children_got_sigterm(self) -> bool:
+        """Waits up to DESCENT_SECONDS for the signal to reach the grandchild."""
+        if self._shell is None or self._shell.stdout is None:
+            return False
+        output = select.poll()
+        output.register(self._shell.stdout, select.POLLIN)
+        have_both_exited = bool(output.poll(DESCENT_SECONDS * 1000))  # they write nothing, so the pipe was closed
+        return not have_both_exited and self._shell.poll() == -signal.SIGTERM
+
+    def stop(self) -> None:
+        if self._shell is not None:
+            with suppress(subprocess.TimeoutExpired):  # somebody has suspended it
+                self._shell.communicate(timeout=EXIT_SECONDS)
+            self._shell.kill()
+            self._shell = None
 
 
 @contextmanager

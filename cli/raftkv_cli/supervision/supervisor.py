@@ -198,6 +198,15 @@ class Supervisor:
                 return True
         return False
 
+    def terminate_rest_of_group(self, age_seconds_min: float) -> None:
+        """Sends SIGTERM to the process group, except to its leader and to processes younger than `age_seconds_min`."""
+        if not os.path.isdir("/proc/self"):  # the members are unknown, and a second signal is better than none
+            self.send_to_group(signal.SIGTERM)
+            return
+        latest_ticks = (lease_clock() - age_seconds_min) * os.sysconf("SC_CLK_TCK")
+        members = [each.pid for each in self.find() if self._is_in_group(each) and each.started_ticks <= latest_ticks]
+        send_each([pid for pid in members if pid != self.group and not runs_under_timeout(pid)], signal.SIGTERM)
+
     def note_group_terminated(self) -> None:
         """Records that the process group gets SIGTERM, from this process or from another."""
         self._note_terminated(each for each in read_processes(all_pids()) if self._is_in_group(each))

@@ -21,7 +21,10 @@ DEADLINES: Final = b"deadlines"
 TERMINATED: Final = b"terminated"
 """The holder has sent SIGTERM to the command."""
 DONE: Final = b"done"
-"""The command has exited, and the processes that are left may keep running."""
+"""The command has exited, and the processes that are left may keep running.
+
+Only holders up to version 0.8 send it. They run this file if their package was upgraded while they waited.
+"""
 OVERDUE: Final = b"!"
 """The only output. The watchdog writes it before it sends a signal because of a deadline."""
 

@@ -41,15 +41,15 @@ class WatchedSupervisor(Supervisor):
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """The watchdog exits at the end of the block. After an exception, it first stops the command."""
+        """The watchdog is killed at the end of the block. After an exception, it stops the command and exits."""
         with self._watchdog:
             try:
                 yield
-                self._tell(watchdog.DONE)
             finally:
                 self._closed.set()
                 if self._renewals is not None:
                     self._renewals.join()
+            self._watchdog.kill()  # after a short command, that saves the rest of its start
 
     def set_group(self, group: int) -> None:
         self.group = group

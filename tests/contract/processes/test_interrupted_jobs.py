@@ -22,6 +22,10 @@ def long(*values):
     return pytest.param(*values, marks=pytest.mark.long)
 
 
+def is_listening(worker):
+    return any(each.name == "cat" and each.parent != worker.pid for each in read_processes(descendants(worker.pid)))
+
+
 @pytest.fixture
 def job(thing):
     return thing("job")
@@ -32,7 +36,7 @@ def claim(job, training, start):
     def run(script, *options):
         worker = start(*job.words, *options, *training.script(script))
         assert training.pid
-        wait_until(lambda: any(each.name == "cat" for each in read_processes(descendants(worker.pid))), "the listener")
+        wait_until(lambda: is_listening(worker), "the listeners")
         return worker
 
     return run
@@ -71,6 +75,61 @@ def test_a_group_that_has_got_sigterm_gets_no_other_signal(claim, training, stat
     holds_for(lambda: training.runs, "the program saves", seconds=seconds)
     training.let_end()
     assert (worker.wait_exit(30), state(), training.signals) == (143, GIVEN_BACK, ["SIGTERM"])
+
+
+def receivers(sender, worker, group):
+    """The arguments of `kill`, in the sender's order."""
+    below = sorted(read_processes(descendants(worker.pid)))
+    children = [each.pid for each in below if each.parent == worker.pid]
+    others = [each.pid for each in below if each.parent != worker.pid]
+    return {
+        "worker": [worker.pid],
+        "children, worker": [*children, worker.pid],
+        "worker, children": [worker.pid, *children],
+        "group, worker": [-group, worker.pid],
+        "all, downwards": [worker.pid, *children, *others],
+        "all, upwards": [*others, *children, worker.pid],
+    }[sender]
+
+
+SENDERS = ["worker", "children, worker", "worker, children", "group, worker", "all, downwards", "all, upwards"]
+SCRIPTS = ["TRAIN; true", "exec TRAIN", "trap : TERM; TRAIN; true"]
+USUAL = [("children, worker", "TRAIN; true"), ("children, worker", "exec TRAIN"), ("all, downwards", "TRAIN; true")]
+
+
+@pytest.mark.parametrize(
+    ("sender", "script", "job_id"),
+    [
+        *((*case, "") if case in USUAL else long(*case, "") for case in itertools.product(SENDERS, SCRIPTS)),
+        long("children, worker", "TRAIN; true", "a"),  # the worker adopts the program
+        long("all, downwards", "TRAIN; true", "a"),
+    ],
+)
+def test_the_program_gets_one_sigterm_from_every_sender(claim, training, state, sender, script, job_id):
+    worker = claim(script, *job_id.split())
+    holds_for(lambda: training.runs, "the program is older than the signal", seconds=0.2)
+    send_each(receivers(sender, worker, os.getpgid(training.pid)), SIGTERM)
+    wait_until(lambda: training.signals, "the signal")
+    holds_for(lambda: training.runs, "the program saves", seconds=0.8)
+    training.let_end()
+    worker.wait_exit(30)
+    assert (state(), training.signals) == (GIVEN_BACK, ["SIGTERM"])
+
+
+@pytest.mark.long
+def test_what_a_script_starts_at_a_sigterm_to_the_children_is_not_signalled(claim, training, state):
+    worker = claim("trap 'sleep 2 && echo saved >> told; exit' TERM; echo $$ > pid; sleep 600 & wait")
+    holds_for(lambda: training.runs, "the program is older than the signal", seconds=0.2)
+    send_each(receivers("children, worker", worker, training.pid), SIGTERM)
+    worker.wait_exit(30)
+    assert (state(), training.signals) == (GIVEN_BACK, ["saved"])
+
+
+@pytest.mark.long
+def test_a_script_that_skips_cat_finds_its_group_empty(claim, training):
+    worker = claim("exec TRAIN")
+    members = [each for each in read_processes(descendants(worker.pid)) if each.group == training.pid]
+    assert [each.pid for each in members if each.name != "cat"] == [training.pid]
 
 
 @pytest.mark.long
