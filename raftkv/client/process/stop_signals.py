@@ -7,6 +7,7 @@ import _thread
 import multiprocessing.util
 import os
 import signal
+import subprocess
 import sys
 import threading
 import time
@@ -19,7 +20,11 @@ from raftkv.client.process import fork
 SIGNALS: Final = tuple(getattr(signal, name) for name in ("SIGTERM", "SIGUSR1") if hasattr(signal, name))
 REPORT_S: Final = 10.0
 """For how long a repeated signal is still ignored after the save, so that the process can give its claims back."""
+WAKE_UP: Final = getattr(signal, "SIGURG", 0)
+"""A signal without an effect, which interrupts a wait of the main thread so that it runs the pending handlers."""
+WAKE_UP_INTERVAL_S: Final = 0.5
 
+_woken_at = 0.0
 _listeners: list[Callable[[], None]] = []
 _is_received = False
 _ignored_until = 0.0
@@ -67,9 +72,9 @@ def caught(listener: Callable[[], None], *, reports_later: bool) -> Iterator[Non
     process_id = os.getpid()
     _listeners.append(listener)
     try:
-        for number in SIGNALS:
-            if not isinstance(former := signal.getsignal(number), _Handler):
-                signal.signal(number, _Handler(former))
+        if WAKE_UP and signal.getsignal(WAKE_UP) == signal.SIG_DFL:
+            signal.signal(WAKE_UP, _do_nothing)
+        keep_catching()
         yield
     finally:
         if os.getpid() == process_id:
@@ -80,6 +85,30 @@ def caught(listener: Callable[[], None], *, reports_later: bool) -> Iterator[Non
                 _is_received = False
                 if not stays:
                     _restore()
+
+
+def keep_catching() -> None:
+    """See that the signals still reach the listeners. Any thread can call this, as often as it likes."""
+    global _woken_at
+    if not _listeners:
+        return
+    if threading.current_thread() is threading.main_thread():
+        for number in SIGNALS:  # A framework may have set its own handler meanwhile.
+            if not isinstance(former := signal.getsignal(number), _Handler):
+                signal.signal(number, _Handler(former))
+    elif time.monotonic() >= _woken_at + WAKE_UP_INTERVAL_S:
+        # The kernel can deliver a signal to any thread. A main thread that waits for a lock does not notice that.
+        _woken_at = time.monotonic()
+        _wake_main_thread()
+
+
+def _wake_main_thread() -> None:
+    if WAKE_UP and signal.getsignal(WAKE_UP) is _do_nothing:
+        signal.pthread_kill(threading.main_thread().ident or 0, WAKE_UP)
+
+
+def _do_nothing(number: int, frame: FrameType | None) -> None:
+    pass
 
 
 def _restore() -> None:
@@ -116,9 +145,24 @@ def _protect_worker(_: object) -> None:
     """
     if getattr(_forking, "mask", None) is not None and hasattr(signal, "sigwaitinfo"):
         signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
-        signal.signal(signal.SIGRTMAX, lambda *_: None)  # It wakes the main thread, which runs the handlers.
+        _unblock_for_subprocesses()
         inherited = {int(number): signal.getsignal(number) for number in SIGNALS}
         fork.new_thread("raftkv-signals", _filter_signals, os.getppid(), inherited).start()
+
+
+def _unblock_for_subprocesses() -> None:
+    """A program would inherit the blocked signals, and could not be terminated. `subprocess` has no hook for that."""
+    popen: Any = subprocess.Popen
+    start = popen.__init__
+
+    def start_unblocked(*arguments: Any, **options: Any) -> None:
+        mask = signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
+        try:
+            start(*arguments, **options)
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+    popen.__init__ = start_unblocked
 
 
 def _filter_signals(parent: int, inherited: dict[int, Any]) -> None:
@@ -132,7 +176,7 @@ def _filter_signals(parent: int, inherited: dict[int, Any]) -> None:
             os._exit(0)  # A DataLoader reports any other exit as an error.
         if callable(handler):
             _thread.interrupt_main(signal.Signals(info.si_signo))
-            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGRTMAX)
+            _wake_main_thread()
         elif handler != signal.SIG_IGN:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
             signal.raise_signal(info.si_signo)

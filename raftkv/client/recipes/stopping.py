@@ -13,21 +13,19 @@ import logging
 import os
 import threading
 from contextlib import ExitStack, contextmanager
-from typing import Any, Callable, Final, Iterator, NamedTuple
+from typing import Any, Callable, Iterator, NamedTuple
 
 from raftkv.client.process import stop_signals
 from raftkv.client.process.fork import inherited_error
 from raftkv.client.recipes.base import open_block
 from raftkv.client.recipes.base.claims import AsyncClaimBase
 from raftkv.client.recipes.base.holding import AsyncParticipant
-from raftkv.client.recipes.base.open_block import Stopped, StoppedExit, is_stop
+from raftkv.client.recipes.base.open_block import EXIT_CODE, Stopped, is_stop
+from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.base.owners import current_task
 from raftkv.client.recipes.base.reports import as_text, is_success
 from raftkv.client.recipes.jobs.worker.work_call import handled_claim, handling_for
-from raftkv.errors import LockLost, NotHeld
-
-EXIT_CODE: Final = 75
-"""EX_TEMPFAIL, which tells `job claim` and other executors that the work is to run again."""
+from raftkv.errors import LockLost, NotHeld, RaftKVError
 
 _log = logging.getLogger("raftkv.client")
 _in_tasks: "list[_Block]" = []
@@ -58,6 +56,16 @@ def _needed(hold: Any) -> _Needed:
     return _Needed(what, lambda: not watch.is_over and watch.valid_for <= 0)
 
 
+def _takes_no_argument(function: Any) -> bool:
+    try:
+        inspect.signature(function, follow_wrapped=False).bind()
+    except ValueError:  # Some built-in functions have no signature.
+        return True
+    except TypeError:
+        return False
+    return True
+
+
 class stoppable:
     """A block of work that can be stopped safely, for `with` and `async with`. It gives a function `check`.
 
@@ -73,7 +81,7 @@ class stoppable:
 
     Args:
         *holds: The claims, locks, semaphores, elections, grants and leases that the work needs. Acquire them first.
-        save: A function without arguments that saves the state of the work. The holds last while it runs, and further
+        save: A function without arguments that saves the state of the work. The holds last while it runs, and the two
             signals are ignored. With `async with`, it may be an `async def`, and a plain function runs in a thread.
             It is not called after an error, Ctrl-C or the cancellation of a task, which interrupt a step.
 
@@ -93,7 +101,7 @@ class stoppable:
     """
 
     def __init__(self, *holds: object, save: Callable[[], object] | None = None) -> None:
-        if save is not None and not callable(save):
+        if save is not None and not _takes_no_argument(save):
             raise TypeError(f"`save` must be a function without arguments, not {save!r}")
         self._holds = [getattr(hold, "_async", hold) for hold in holds]
         self._save = save
@@ -217,6 +225,7 @@ class _Block:
         return None
 
     def is_due(self) -> bool:
+        stop_signals.keep_catching()
         # Tasks and threads that outlive a stopped block still have to stop.
         return self._was_stopped or (self.is_open and (self._is_asked() or self._loss() is not None))
 
@@ -226,7 +235,7 @@ class _Block:
         if not open_block.is_saving.get() and self.is_due():
             self._was_stopped = True
             is_plain_thread = threading.current_thread() is not self._thread and not (self._task or current_task())
-            raise StoppedExit(EXIT_CODE) if is_plain_thread else Stopped
+            raise SystemExit(EXIT_CODE) if is_plain_thread else Stopped
 
     def saves_after(self, claim: object) -> bool:
         # A block that saves the state of a job may work through the items of a queue.
@@ -263,22 +272,27 @@ class _Block:
         saving = open_block.is_saving.set(True)
         try:
             yield
+        except SystemExit as failure:
+            if not (is_success(failure) or failure.code == EXIT_CODE):  # `save` may be a former signal handler.
+                raise
         except Exception as failure:
             if not isinstance(failure, LockLost) and (self._must_exit or self._call is not None):
                 _log.error("the work was stopped, and its save has failed", exc_info=failure)
+            if isinstance(failure, RaftKVError) and is_temporary(failure) and self._must_exit:
+                return  # An outage is not the fault of the work, so it uses no attempt.
             if self._must_exit:  # A worker's loop with `except Exception` must not outlive the signal.
-                raise SystemExit(f"nothing was saved: {as_text(failure)}") from failure
+                raise SystemExit(f"the work was stopped without a complete save: {as_text(failure)}") from failure
             raise
         finally:
             open_block.is_saving.reset(saving)
 
-    def _stop(self) -> Stopped:
+    def _stop(self) -> BaseException:
         """The exception after a stop. The outer blocks of this thread have to save before the program exits."""
         outer = [block for block in self._outer if block._call is self._call and block._thread is self._thread]
         for block in outer:
             block._was_stopped = True
         is_awaited = any(block._task for block in self._outer)
-        return Stopped() if outer or is_awaited or self._call is not None else StoppedExit(EXIT_CODE)
+        return Stopped() if outer or is_awaited or self._call is not None else SystemExit(EXIT_CODE)
 
 
 def _forget_in_child() -> None:

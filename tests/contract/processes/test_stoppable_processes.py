@@ -12,7 +12,7 @@ import pytest
 pytestmark = pytest.mark.integration
 
 TRAINER = """
-import multiprocessing, os, signal, sys, time, raftkv
+import multiprocessing, os, signal, subprocess, sys, time, raftkv
 
 def save():
     os.killpg(0, signal.SIGTERM)
@@ -31,6 +31,7 @@ with raftkv.Client(sys.argv[1]) as kv, kv.jobs(sys.argv[2]).claim() as claim:
     with raftkv.stoppable(claim, save=save) as check, context.Pool(1) as pool:
         (child := context.Process(target=listen)).start()
         ready.wait()
+        assert pool.apply(subprocess.call, [["timeout", "0.1", "sleep", "600"]]) == 124
         pool.apply(os.system, [f"kill -{sys.argv[2]} 0"])
         child.join()
         check()

@@ -14,15 +14,19 @@ class Stopped(BaseException):
     """Leaves a `stoppable` block. It is no SystemExit, which in a task would stop the event loop before the save."""
 
 
-class StoppedExit(Stopped, SystemExit):
-    """Lets the program or a thread exit without a traceback after a stop."""
+class _StopCode(int):
+    """Marks the SystemExit of a stop. A subclass of SystemExit would make a thread print a traceback."""
+
+
+EXIT_CODE: Final = _StopCode(75)
+"""EX_TEMPFAIL, which tells `job claim` and other executors that the work is to run again."""
 
 
 def is_stop(error: BaseException | None) -> bool:
-    """Whether the error is Stopped, or a task group's collection of nothing else."""
+    """Whether the error comes from a stop, or is a task group's collection of nothing else."""
     if isinstance(error, BaseExceptionGroup):
         return all(map(is_stop, error.exceptions))
-    return isinstance(error, Stopped)
+    return isinstance(error, Stopped) or (isinstance(error, SystemExit) and error.code is EXIT_CODE)
 
 
 class OpenBlock(Protocol):
