@@ -1,9 +1,10 @@
-"""The examples of docs/merges.md run as they stand there: repeated, overtaken, killed, and through outages."""
+"""The examples of docs/merges.md, and those copied from 0.8: repeated, overtaken, killed, and through outages."""
 
 import itertools
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -19,10 +20,12 @@ from tests.contract.support import holds_for, needs_linux, raftkv_environment, w
 pytestmark = pytest.mark.integration
 
 PAGE = (PROJECT / "docs/merges.md").read_text()
-FILES, GIT = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
+FILES = Path(__file__).with_name("merge_0_8_sh.txt").read_text()
+PYTHON = Path(__file__).with_name("merge_0_8_python.txt").read_text()
+PUBLISH, GIT = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
 (LOCKED,) = re.findall(r"\$ (raftkv lock .* merge.sh)", PAGE)
 HOLD = LOCKED.removesuffix(" sh merge.sh")
-(PYTHON,) = snippets("docs/merges.md")
+(PUBLISH_IN_PYTHON,) = snippets("docs/merges.md")
 OUTAGE_S = 12  # more than twice the default timeout
 
 
@@ -43,6 +46,22 @@ def sh(healthy, tmp_path):
     }
     environment = raftkv_environment(variables)
     return lambda line: subprocess.call(["sh", "-ec", line], cwd=tmp_path, env=environment, timeout=120)
+
+
+def test_publishing_adds_once_in_turns_with_the_script_of_0_8(sh, kv, tmp_path):
+    (tmp_path / "merge.sh").write_text(FILES)
+    (tmp_path / "add.py").write_text(PUBLISH_IN_PYTHON)
+    old_way = "echo bob > b; (cd ranking; raftkv lock locks/ranking -- sh ../merge.sh ../b)\n"
+    assert sh(PUBLISH + old_way + PUBLISH + PUBLISH.replace("shard-7", "c").replace("alice", "cy")) == 0
+    assert (tmp_path / "ranking" / kv.get_text("models/ranking")).read_text() == "alice\nbob\ncy\n"
+    assert sh('python add.py; [ "$(python add.py)" = 5 ]') == 0
+
+
+@pytest.mark.parametrize(("name", "code"), [("TERM", 143), ("USR1", 128 + signal.SIGUSR1)])
+def test_exit_code_0_after_a_signal_publishes_nothing(sh, kv, name, code):
+    merge = f'trap "exit 0" {name}; echo part > "$RAFTKV_NEW"; kill -{name} $HOLDER; while :; do sleep 0.1; done'
+    assert sh(f"export HOLDER=$$; exec raftkv lock a --publish models/a --folder . -- sh -c '{merge}'") == code
+    assert kv.get("models/a") is None
 
 
 def test_files_are_merged_and_a_former_holder_publishes_nothing(sh, kv, tmp_path):

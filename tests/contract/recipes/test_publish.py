@@ -1,0 +1,80 @@
+"""`Lock.publish` applies each input once, wherever it is interrupted."""
+
+import os
+import random
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+import raftkv
+from raftkv.client.recipes import publishing
+from raftkv.errors import InvalidRequest, LockLost, OutcomeUnknown
+
+
+class Killed(BaseException):
+    pass
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_each_input_counts_once_after_a_fault_at_each_step(raftkv_cluster, tmp_path, monkeypatch, seed):
+    steps = ("before read", "after read", "merge", "sync", "before publish", "after publish")
+    faults = [(step, kind) for step in steps for kind in ("kill", "break")] + [("after publish", "no answer")]
+    random.Random(seed).shuffle(faults)
+    pending = {}
+    while_valid = publishing.while_valid
+
+    def reach(step):
+        match pending.pop(step, None):
+            case "kill":
+                raise Killed
+            case "no answer":
+                raise OutcomeUnknown("no answer")
+            case "break":
+                kv.delete(lock.key)
+
+    def interrupted(client, held, what, attempt):
+        async def request():
+            reach(f"before {what.split()[0]}")
+            result = await attempt()
+            reach(f"after {what.split()[0]}")
+            return result
+
+        return while_valid(client, held, what, request)
+
+    def add(old, new):
+        Path(new).write_text("partial")
+        reach("merge")
+        Path(new).write_text(f"{Path(old).read_text() if old else ''} {number}")
+
+    monkeypatch.setattr(publishing, "while_valid", interrupted)
+    monkeypatch.setattr(os, "fsync", lambda _: reach("sync"))
+    with raftkv.Client() as kv:
+        for number, (step, kind) in enumerate(faults):
+            pending[step] = kind
+            before = kv.get("total")
+            with suppress(Killed, LockLost), kv.lock("a") as lock:
+                lock.publish("total", add, folder=tmp_path, once=f"merged/{number}")
+            assert not pending
+            assert (kv.get("total") != before) == (step == "after publish")
+            with kv.lock("a") as lock:
+                path = lock.publish("total", add, folder=tmp_path, once=f"merged/{number}")
+            assert list(map(int, Path(path).read_text().split())) == list(range(number + 1))
+
+
+async def test_asyncio_publishes_a_folder_and_refuses_mistakes(raftkv_cluster, tmp_path):
+    def save(old, new):
+        os.mkdir(new)
+        Path(new, "weights").touch()
+
+    async with raftkv.AsyncClient() as kv, kv.lock("a") as lock, kv.lock("b", shared=True) as reader:
+        path = await lock.publish("model", save, folder=tmp_path)
+        for holder, merge, folder, message in (
+            (reader, save, tmp_path, "shared lock"),
+            (lock, save, tmp_path / "missing", "no folder"),
+            (lock, save, path, "is not in"),
+            (lock, lambda old, new: None, tmp_path, "written nothing"),
+        ):
+            with pytest.raises(InvalidRequest, match=message):
+                await holder.publish("model", merge, folder=folder)
+        assert await kv.get_text("model") == Path(path).name
