@@ -5,7 +5,16 @@ from typing import Any
 
 from raftkv.client.sansio.watch_state import Event
 from raftkv_cli.call import Call
-from raftkv_cli.output import kv_document, named_bytes, readable, shortened, write_bytes, write_json, write_line
+from raftkv_cli.output import (
+    kv_document,
+    named_bytes,
+    readable,
+    shortened,
+    write_bytes,
+    write_json,
+    write_line,
+    write_message,
+)
 from raftkv_cli.signals import while_output_is_read
 from raftkv_cli.spec import Argument, OneOf, Option, Verb, integer_at_least
 
@@ -14,6 +23,10 @@ def run(call: Call) -> None:
     prefix = call.at_most_one("--prefix", "--range-end") == "--prefix"
     key = os.fsencode(call.arguments["KEY"]) if prefix else call.key()
     range_end = call.key("--range-end") if "--range-end" in call.options else None
+    if call.flag("--prev-kv") and call.output != "json":
+        write_message(
+            "watch", "warning: --prev-kv has no effect in this format: add -o json to see the previous values"
+        )
     printed = 0
     with (
         while_output_is_read(),

@@ -107,6 +107,11 @@ OPTION_ADVICE: dict[str, dict[str, str]] = {
     "del": {
         **dict.fromkeys(("cas", "modify-index", "if-match", "rev", "revision"), f"raftkv del KEY {IF_REVISION}"),
         **dict.fromkeys(("r", "rf", "recurse", "recursive"), "raftkv del PREFIX --prefix"),
+        "prev-kv": "raftkv txn, with a get before the del",
+    },
+    "lock": {
+        **dict.fromkeys(("n", "nb", "nonblock"), "raftkv lock NAME --wait 0 -- COMMAND, which does not wait"),
+        **dict.fromkeys(("c", "command"), "raftkv lock NAME -- sh -c 'COMMAND'"),
     },
     "": dict.fromkeys(("scan", "pattern"), LIST),
 }

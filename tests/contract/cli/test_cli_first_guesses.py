@@ -156,3 +156,11 @@ def test_the_help_begins_with_the_first_steps_and_groups_the_verbs(cli):
     headings = re.findall(r"^(\w.*):$", cli("--help").stdout.decode(), re.MULTILINE)
     assert headings[:6] == ["start here", "keys", "coordination", "jobs", "training", "cluster"]
     assert cli("help", "set") == cli("put", "--help")
+
+
+@pytest.mark.parametrize(
+    ("line", "advice"),
+    [("lock -n x -- true", "--wait 0"), ("lock x -c true", "-- sh -c"), ("del k --prev-kv", "a get before the del")],
+)
+def test_options_of_flock_and_etcdctl_get_advice(bad_usage, line, advice):
+    assert advice in bad_usage(*line.split())

@@ -68,3 +68,11 @@ def test_watch_passes_its_options_to_the_request(cli, busy):
 )
 def test_bad_usage(bad_usage, words):
     bad_usage("watch", *words)
+
+
+@pytest.mark.parametrize("output", [(), ("-o", "table")])
+def test_prev_kv_without_json_only_adds_a_warning(cli, busy, output):
+    code, stdout, error = cli("watch", "a", "--prev-kv", *output)
+    assert (code, stdout, "") == cli("watch", "a", *output)
+    assert "add -o json" in error
+    assert cli("watch", "a", "--prev-kv", "-o", "json")[2] == ""
