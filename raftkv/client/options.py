@@ -5,6 +5,7 @@ from typing import Any, Final, Iterable, Mapping, NamedTuple, Sequence
 
 from raftkv.client.sansio.endpoints import parse_endpoints
 from raftkv.client.sansio.protocol import ClientProtocol
+from raftkv.client.sansio.requests import as_seconds
 from raftkv.client.sansio.retry import default_attempt_timeout_s
 from raftkv.client.sansio.session import ClientSession
 from raftkv.client.tls import Tls, TlsConnector, connector
@@ -244,6 +245,10 @@ def make_options(
     lease_process: bool | None = False,
 ) -> Options:
     """Validate the arguments of a client and build its Options. Raises ConfigError, which names the invalid option."""
+    timeout = as_seconds(timeout)
+    attempt_s = None if attempt_s is None else as_seconds(attempt_s)
+    lifetime_s = as_seconds(lifetime_s)
+    idle_s = as_seconds(idle_s)
     for argument, value in (
         ("timeout", timeout),
         ("attempt_timeout", attempt_s),
@@ -265,3 +270,13 @@ def make_options(
         target.cluster_name, timeout, attempt_s, session, lifetime_s, idle_s, name, login, tls, greeted_by=set()
     )
     return options._replace(lease_process=_wants_lease_process(lease_process))
+
+
+RELEASE_S_MIN: Final = LanTimeout(1.0)
+"""The time for an attempt to release something whose lease is about to expire."""
+
+
+def release_timeout(valid_s: float, default_s: float) -> float | None:
+    """The timeout of a release, which need not outlast a lease with `valid_s` left. None stands for `default_s`."""
+    timeout_s = max(valid_s, RELEASE_S_MIN)
+    return timeout_s if timeout_s < default_s else None

@@ -25,7 +25,7 @@ from raftkv.client.sansio import tracing
 from raftkv.client.sansio.denial import with_subject
 from raftkv.client.sansio.endpoints import ClusterView
 from raftkv.client.sansio.protocol import ClientProtocol, failure_of
-from raftkv.client.sansio.requests import check_number, draw
+from raftkv.client.sansio.requests import as_timeout, draw
 from raftkv.client.sansio.retry import (
     STALE_LOGINS,
     WRITE,
@@ -107,7 +107,7 @@ class AsyncNativeDispatcher:
         if timeout_s is None:
             timeout_s, attempt_timeout_s = self._timeout_s, self._attempt_timeout_s
         else:
-            check_number(timeout_s)
+            timeout_s = as_timeout(timeout_s)
             if isinstance(timeout_s, LanTimeout):
                 timeout_s += self.cluster_view.cold_call_s
             attempt_timeout_s = limit_attempt_s(self._options.attempt_timeout_s, kind, timeout_s)
@@ -148,7 +148,7 @@ class AsyncNativeDispatcher:
         """Like `submit`, but send the call only to this address. `kind` is STALE_READ or LONG_READ."""
         check_loop(self.home)
         now = self._time()
-        check_number(timeout_s)
+        timeout_s = as_timeout(timeout_s)
         timeout_s = self._options.timeout_s if timeout_s is None else timeout_s
         attempt_timeout_s = min(self._options.attempt_timeout_s, timeout_s)
         call = AsyncCall(command, kind, self._create_future(), now, now + timeout_s, now + attempt_timeout_s)

@@ -20,7 +20,7 @@ from raftkv.client.process import fork
 from raftkv.client.process.pickling import refuse_pickle
 from raftkv.client.sansio.debug_log import debug
 from raftkv.client.sansio.endpoints import ClusterView
-from raftkv.client.sansio.requests import check_number, draw
+from raftkv.client.sansio.requests import as_timeout, draw
 from raftkv.client.sansio.retry import no_answer_error
 from raftkv.client.sansio.watch_state import (
     FOREVER_S,
@@ -160,7 +160,7 @@ class AsyncWatch:
             ...     print(await watch.poll(0.1))
             None
         """
-        check_number(timeout)
+        timeout = as_timeout(timeout)
         with suppress(TimeoutError):
             async with self._owner.time_limit(timeout):
                 return await anext(self, None)

@@ -6,7 +6,7 @@ from typing import Callable, Final, Protocol
 from weakref import WeakMethod
 
 from raftkv.client.engine import Renewer
-from raftkv.client.options import LanTimeout
+from raftkv.client.options import LanTimeout, release_timeout
 from raftkv.client.process import fork
 from raftkv.client.process.pickling import refuse_pickle
 from raftkv.client.process.reprs import shown
@@ -305,18 +305,19 @@ class KeptLease:
         if renewal.lost:
             renewer.drop(renewal.lease_id)  # no lease expires without a leader, so the cluster may still have it
             return None
+        timeout = release_timeout(renewal.ends_at - clock(), self._client._timeout_s)
         keys: int | None = None
         is_settled = False
         try:
             if create_revision and self._idle is not None and len(self._idle) < IDLE_MAX:
                 delete = self._client.txn().if_(CreateRevision(key) == create_revision).then(Delete(key))
-                keys = int(delete.commit().succeeded)
+                keys = int(delete.commit(timeout=timeout).succeeded)
                 if keys:
                     # Set the flag first: once the lease is in the list, the next lock may use it at once.
                     is_settled = True
                     self._idle.append(renewal)
             if not keys:
-                keys = self._client.lease_revoke(renewal.lease_id)
+                keys = self._client.lease_revoke(renewal.lease_id, timeout=timeout)
                 is_settled = True
         except LeaseNotFound:
             keys, is_settled = 0, True  # somebody has revoked it

@@ -98,7 +98,7 @@ class ClusterVerbs(VerbsBase):
         from raftkv.client.blocking.pinned import collect_status
 
         # Check the timeout here: an error from asking a member is not raised, but becomes part of its status.
-        requests.check_number(timeout)
+        timeout = requests.as_timeout(timeout)
         return [dict(row) for row in collect_status(self._kv_engine, timeout)]
 
     def ping(self, *, timeout: float | None = None) -> float:
@@ -321,7 +321,7 @@ class ClusterVerbs(VerbsBase):
         from raftkv.client.blocking.backup import Download, is_of_another_cluster, two_clusters_error
         from raftkv.client.blocking.pinned import ask_status, connect
 
-        requests.check_number(timeout)
+        timeout = requests.as_timeout(timeout)
         addresses = list(self._kv_engine.cluster_view.endpoints)
         if stale and len(addresses) > 1:
             replies = list(zip(addresses, ask_status(self._kv_engine, addresses, timeout), strict=True))

@@ -48,7 +48,7 @@ class LeaseVerbs(VerbsBase):
 
         ttl = requests.as_seconds(ttl)
         requests.check_number(ttl, "ttl")
-        requests.check_number(timeout)
+        timeout = requests.as_timeout(timeout)
         return KeptLease(self, self._kv_engine.lease_renewer, ttl, timeout, shared_id)
 
     def lease_grant(self, ttl: "float | timedelta", *, lease_id: int = 0, timeout: float | None = None) -> GrantedLease:

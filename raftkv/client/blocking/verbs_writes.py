@@ -338,7 +338,7 @@ class Writes:
     def _take(self, command: Command, timeout: float | None, *, reads_first: bool) -> list[KeyValue]:
         from raftkv.client.blocking.take import Take
 
-        requests.check_number(timeout)
+        timeout = requests.as_timeout(timeout)
         timeout_s = self._timeout_s if timeout is None else timeout
         ends_at = monotonic() + timeout_s
         lane = self._lane(TakeCommand(*command).prefix)
@@ -453,7 +453,7 @@ class Writes:
 
     def _submit_within(self, timeout: float | None) -> "SubmitCommand":
         """A function that submits the commands of key_writes.py or key_ttl.py, which all share this timeout."""
-        requests.check_number(timeout)
+        timeout = requests.as_timeout(timeout)
         timeout_s = self._timeout_s if timeout is None else timeout
         ends_at = monotonic() + timeout_s
         # Only the write is guarded: its lease must also be revoked when a guard has refused it.

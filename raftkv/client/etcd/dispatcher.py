@@ -31,7 +31,7 @@ from raftkv.client.etcd.writes import (
 from raftkv.client.options import Options
 from raftkv.client.process import fork
 from raftkv.client.sansio.endpoints import ClusterView
-from raftkv.client.sansio.requests import check_number, draw
+from raftkv.client.sansio.requests import as_timeout, draw
 from raftkv.client.sansio.retry import LONG_READ, WRITE_WITHOUT_SESSION
 from raftkv.errors import ClientClosed, DeadlineExceeded, RaftKVError
 from raftkv.wire.commands import Answer, Command
@@ -149,7 +149,7 @@ class BaseEtcdDispatcher(ABC):
         return max(0.0, deadline - self._now())
 
     def _timeout_of(self, timeout_s: float | None) -> float:
-        check_number(timeout_s)
+        timeout_s = as_timeout(timeout_s)
         return self.timeout_s if timeout_s is None else timeout_s
 
     def _start(self, step: Send) -> Any:

@@ -261,6 +261,7 @@ def settings_in_ms(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 def milliseconds(seconds: float, what: str) -> int:
     """Convert seconds. Raises InvalidRequest, which names the argument `what`, if they are negative or infinite."""
+    seconds = as_seconds(seconds)
     check_duration(seconds, what)
     return round(seconds * 1000)
 

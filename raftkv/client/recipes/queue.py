@@ -39,7 +39,7 @@ from raftkv.client.recipes.base.paging import page, ranges_of
 from raftkv.client.recipes.base.reports import is_interrupt, is_success
 from raftkv.client.recipes.base.waiting import Deadline, check_duration
 from raftkv.client.results import KeyValue, TxnResult
-from raftkv.client.sansio.requests import Bytes, as_bytes, as_integer, put_keeping_value
+from raftkv.client.sansio.requests import Bytes, as_bytes, as_integer, as_seconds, put_keeping_value
 from raftkv.client.sansio.txn import (
     Compare,
     CreateRevision,
@@ -288,6 +288,7 @@ class AsyncClaim(AsyncClaimBase):
             InvalidRequest: `delay` is negative or not finite.
             RaftKVError: An outage has outlasted the claim, or the cluster has refused the call.
         """
+        delay = as_seconds(delay)
         check_duration(delay, "delay")
         self._check_open()
         await self._return(delay, waits=True)

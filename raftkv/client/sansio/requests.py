@@ -6,7 +6,7 @@ one page of a range into the request for the next page.
 
 from operator import index
 from os import urandom
-from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, Sequence, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, Sequence, TypeAlias, TypeVar, overload
 
 from raftkv.client.results import KeyValue, RangeResult, range_result
 from raftkv.common.units import Revision
@@ -139,6 +139,23 @@ def as_seconds(duration: "float | timedelta") -> float:
     """Convert a timedelta, and leave anything else to `check_number`. Importing `datetime` would delay each start."""
     given: Any = duration
     seconds: float = given.total_seconds() if hasattr(given, "total_seconds") else given
+    return seconds
+
+
+@overload
+def as_timeout(timeout: "float | timedelta", name: str = ...) -> float: ...
+
+
+@overload
+def as_timeout(timeout: None, name: str = ...) -> None: ...
+
+
+def as_timeout(timeout: "float | timedelta | None", name: str = "timeout") -> float | None:
+    """Convert an optional duration to seconds. Raises as `check_number` does."""
+    if timeout is None or ((type(timeout) is float or type(timeout) is int) and timeout == timeout):
+        return timeout
+    seconds = as_seconds(timeout)
+    check_number(seconds, name)
     return seconds
 
 

@@ -9,6 +9,7 @@ the function that sends a command, and `commit` returns what that function retur
 from typing import Any, Callable, Final, Generic, Sequence, TypeAlias, TypeVar
 
 from raftkv.client.sansio import requests
+from raftkv.client.sansio.debug_log import warn
 from raftkv.client.sansio.requests import Bytes, Guard, LeaseId, SortBy, as_bytes
 from raftkv.common.units import Revision
 from raftkv.errors import TooManyOperations
@@ -297,13 +298,29 @@ class Range(Operation):
         )
 
 
+class _CommitReminder:
+    """Logs a warning when it is discarded with its transaction, unless that was committed."""
+
+    is_due = True
+
+    def __del__(self) -> None:
+        if self.is_due:
+            warn("a transaction was used as a condition, but never sent: write `if txn.commit():` for its outcome")
+
+
 class Txn(Generic[Result_co]):
     """A transaction under construction, as `kv.txn()` returns it.
 
     `if_`, `then` and `else_` add to the transaction and can be called repeatedly; `commit` sends it. A transaction can
     also be an operation of another transaction. Its guards then protect the whole outer one, whichever branch runs.
     Its comparisons see the state before the outermost transaction.
+
+    The object itself is always true; the outcome is the result of `commit`. A warning is logged if a transaction with
+    comparisons is used as a condition and then discarded without a commit.
     """
+
+    _is_built = False
+    _reminder: _CommitReminder | None = None
 
     def __init__(self, submit: Callable[[Command, float | None], Result_co], guards: Sequence[Guard] = ()) -> None:
         self._submit = submit
@@ -314,6 +331,12 @@ class Txn(Generic[Result_co]):
 
     def __repr__(self) -> str:
         return f"<Txn: {len(self._compares)} comparisons, then {self._success}, else {self._failure}>"
+
+    def __bool__(self) -> bool:
+        # `if txn:` may be a test for None, so only a commit that never follows shows a mistake.
+        if self._compares and not self._is_built and self._reminder is None:
+            self._reminder = _CommitReminder()
+        return True
 
     def __copy__(self) -> "Txn[Result_co]":
         return Txn(self._submit, self._guards).if_(*self._compares).then(*self._success).else_(*self._failure)
@@ -368,6 +391,9 @@ class Txn(Generic[Result_co]):
         # Members check this, too. But Python cannot build or encode a much deeper one, or one that contains itself.
         if depth > TXN_DEPTH_MAX:
             raise TooManyOperations(f"transactions can be nested at most {TXN_DEPTH_MAX} deep")
+        self._is_built = True
+        if self._reminder is not None:
+            self._reminder.is_due = False
         success: list[Command] = []
         failure: list[Command] = []
         for branch, commands in ((self._success, success), (self._failure, failure)):

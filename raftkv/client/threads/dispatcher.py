@@ -28,7 +28,7 @@ from raftkv.client.sansio.debug_log import debug
 from raftkv.client.sansio.denial import with_subject
 from raftkv.client.sansio.endpoints import LATE_READ_S, ROUND_TRIPS, ClusterView
 from raftkv.client.sansio.protocol import failure_of
-from raftkv.client.sansio.requests import check_number, draw
+from raftkv.client.sansio.requests import as_timeout, draw
 from raftkv.client.sansio.retry import (
     LONG_READ,
     READ,
@@ -175,7 +175,7 @@ class NativeDispatcher:
         if timeout_s is None and kind != LONG_READ:
             timeout_s, attempt_timeout_s = self._options.timeout_s, self._attempt_timeout_s
         else:
-            check_number(timeout_s)
+            timeout_s = as_timeout(timeout_s)
             if isinstance(timeout_s, LanTimeout):
                 timeout_s += self.cluster_view.cold_call_s
             timeout_s = self._options.timeout_s if timeout_s is None else timeout_s
@@ -215,7 +215,7 @@ class NativeDispatcher:
         """Like `call`, but send it only to this address. `kind` is STALE_READ or LONG_READ."""
         fork.notice()
         now = monotonic()
-        check_number(timeout_s)
+        timeout_s = as_timeout(timeout_s)
         timeout_s = self._options.timeout_s if timeout_s is None else timeout_s
         attempt_timeout_s = min(self._options.attempt_timeout_s, timeout_s)
         call = BlockingCall(kind, now, timeout_s, attempt_timeout_s)

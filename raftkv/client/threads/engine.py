@@ -14,7 +14,7 @@ from weakref import ref
 from raftkv.client.options import Options
 from raftkv.client.process import fork
 from raftkv.client.sansio.endpoints import ClusterView
-from raftkv.client.sansio.requests import check_number
+from raftkv.client.sansio.requests import as_timeout
 from raftkv.client.sansio.retry import LONG_READ, STALE_READ
 from raftkv.client.threads.dispatcher import Dispatcher, NativeDispatcher
 from raftkv.errors import ClientClosed, RaftKVError
@@ -146,7 +146,7 @@ class NativeEngine(BaseEngine[NativeDispatcher]):
 
     def ask_status(self, addresses: Sequence[str], timeout_s: float | None) -> "list[Status]":
         """Ask all addresses at the same time, so that the delays of far or silent members do not add up."""
-        check_number(timeout_s)
+        timeout_s = as_timeout(timeout_s)
         ask_in_turn = super().ask_status
         replies: dict[str, Status] = {}
 

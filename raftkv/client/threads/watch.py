@@ -16,7 +16,7 @@ from raftkv.client.process import fork
 from raftkv.client.process.pickling import refuse_pickle
 from raftkv.client.process.signal_safe_lock import SignalSafeLock
 from raftkv.client.sansio.debug_log import debug
-from raftkv.client.sansio.requests import check_number, draw
+from raftkv.client.sansio.requests import as_timeout, draw
 from raftkv.client.sansio.retry import connection_lost_error, no_answer_error
 from raftkv.client.sansio.watch_state import (
     FOREVER_S,
@@ -144,7 +144,7 @@ class Watch(ABC):
             None
         """
         if not self._events:
-            check_number(timeout)
+            timeout = as_timeout(timeout)
             ends_at = self._now() + timeout
             while not self._events:
                 if (batch := self._next_batch(ends_at - self._now())) is None:

@@ -99,7 +99,7 @@ class AsyncClusterVerbs(AsyncVerbsBase):
         from raftkv.client.pinned import collect_status
 
         # Check the timeout here: an error from asking a member is not raised, but becomes part of its status.
-        requests.check_number(timeout)
+        timeout = requests.as_timeout(timeout)
         return [dict(row) for row in await collect_status(self._kv_engine, timeout)]
 
     async def ping(self, *, timeout: float | None = None) -> float:
@@ -324,7 +324,7 @@ class AsyncClusterVerbs(AsyncVerbsBase):
         from raftkv.client.backup import AsyncDownload, is_of_another_cluster, two_clusters_error
         from raftkv.client.pinned import ask_status, connect
 
-        requests.check_number(timeout)
+        timeout = requests.as_timeout(timeout)
         addresses = list(self._kv_engine.cluster_view.endpoints)
         if stale and len(addresses) > 1:
             replies = list(zip(addresses, await ask_status(self._kv_engine, addresses, timeout), strict=True))

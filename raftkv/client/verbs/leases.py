@@ -49,7 +49,7 @@ class AsyncLeaseVerbs(AsyncVerbsBase):
 
         ttl = requests.as_seconds(ttl)
         requests.check_number(ttl, "ttl")
-        requests.check_number(timeout)
+        timeout = requests.as_timeout(timeout)
         return AsyncKeptLease(self, self._kv_engine.lease_renewer, ttl, timeout, shared_id)
 
     async def lease_grant(

@@ -78,8 +78,8 @@ class AsyncWatchVerbs(AsyncVerbsBase):
 
         command = requests.watch(key, range_end, prefix, start_revision, prev_kv, only)
         reconnect_timeout = requests.renamed_argument("reconnect_timeout", reconnect_timeout, "patience", patience)
-        requests.check_number(timeout)
-        requests.check_number(reconnect_timeout, "reconnect_timeout")
+        timeout = requests.as_timeout(timeout)
+        reconnect_timeout = requests.as_timeout(reconnect_timeout, "reconnect_timeout")
         timeout_s = self._timeout_s if timeout is None else timeout
         return self._kv_engine.open_watch(WatchState(command, progress=progress), timeout_s, reconnect_timeout)
 
@@ -157,7 +157,7 @@ class AsyncWatchVerbs(AsyncVerbsBase):
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         command = requests.wait(keys, until, any, after)
-        requests.check_number(timeout)
+        timeout = requests.as_timeout(timeout)
         timeout_s, failure = self._timeout_s if timeout is None else timeout, None
         if timeout_s > 0:
             try:
@@ -209,7 +209,7 @@ class AsyncWatchVerbs(AsyncVerbsBase):
             InvalidRequest: `after` is negative.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        requests.check_number(timeout)
+        timeout = requests.as_timeout(timeout)
         timeout_s = self._timeout_s if timeout is None else timeout
         ends_at = monotonic() + timeout_s
         request_timeout = timeout if timeout_s >= requests.SHORT_WAIT_S else None

@@ -343,7 +343,7 @@ class AsyncWrites:
     async def _take(self, command: Command, timeout: float | None, *, reads_first: bool) -> list[KeyValue]:
         from raftkv.client.take import AsyncTake
 
-        requests.check_number(timeout)
+        timeout = requests.as_timeout(timeout)
         timeout_s = self._timeout_s if timeout is None else timeout
         ends_at = monotonic() + timeout_s
         lane = self._lane(TakeCommand(*command).prefix)
@@ -458,7 +458,7 @@ class AsyncWrites:
 
     def _submit_within(self, timeout: float | None) -> "AsyncSubmitCommand":
         """A function that submits the commands of key_writes.py or key_ttl.py, which all share this timeout."""
-        requests.check_number(timeout)
+        timeout = requests.as_timeout(timeout)
         timeout_s = self._timeout_s if timeout is None else timeout
         ends_at = monotonic() + timeout_s
         # Only the write is guarded: its lease must also be revoked when a guard has refused it.

@@ -1,4 +1,4 @@
-"""Every argument that is a number of seconds refuses anything else at the call, by its name."""
+"""Every duration takes seconds or a timedelta, and refuses anything else at the call, by its name."""
 
 import inspect
 import re
@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 import raftkv
-from raftkv.errors import ConfigError, InvalidRequest
+from raftkv.errors import ConfigError, InvalidRequest, RaftKVError
 from tests.contract.recipes.arguments import MADE
 
 SECONDS = {"timeout", "ttl", "reconnect_timeout", "patience", "run_limit", "after", "every", "pause", "keep"}
@@ -73,9 +73,7 @@ def needed(method, given, text):
 @pytest.mark.slow
 @pytest.mark.parametrize(("make", "method", "name"), list(calls()))
 def test_a_call(kv, make, method, name):
-    for value in ("3", timedelta(seconds=3), float("nan")):
-        if isinstance(value, timedelta) and name == "ttl":  # see test_key_ttl.py
-            continue
+    for value in ("3", float("nan")):
         call = getattr(make(kv), method)
         with pytest.raises((TypeError, InvalidRequest), match=f"not {re.escape(repr(value))}"):
             list(call(**dict(needed(call, name, kv.endpoints[0])), **{name: value}) or ())
@@ -86,3 +84,19 @@ def test_a_call(kv, make, method, name):
 def test_an_option_of_the_client(client, name):
     with pytest.raises(ConfigError, match=f"{name}.*seconds.*'3'"):
         client("unused:1", **{name: "3"})
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("make", "method", "name"), list(calls()))
+def test_a_timedelta_has_the_outcome_of_its_seconds(closed_address, make, method, name):
+    def outcome(value):
+        with raftkv.Client(closed_address, timeout=0.01) as kv:
+            call = getattr(make(kv), method)
+            arguments = dict(needed(call, name, kv.endpoints[0])) | {name: value}
+            arguments |= {"semaphore": {"capacity": 1}, "wait_all": {"labels": {"a": "b"}}}.get(method, {})
+            try:
+                return type(call(**arguments))
+            except RaftKVError as error:
+                return isinstance(error, InvalidRequest)
+
+    assert outcome(timedelta(milliseconds=10)) == outcome(0.01)

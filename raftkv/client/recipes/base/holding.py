@@ -22,6 +22,7 @@ from typing import (
     overload,
 )
 
+from raftkv.client.options import release_timeout
 from raftkv.client.process.clock import monotonic
 from raftkv.client.process.fork import inherited_error
 from raftkv.client.process.pickling import PickledByArguments
@@ -43,7 +44,7 @@ from raftkv.client.recipes.base.owners import PlacesByOwner, Thread, current_tas
 from raftkv.client.recipes.base.paging import read
 from raftkv.client.recipes.base.reports import is_interrupt, must_raise
 from raftkv.client.recipes.base.waiting import Deadline, OutageLog, check_reachable, check_seconds, own_timeout
-from raftkv.client.sansio.requests import Bytes, as_integer, check_number
+from raftkv.client.sansio.requests import Bytes, as_integer, as_timeout
 from raftkv.client.sansio.txn import CreateRevision, Delete
 from raftkv.client.sansio.txn import Lease as LeaseOf
 from raftkv.common.units import Revision
@@ -152,10 +153,10 @@ async def acquire_on_lease(
         is_first = False
 
 
-async def revoke(lease: LeaseHandle) -> None:
+async def revoke(lease: LeaseHandle, timeout: float | None = None) -> None:
     """Revoke a recipe's own lease. Only temporary errors are raised, so a lease that is already gone is no error."""
     try:
-        await lease.kv.lease_revoke(lease.id)
+        await lease.kv.lease_revoke(lease.id, timeout=timeout)
     except RaftKVError as error:
         if is_temporary(error):
             raise
@@ -216,7 +217,8 @@ class OwnerPlace:
                 nonlocal attempts
                 attempts += 1
                 # After a retry, a missing key proves no loss, because an earlier attempt may have deleted it.
-                return not await self._delete() and attempts == 1
+                timeout = release_timeout(lease.valid_for, lease.kv._timeout_s)
+                return not await self._delete(timeout) and attempts == 1
 
             with suppress(RaftKVError):  # at the latest, the key is deleted when its lease expires or is revoked
                 return bool(self.key) and await release(lease.kv, lease, what, delete, waits=waits) and self.token > 0
@@ -227,17 +229,20 @@ class OwnerPlace:
             # The client keeps trying to revoke the lease in the background. Wait for that here, because the program may
             # exit right after its block.
             if keys is None and (left_s := repeats_until - monotonic()) > 0:
-                await while_valid(lease.kv, Expiring(left_s), what, partial(revoke, lease))
+                held = Expiring(left_s)
+                await while_valid(
+                    lease.kv, held, what, lambda: revoke(lease, release_timeout(held.valid_for, lease.kv._timeout_s))
+                )
             elif keys == 0 and self.token:
                 await self._delete()  # a key that was overwritten is not deleted with the lease
         return keys == 0
 
-    async def _delete(self) -> bool:
+    async def _delete(self, timeout: float | None = None) -> bool:
         """Delete the key if it is still this owner's. Returns whether it was."""
         # Another owner may have a key of the same name.
         key = self.key
         ours = CreateRevision(key) == self.token if self.token else LeaseOf(key) == self.lease.id
-        return (await self.lease.kv.txn().if_(ours).then(Delete(key)).commit()).succeeded
+        return (await self.lease.kv.txn().if_(ours).then(Delete(key)).commit(timeout=timeout)).succeeded
 
     async def leave_lost(self) -> None:
         """Clean up a place that the owner has lost, before it acquires again. Raises temporary errors.
@@ -278,7 +283,7 @@ class AsyncParticipant(PickledByArguments):
     ) -> None:
         """`what` describes the thing that an owner holds, such as "lock". Messages put the name after it."""
         check_seconds(ttl, "ttl")
-        check_number(timeout)
+        timeout = as_timeout(timeout)
         self._kv = kv
         self._prefix = prefix_of(name)
         self._name = printable(name)

@@ -14,7 +14,7 @@ from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.operations import ClientOperations, Watching
 from raftkv.client.results import WaitResult
 from raftkv.client.sansio.debug_log import warn
-from raftkv.client.sansio.requests import SHORT_WAIT_S, Bytes, Until, check_number, has_run_out
+from raftkv.client.sansio.requests import SHORT_WAIT_S, Bytes, Until, as_timeout, check_number, has_run_out
 from raftkv.common.units import Revision
 from raftkv.errors import DeadlineExceeded, InvalidRequest, RaftKVError, Unreachable
 
@@ -82,7 +82,7 @@ class Deadline:
     __slots__ = ("_ends_at", "log", "timeout_s")
 
     def __init__(self, timeout: float | None) -> None:
-        check_number(timeout)
+        timeout = as_timeout(timeout)
         self.timeout_s = timeout
         self._ends_at = float("inf") if timeout is None else monotonic() + timeout
         self.log: OutageLog | None = None

@@ -32,7 +32,7 @@ from raftkv.client.recipes.base.waiting import Deadline, check_seconds, repeat_w
 from raftkv.client.recipes.rendezvous.round import RANKS, RANKS_BYTES_MAX, REPORTS_RANKS, Round, RoundIncarnation
 from raftkv.client.results import TxnResult, WaitResult
 from raftkv.client.sansio.debug_log import warn
-from raftkv.client.sansio.requests import Bytes, as_bytes, check_list, check_number, wait_values
+from raftkv.client.sansio.requests import Bytes, as_bytes, as_timeout, check_list, wait_values
 from raftkv.client.sansio.txn import Compare, Delete, Get, Operation, Put, Range, Value, exists, missing
 from raftkv.common.units import Revision
 from raftkv.errors import (
@@ -104,7 +104,7 @@ class AsyncStore(PickledByArguments):
     """
 
     def __init__(self, round_: Round, prefix: bytes = b"", timeout: float = TIMEOUT_S) -> None:
-        check_number(timeout)
+        timeout = as_timeout(timeout)
         self._round = round_
         self._kv = round_.kv
         self._lease_id = round_.lease_id
@@ -140,6 +140,7 @@ class AsyncStore(PickledByArguments):
         Raises:
             InvalidRequest: The timeout is not a finite number above 0.
         """
+        timeout = as_timeout(timeout)
         check_seconds(timeout, "timeout")
         self._timeout = timeout
 

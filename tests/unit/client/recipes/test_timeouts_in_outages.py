@@ -1,6 +1,7 @@
 """A timeout that passes in an outage says so: it is neither a conflict nor the loss of something that was held."""
 
 import asyncio
+from datetime import timedelta
 
 import pytest
 
@@ -67,3 +68,22 @@ async def test_a_timeout_that_a_member_has_answered_needs_no_further_answer(memo
     with pytest.raises(NotAcquired):
         await waiter.lock("x").acquire(1)
     assert holder.held
+
+
+@pytest.mark.parametrize("is_own", [True, False])
+async def test_a_release_waits_for_the_ttl_and_not_for_a_longer_timeout(memory_cluster, is_own):
+    holder = memory_cluster.connect(timeout=40)
+    async with holder.lease(10) as lease:
+        lock = holder.lock("x", ttl=10, lease=None if is_own else lease)
+        await lock.acquire()
+        memory_cluster.disconnect(holder)
+        away_at = memory_cluster.now_s
+        await lock.release()
+        assert 9 < memory_cluster.now_s - away_at < 14  # virtual time
+
+
+async def test_a_timedelta_limits_a_wait(memory_cluster, wait):
+    started_at = memory_cluster.now_s
+    with pytest.raises(NotAcquired):
+        await wait(memory_cluster.connect(), timedelta(seconds=2))
+    assert 1.9 < memory_cluster.now_s - started_at < 3  # virtual time

@@ -27,7 +27,7 @@ from raftkv.client.recipes.jobs.model.job import (
 from raftkv.client.recipes.jobs.model.label_entries import entry_for, is_label_entry
 from raftkv.client.recipes.jobs.model.resources import DEMAND, checked_resources
 from raftkv.client.recipes.jobs.model.timetable import Timetable
-from raftkv.client.sansio.requests import as_integer
+from raftkv.client.sansio.requests import as_integer, as_seconds
 from raftkv.common.limits import KIB
 from raftkv.errors import InvalidRequest
 
@@ -178,15 +178,19 @@ class NewJob:
         # The fields keep the older names, which pickles and `dataclasses.asdict` have. `dataclasses.replace` passes
         # every field, so a new name has to take precedence over its older one.
         if delay is not None:
-            check_duration(after := delay, "delay")
+            check_duration(after := as_seconds(delay), "delay")
         if retry_delay is not None:
-            check_duration(pause := retry_delay, "retry_delay")
+            check_duration(pause := as_seconds(retry_delay), "retry_delay")
         arguments = locals()
         vars(self).update({name: arguments[name] for name in _FIELD_NAMES})  # the class is frozen
         self.__post_init__()
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "payload", _payload_text(self.payload))
+        values = vars(self)
+        for name in _DURATIONS:
+            if type(values[name]) is not float:
+                values[name] = as_seconds(values[name])
 
     def __setstate__(self, state: Mapping[str, Any]) -> None:
         vars(self).update(state)
