@@ -63,6 +63,8 @@ test-damage: $(DEV)
 
 # The examples of docs/merges.md and the merge platform, while schedulers, machines and members fail; ten minutes.
 test-merges: $(DEV)
+	$(BIN)/pip install $(PIP_OPTIONS) pyarrow==27.0.0
+	$(PYTEST) --tier long tests/contract/processes/test_adding_merges.py
 	$(PYTEST) --tier long tests/contract/processes/test_merge_platform.py tests/contract/processes/test_merge_docs.py
 
 SEED ?= 1
