@@ -92,10 +92,10 @@ class stoppable:
         RuntimeError: The block could not stop safely in this thread or task. The message says what to write.
 
     Examples:
-        >>> job = await kv.jobs("train").submit("model-7")
-        >>> async def save():
-        ...     await claim.guard().put("checkpoints/model-7", str(step))
-        >>> async with kv.jobs("train").claim() as claim, raftkv.stoppable(claim, save=save) as check:
+        >>> job = kv.jobs("train").submit("model-7")
+        >>> def save():
+        ...     claim.guard().put("checkpoints/model-7", str(step))
+        >>> with kv.jobs("train").claim() as claim, raftkv.stoppable(claim, save=save) as check:
         ...     for step in range(3):
         ...         check()
     """

@@ -1,5 +1,6 @@
 """`Lock.publish` applies each input once, wherever it is interrupted."""
 
+import asyncio
 import os
 import random
 from contextlib import suppress
@@ -9,7 +10,7 @@ import pytest
 
 import raftkv
 from raftkv.client.recipes import publishing
-from raftkv.errors import InvalidRequest, LockLost, OutcomeUnknown
+from raftkv.errors import InvalidRequest, LockLost, OutcomeUnknown, PreconditionFailed
 
 
 class Killed(BaseException):
@@ -78,3 +79,29 @@ async def test_asyncio_publishes_a_folder_and_refuses_mistakes(raftkv_cluster, t
             with pytest.raises(InvalidRequest, match=message):
                 await holder.publish("model", merge, folder=folder)
         assert await kv.get_text("model") == Path(path).name
+
+
+async def test_of_two_overlapping_merges_into_an_object_store_one_is_refused(raftkv_cluster):
+    both = asyncio.Barrier(2)
+
+    async def upload(old, new):
+        await both.wait()
+
+    async with raftkv.AsyncClient() as kv, kv.lock("a") as lock:
+        merges = (lock.publish("clicks.parquet", upload, folder="s3://bucket/") for _ in range(2))
+        first, second = await asyncio.gather(*merges, return_exceptions=True)
+        assert {type(first), type(second)} == {str, PreconditionFailed}
+        assert f"s3://bucket/{await kv.get_text('clicks.parquet')}" in (first, second)
+
+
+async def test_a_merge_that_swallows_its_cancellation_is_not_published(raftkv_cluster):
+    async def upload(old, new):
+        limit.reschedule(0)
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+
+    async with raftkv.AsyncClient() as kv, kv.lock("a") as lock:
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(None) as limit:
+                await lock.publish("model", upload, folder="s3://bucket")
+        assert await kv.get("model") is None

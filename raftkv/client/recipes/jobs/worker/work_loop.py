@@ -54,7 +54,7 @@ from raftkv.client.recipes.jobs.worker.claim_state import (
 from raftkv.client.recipes.jobs.worker.job_worker import JobWorker
 from raftkv.client.recipes.jobs.worker.starting import StartedJob
 from raftkv.client.recipes.jobs.worker.work_call import StopEvent, WorkCall, claiming_for, handled_claim, handling_for
-from raftkv.client.sansio.requests import as_integer
+from raftkv.client.sansio.requests import as_integer, as_seconds
 from raftkv.errors import InvalidRequest, NotAcquired, RaftKVError
 
 if TYPE_CHECKING:
@@ -215,6 +215,7 @@ def work(
     signals: bool,
 ) -> None:
     """Implements Jobs.work."""
+    grace = as_seconds(grace)
     _check(handler, concurrency, grace, stop)
     if inspect.iscoroutinefunction(handler):
         raise TypeError(
@@ -469,6 +470,7 @@ async def work_async(
     `claim_class` is unused here. Only `work` needs it, but the blocking client's call of `work` is generated from the
     call of this function.
     """
+    grace = as_seconds(grace)
     _check(handler, concurrency, grace, stop)
     call = WorkCall(worker.table.kv, stop)
     try:
