@@ -73,12 +73,29 @@ async def test_asyncio_publishes_a_folder_and_refuses_mistakes(raftkv_cluster, t
         for holder, merge, folder, message in (
             (reader, save, tmp_path, "shared lock"),
             (lock, save, tmp_path / "missing", "no folder"),
+            (lock, save, tmp_path.as_uri(), "as a path"),
             (lock, save, path, "is not in"),
             (lock, lambda old, new: None, tmp_path, "written nothing"),
         ):
             with pytest.raises(InvalidRequest, match=message):
                 await holder.publish("model", merge, folder=folder)
         assert await kv.get_text("model") == Path(path).name
+
+
+def test_the_record_of_a_deleted_pointer_skips_no_input(raftkv_cluster, tmp_path):
+    def publish(shard):
+        return lock.publish("total.txt", lambda old, new: Path(new).touch(), folder=tmp_path, once=shard)
+
+    with raftkv.Client() as kv, kv.lock("a") as lock:
+        publish("first")
+        kv.delete("total.txt")
+        for shard in ("second", "third"):
+            with pytest.raises(InvalidRequest, match="deleted"):
+                publish("first")
+            publish(shard)
+        (tmp_path / "total.9.XxXxXxXx").touch()
+        kv.put("total.txt", "total.9.XxXxXxXx")  # as a script of the program does
+        assert publish("fourth") == publish("second")
 
 
 async def test_of_two_overlapping_merges_into_an_object_store_one_is_refused(raftkv_cluster):
