@@ -35,6 +35,12 @@ FROM ${BASE_IMAGE}
 LABEL org.opencontainers.image.title="raftkv" \
       org.opencontainers.image.description="A Raft consensus key-value store" \
       org.opencontainers.image.licenses="Apache-2.0"
+# 1: with kubectl, for `raftkv job dispatch kubernetes`. Members do not need it.
+ARG KUBECTL=0
+RUN if [ "${KUBECTL}" = 1 ]; then \
+      apt-get -qq update && DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends kubernetes-client >/dev/null \
+      && rm -rf /var/lib/apt/lists/*; \
+    fi
 # The directory exists with its owner before VOLUME, so that a named volume is created with that owner.
 RUN groupadd --gid 10001 raftkv \
  && useradd --uid 10001 --gid 10001 --no-create-home --home-dir /var/lib/raftkv --shell /usr/sbin/nologin raftkv \

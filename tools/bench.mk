@@ -16,6 +16,10 @@ bench-jobs: $(DEV) $(VENV)/peers/.installed
 	@tools/install_packages.sh postgresql
 	$(BIN)/python bench/jobs.py --peers-python $(VENV)/peers/bin/python $(FLAGS)
 
+# `job dispatch` with 20,000 queued jobs; a minute.
+bench-dispatch: $(DEV)
+	PYTHONPATH=jepsen-like $(BIN)/python bench/dispatch.py $(FLAGS)
+
 # Locks beside etcd and ZooKeeper (FLAGS=--rounds=2); three minutes.
 bench-locks: $(DEV) $(VENV)/peers/.installed
 	@tools/install_packages.sh zookeeper

@@ -41,12 +41,12 @@ install() {
     return 1
 }
 
-# Only the program, because the package would start a Prometheus.
-unpack_promtool() {
+# unpack PACKAGE PROGRAM FOLDER: only the program, because the package would start a service or replace another.
+unpack() {
     folder=$(mktemp -d)
-    (cd "$folder" && can_install && apt_get download prometheus &&
-        dpkg-deb --fsys-tarfile prometheus_*.deb | tar -x ./usr/bin/promtool) && mv "$folder/usr/bin/promtool" .venv/bin/ ||
-        echo "the tests of the alert rules need promtool, which could not be installed" >&2
+    (cd "$folder" && can_install && apt_get download "$1" &&
+        dpkg-deb --fsys-tarfile "$1"_*.deb | tar -x "./usr/bin/$2") && mkdir -p "$3" && mv "$folder/usr/bin/$2" "$3" ||
+        echo "some tests need $2, which could not be installed" >&2
     rm -rf "$folder"
 }
 
@@ -67,19 +67,21 @@ for group; do
             has chromium-headless-shell || has chromium ||
                 install "the tests of the console" --no-install-recommends chromium-headless-shell fonts-liberation || true ;;
         promtool)
-            has promtool || exists .venv/bin/promtool || unpack_promtool ;;
+            has promtool || exists .venv/bin/promtool || unpack prometheus promtool .venv/bin ;;
+        kubectl)  # the version that the image has
+            exists .venv/debian-kubectl/kubectl || unpack kubernetes-client kubectl .venv/debian-kubectl ;;
         postgresql)
             exists /usr/lib/postgresql/*/bin/postgres || install "the tests with Patroni" postgresql || true ;;
         zookeeper)  # only its library, which has the server's code; the package `zookeeperd` would start a service
             { has java && exists /usr/share/java/zookeeper.jar; } ||
                 install "the benchmarks of locks" --no-install-recommends libzookeeper-java default-jre-headless || true ;;
         slurm)  # the tests start daemons of their own
-            has munged slurmctld slurmd sbatch ||
-                (export RUNLEVEL=1 && install "the tests with Slurm" --no-install-recommends slurm-wlm) || true ;;
+            has munged slurmctld slurmd sbatch debootstrap ||
+                (export RUNLEVEL=1 && install "the tests with Slurm" --no-install-recommends slurm-wlm debootstrap) || true ;;
         systemd)
             has systemd-nspawn debootstrap || install "the runbooks" systemd-container debootstrap || true ;;
         *)
-            echo "usage: $0 network|browser|promtool|postgresql|zookeeper|slurm|systemd ..., or $0 --only PACKAGE..." >&2
+            echo "usage: $0 network|browser|promtool|kubectl|postgresql|zookeeper|slurm|systemd ..., or $0 --only PACKAGE..." >&2
             exit 2 ;;
     esac
 done

@@ -112,14 +112,15 @@ test-patroni: $(DEV)
 	@tools/install_packages.sh postgresql
 	$(PYTEST) -rs tests/etcd_clients/test_patroni.py
 
-# examples/slurm on a real Slurm of one node; needs root; six minutes.
+# `job dispatch` on two nodes of Slurm 22.05 and 24.11, and copies of 0.8's example; needs root; a quarter of an hour.
 # TEST_SLURM_ROUNDS=20 repeats the table of interruptions, and TEST_SLURM_OUTAGE_S=600 makes the outage longer.
 test-slurm: $(DEV)
 	@tools/install_packages.sh slurm
 	$(PYTEST) tests/slurm
 
-# Kubernetes' API server, with raftkv as its etcd, and the Helm chart; needs micromamba; four minutes.
+# Kubernetes' API server, with raftkv as its etcd, the Helm chart and `job dispatch`; needs micromamba and root; eight minutes.
 test-kubernetes: $(DEV)
+	@tools/install_packages.sh kubectl
 	$(PYTEST) -rs tests/kubernetes
 
 # Only the server and the wire format are compiled. Compiled code checks types, so each path into it runs on real members.

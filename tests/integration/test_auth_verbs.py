@@ -53,7 +53,7 @@ def test_each_verb_requires_its_permission(guarded, command, tmp_path):
         assert refusal(guarded, command, words, None) == "user_empty"
     if needs.may_not:
         assert refusal(guarded, command, words, needs.may_not) == "permission_denied"
-    if command == "torch-proxy":
+    if command in ("torch-proxy", "job dispatch"):
         return  # it serves until it is stopped
     assert refusal(guarded, command, words, needs.may) == ""
     if command == "auth disable":

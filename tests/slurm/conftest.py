@@ -8,32 +8,38 @@ from contextlib import ExitStack
 
 import pytest
 
-from raftkv_jepsen.machines.process import RAFTKV, Process, log_tail, raftkv_environment
-from tests.slurm.daemons import PROGRAMS, running_slurm
+from raftkv_jepsen.machines.process import Process, log_tail, raftkv_environment
+from tests.slurm.daemons import PROGRAMS, in_debian_13, running_slurm
 from tests.support.replay import PROJECT
 
 
 @pytest.fixture
-def slurm():
+def slurm(request):
+    """With a version as its parameter, it has two nodes."""
     if os.geteuid() or not all(map(shutil.which, PROGRAMS)):
         pytest.skip("needs root, and the package slurm-wlm")
-    with running_slurm() as running:
+    version = getattr(request, "param", "")
+    with running_slurm(2 if version else 1, in_debian_13() if version == "24.11" else ()) as running:
         yield running
 
 
 @pytest.fixture
 def shell(slurm, healthy, tmp_path):
     """Starts a script in the test's folder, as on a login node."""
-    (tmp_path / "examples").symlink_to(PROJECT / "examples")
+    (tmp_path / "examples").mkdir()
+    (tmp_path / "examples/slurm").symlink_to(PROJECT / "tests/slurm/copied_example")
+    python = ["env", f"PYTHONPATH={PROJECT}:{PROJECT}/cli", "/usr/bin/python3"] if slurm.prefix else [sys.executable]
     (tools := tmp_path / "bin").mkdir()
-    for name, words in {"raftkv": RAFTKV, "python": [sys.executable]}.items():
+    for name, words in {"raftkv": [*python, "-m", "raftkv"], "python": python}.items():
         (tools / name).write_text(f'#!/bin/sh\nexec {shlex.join(words)} "$@"\n')
         (tools / name).chmod(0o755)
     variables = {"PATH": f"{tools}:{os.environ['PATH']}", "RAFTKV_ENDPOINTS": healthy.endpoints, **slurm.variables}
     with ExitStack() as stack:
 
         def start(script):
-            process = Process(["sh", "-ec", script], tmp_path / "shell.out", environment=raftkv_environment(variables))
+            process = Process(
+                [*slurm.prefix, "sh", "-ec", script], tmp_path / "shell.out", environment=raftkv_environment(variables)
+            )
             stack.callback(process.kill)
             return process
 

@@ -1,4 +1,4 @@
-"""examples/slurm on real Slurm and three real members: the commands of docs/job-state.md, and failures."""
+"""A copy of 0.8's examples/slurm keeps working, on real Slurm and three real members."""
 
 import os
 import re
@@ -28,7 +28,9 @@ def runs_in(folder, job_id):
 
 
 def test_the_commands_of_the_page(shell):
-    (commands,) = re.findall(r"```sh\n(.*?)```", (PROJECT / "docs/job-state.md").read_text(), re.DOTALL)
+    (commands,) = re.findall(
+        r"```sh\n(.*?)```", (PROJECT / "tests/slurm/copied_example/page.md").read_text(), re.DOTALL
+    )
     process = shell(f"trap 'kill $!' EXIT\n{commands}")
     assert process.wait_exit(DEADLINE_S) == 0
     assert process.log_text().endswith("\n42\n")

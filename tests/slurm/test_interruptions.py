@@ -15,7 +15,7 @@ import raftkv
 from tests.slurm.daemons import CPUS, DEADLINE_S, wait_for_slurm
 from tests.support.replay import PROJECT
 
-PAGE = (PROJECT / "docs/job-state.md").read_text()
+PAGE = (PROJECT / "tests/slurm/copied_example/page.md").read_text()
 TRAINER = """\
 import os, pathlib, signal, sys, time
 name, stops = os.environ["RAFTKV_JOB_ID"], []

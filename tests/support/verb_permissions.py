@@ -50,6 +50,7 @@ ROWS: dict[str, tuple[Needs, str]] = {
     "job show": (KEYS, "1 --queue a/jobs"),
     "job claim": (KEYS, "--queue a/jobs"),
     "job work": (KEYS, "--queue a/idle --resources gpu=0 --logs FILE --state-dir FILE --idle-timeout 0.1"),
+    "job dispatch": (KEYS, "slurm SCRIPT --queue a/jobs"),
     "job heartbeat": (KEYS, "1 2 --queue a/jobs"),
     "job complete": (KEYS, "1 2 --queue a/jobs"),
     "job fail": (KEYS, "1 2 --queue a/jobs"),

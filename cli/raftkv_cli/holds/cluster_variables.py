@@ -22,11 +22,7 @@ INSECURE = "--insecure-skip-tls-verify"
 @cache  # a worker runs many commands, and warns once
 def cluster_variables(call: Call) -> dict[str, str]:
     """Returns the variables to add for COMMAND, or warns that the options name another cluster. It gets no login."""
-    given = {name: call.text(name) for name in ("--endpoints", "--cluster-name") if name in call.options}
-    # The paths are absolute, because COMMAND may change its directory.
-    given |= {name: os.path.abspath(call.text(name)) for name in FILES if call.text(name)}
-    if call.flag(INSECURE):
-        given[INSECURE] = "true"
+    given = given_options(call)
     # An empty variable counts as unset.
     inherited = {name: value for name in given if (value := os.environ.get(variable_of(name), "").strip())}
     differing = [name for name, value in inherited.items() if not is_same(call, name, value)]
@@ -41,6 +37,16 @@ def cluster_variables(call: Call) -> dict[str, str]:
         return {}
     kept = {*inherited, *(("--cert", "--key") if {"--cert", "--key"} & {*differing} else ())}
     return {variable_of(name): value for name, value in given.items() if name not in kept}
+
+
+def given_options(call: Call) -> dict[str, str]:
+    """The call's options that say where the cluster is, as values for their variables."""
+    given = {name: call.text(name) for name in ("--endpoints", "--cluster-name") if name in call.options}
+    # The paths are absolute, because COMMAND may change its directory.
+    given |= {name: os.path.abspath(call.text(name)) for name in FILES if call.text(name)}
+    if call.flag(INSECURE):
+        given[INSECURE] = "true"
+    return given
 
 
 def variable_of(option: str) -> str:

@@ -3,10 +3,8 @@
 Workers in any language can use them: `claim` prints the id and the token of a job, which the reports take.
 """
 
-import os
 import shutil
 import sys
-import tempfile
 from dataclasses import asdict
 from functools import partial
 
@@ -30,6 +28,7 @@ from raftkv_cli.holds.holding import (
     ttl_option,
 )
 from raftkv_cli.holds.waiting import CONFLICT, WAIT, wait_to_acquire
+from raftkv_cli.jobs.job_command import is_completed, job_variables, read_result
 from raftkv_cli.jobs.options import (
     ID,
     QUEUE,
@@ -56,9 +55,8 @@ from raftkv_cli.spec import (
 )
 from raftkv_cli.stop_signals import StopSignals
 from raftkv_cli.supervision.exit_cause import Outcome, Work
-from raftkv_cli.supervision.held_command import check_runnable, data_variables
+from raftkv_cli.supervision.held_command import check_runnable
 
-RESULT_BYTES_MAX = 1024 * 1024
 REQUEUE = Option(
     "--requeue-exit-code",
     "exit code of COMMAND that queues the job again without counting the attempt (default: none)",
@@ -79,6 +77,14 @@ def work_on_machine(call: Call) -> None:
 
 def claim(call: Call) -> int:
     """Runs COMMAND for one job. Without COMMAND, prints a claim that outlives this process."""
+    if "--id" in call.options:
+        if "ID" in call.arguments or not call.text("--id"):
+            raise UsageError("give the job's id once, as ID or with --id")
+        call.arguments = {**call.arguments, "ID": call.text("--id")}
+    if "--launch" in call.options:
+        from raftkv_cli.dispatch import launched
+
+        return launched.run(call)
     if "--token" in call.options and "ID" not in call.arguments:
         raise UsageError("--token needs the ID of its job")
     if REQUEUE.name in call.options and not call.rest:
@@ -155,36 +161,10 @@ def reporting_jobs(call: Call) -> Jobs:
 
 def run_job(call: Call, held: JobClaim, signals: StopSignals) -> tuple[Outcome, str]:
     """Runs COMMAND, and returns its outcome and what it has written to its result file."""
-    with (
-        data_variables("RAFTKV_JOB", bytes_of(held.job.payload)) as variables,
-        tempfile.TemporaryDirectory(prefix="raftkv-", ignore_cleanup_errors=True) as folder,
-    ):
-        result = os.path.join(folder, "result")
-        environment = {
-            **variables,
-            "RAFTKV_JOB_ID": held.id,
-            "RAFTKV_JOB_QUEUE": os.fsdecode(queue_of(call)),
-            "RAFTKV_JOB_TOKEN": str(held.token),
-            "RAFTKV_JOB_ATTEMPT": str(held.job.attempt),
-            "RAFTKV_JOB_RANK": str(held.rank),
-            "RAFTKV_JOB_RESULT_FILE": result,
-        }
+    with job_variables(call, held) as environment:
         kind = Work(is_assigned="ID" in call.arguments, requeue_code=call.options.get(REQUEUE.name))
         outcome = run_command(call, held, environment, signals, work=kind, on_stop=lambda: tooling.announce_stop(held))
-        try:
-            with open(result, "rb") as file:  # the cluster refuses more than RESULT_BYTES_MAX
-                return outcome, file.read(RESULT_BYTES_MAX + 1).decode("utf-8", "replace").strip()
-        except FileNotFoundError:
-            return outcome, ""
-
-
-def is_completed(jobs: Jobs, held: JobClaim) -> bool:
-    """Whether COMMAND has completed the job itself, with `raftkv job complete`."""
-    try:
-        job = jobs.show(held.id)
-    except JobNotFound:
-        return False
-    return job.state == "succeeded" and job.attempt == held.job.attempt
+        return outcome, read_result(environment)
 
 
 def id_and_token(call: Call) -> tuple[str, int]:
@@ -265,6 +245,8 @@ CLAIM = Action(
         STOP_BEFORE_EXPIRY,
         LEFTOVERS,
         REQUEUE,
+        Option("--id", "in place of ID, also for an id that begins with a dash", "ID"),
+        Option("--launch", "only for `job dispatch`, which describes its batch job or pod with it", "JSON"),
     ),
     description=(
         "COMMAND has RAFTKV_JOB (the payload, unless it has more than 100,000 bytes), RAFTKV_JOB_FILE (the path of a "

@@ -6,7 +6,7 @@ signal. The cause is UNDECIDED while that signal may still arrive. Nothing is re
 
 import signal
 from enum import Enum, auto
-from typing import Final, NamedTuple
+from typing import Callable, Final, NamedTuple
 
 from raftkv_cli import exit_codes
 from raftkv_cli.stop_signals import STOPPING, WARNING
@@ -37,6 +37,8 @@ class Work(NamedTuple):
     """It was claimed by its id, as a pod or a batch script does, and not by a loop that takes the next one."""
     requeue_code: int | None = None
     """The exit code with which the command asks to be run again."""
+    on_orphan_exit: Callable[[int], None] = lambda _: None
+    """Gets the exit code of each process of assigned work that has outlived its parent."""
 
 
 class Facts(NamedTuple):

@@ -188,11 +188,14 @@ class HeldCommand:
         tasks = [partial(terminate_when_lost, self.rules, supervisor, ended, self.lost)]
         if self.time_limit is not None:
             tasks.append(partial(enforce_time_limit, self.time_limit, supervisor, ended, self.lost))
+        reaper = None
         # Slurm without cgroups kills only the descendants of a batch script. A program whose shell has died of SIGTERM
         # must remain one, or it would run on beside the next attempt.
         if os.getpid() == 1 or (self.work and self.work.is_assigned and adopt_orphans()):
             spared = {group, self.terminal.listener.pid, self.target.listener.pid, self.target.children_listener.pid}
-            tasks.append(partial(reap_orphans, spared, ended))
+            on_exit = (self.work or Work()).on_orphan_exit
+            reaper = threading.Thread(target=reap_orphans, args=(spared, ended, on_exit), daemon=True)
+            reaper.start()
         for task in tasks:
             threading.Thread(target=task, daemon=True).start()
         try:
@@ -201,6 +204,8 @@ class HeldCommand:
             ended.set()
             self.target.clear()
             self.target.children_listener.stop()
+            if reaper is not None:
+                reaper.join()
 
     def _wait_for_cause(self, code: int) -> Cause:
         while (cause := cause_of(facts := self._facts(code))) is Cause.UNDECIDED:
@@ -247,15 +252,20 @@ def say_overdue(rules: Rules, what: str) -> None:
     write_message(rules.verb, f"lock_lost: COMMAND {what}, because its lease was not renewed in time (--ttl)")
 
 
-def reap_orphans(spared: set[int], ended: threading.Event) -> None:
+def reap_orphans(spared: set[int], ended: threading.Event, on_exit: Callable[[int], None]) -> None:
     """Reaps the zombies that this process has adopted, in a thread. The status of `spared` is needed."""
-    while not ended.wait(REAP_SECONDS):
+    is_last = False
+    while not is_last:
+        is_last = ended.wait(REAP_SECONDS)
         with suppress(ChildProcessError):
             if sys.platform == "linux" and not os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
                 continue  # no child has exited, and a machine can have thousands of processes
         for pid in set(all_pids()) - spared:
             with suppress(ChildProcessError):
-                os.waitpid(pid, os.WNOHANG)
+                reaped, status = os.waitpid(pid, os.WNOHANG)
+                if reaped:
+                    code = os.waitstatus_to_exitcode(status)
+                    on_exit(code if code >= 0 else exit_codes.SIGNALLED - code)
 
 
 def terminate_when_lost(rules: Rules, supervisor: Supervisor, ended: threading.Event, lost: threading.Event) -> None:

@@ -40,6 +40,8 @@ class Rules(NamedTuple):
     verb: str = ""
     stops_before_expiry: bool = False
     """Whether all processes must have exited before the lease can expire."""
+    is_killed_by_executor: bool = False
+    """Whether Slurm or Kubernetes decides on SIGKILL. They can repeat SIGTERM, which then starts no grace period."""
 
     @property
     def orphan_grace_seconds(self) -> float:
@@ -116,7 +118,7 @@ class Leftovers:
                     supervisor.send(signal.SIGKILL)
                     return  # do not wait any longer: they may hang in the kernel, or belong to another user
                 seen, known, sent, self._signalled = len(self._forwarded), [], self._forwarded[-1], set()
-                if seen > 1 or self._rules.is_grace_given:
+                if (seen > 1 and not self._rules.is_killed_by_executor) or self._rules.is_grace_given:
                     supervisor.kill_after(self._rules.grace_seconds)
             if sent and pids != known:
                 self._signal_orphans(sent)

@@ -8,9 +8,10 @@ from typing import AsyncIterator, Callable, Iterator, Mapping, Protocol, Sequenc
 from raftkv.client.recipes.base.adapter import iterate, run
 from raftkv.client.recipes.base.paging import pages
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
-from raftkv.client.recipes.jobs.model.job import Job, State
+from raftkv.client.recipes.jobs.model.job import Job, State, as_id, with_cause
 from raftkv.client.recipes.jobs.queries import explain
 from raftkv.client.recipes.jobs.storage.bulk import Action
+from raftkv.client.recipes.jobs.storage.keys import AT_WORK_TABLE
 from raftkv.client.recipes.jobs.worker.claim import AsyncJobClaim
 from raftkv.common.units import Revision
 
@@ -91,6 +92,35 @@ def leave_to_heartbeats(claim: BlockingClaim) -> None:
 def announce_stop(claim: BlockingClaim) -> None:
     """Call this before a stopped worker signals its command. A failure of another worker then does not count."""
     run(claim._async._announce_stop())
+
+
+def holders(jobs: BlockingJobs, job_id: str = "") -> dict[str, str]:
+    """Map each job, or only this one, to a worker that has not stopped, even after a cancel. Raises RaftKVError."""
+    table = jobs._async._table
+    prefix = table.prefix + AT_WORK_TABLE
+    found = {}
+    for entries in iterate(pages(table.kv, table.at_work_prefix(job_id) if job_id else prefix)):
+        for entry in entries:
+            held_id = as_id(entry.key[len(prefix) :].partition(b"/")[0])
+            if entry.lease and entry.key.startswith(table.at_work_prefix(held_id)):
+                found[held_id] = entry.value.decode(errors="replace")
+    return found
+
+
+def add_cause(jobs: BlockingJobs, job_id: str, worker_suffix: str, cause: str) -> None:
+    """Record why an attempt has ended, if only its executor knows that. Raises RaftKVError."""
+    run(jobs._async._table.change(job_id, lambda job: with_cause(job, worker_suffix, cause)))
+
+
+def give_back(claim: BlockingClaim, why: str) -> None:
+    """Like `nack`, with a reason for the job's history. Raises RaftKVError."""
+    own = claim._async
+    run(own._end(own._reporter.give_back(own.id, own.token, 0.0, own._known, why)))
+
+
+def delays_next_attempt(claim: BlockingClaim) -> bool:
+    """Whether the worker's lease is certainly valid. Even after a cancel, the job's next attempt then waits."""
+    return claim._async._lease.valid_for > 0
 
 
 def note_work_finished(claim: AsyncJobClaim) -> None:

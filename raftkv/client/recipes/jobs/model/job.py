@@ -9,7 +9,7 @@ import re
 from collections import Counter
 from dataclasses import asdict, dataclass, field, fields
 from functools import partial
-from itertools import dropwhile
+from itertools import dropwhile, pairwise
 from operator import itemgetter
 from typing import Any, Callable, Final, Literal, Mapping, Sequence, TypeAlias, TypeVar, cast
 
@@ -72,6 +72,7 @@ TRACE: Final = frozenset({"traceparent", "tracestate"})
 
 _QUEUE_NAME: Final = re.compile(rb"\d{10}/\d{20}/.", re.DOTALL)
 _DELAY_NAME: Final = re.compile(rb"\d{15}/.", re.DOTALL)
+_LAUNCH_ID: Final = re.compile(r"[0-9a-f]{8}/[0-9a-f/-]+")  # `job dispatch` names its workers NODE:LAUNCH.
 # The allowed state changes. A retry, which leaves a final state, is checked by `Job.retried` instead.
 _NEXT: Final[Mapping[str, frozenset[str]]] = {
     SUBMITTED: frozenset({QUEUED, FAILED, CANCELLED}),
@@ -431,7 +432,7 @@ class Job:
         owners = owners[:OWNERS_LISTED_MAX]
         return self.moved(RUNNING, who, attempt=self.attempt + 1, owners=owners, progress="", error="", link="")
 
-    def given_back(self, who: str, delay: float = 0.0) -> "Job":
+    def given_back(self, who: str, delay: float = 0.0, why: str = "") -> "Job":
         """The job after an attempt that does not count, queued again at once or after `delay` seconds.
 
         A job that is given back repeatedly gets a growing delay, so that it does not hold up the jobs behind it.
@@ -441,8 +442,9 @@ class Job:
             delay = min(2.0 ** min(returns - RETURNS_AT_ONCE, 30), RETURN_PAUSE_MAX_S)
         changes: dict[str, Any] = {"error": "", "owners": [], "attempt": self.attempt - 1, "returns": returns}
         if not delay:
-            return self.moved(QUEUED, who, "given back", **changes)
-        return self.moved(SUBMITTED, who, f"given back for {delay:g} s", starts=time_in(delay), **changes)
+            return self.moved(QUEUED, who, "given back" + (why and f": {why}"), **changes)
+        note = f"given back for {delay:g} s" + (why and f": {why}")
+        return self.moved(SUBMITTED, who, note, starts=time_in(delay), **changes)
 
     def given_up(self, who: str, note: str, machines: Sequence[str] | None = None) -> "Job":
         """The job after an attempt without success: queued again, or failed and `dead` if that was its last attempt.
@@ -595,6 +597,18 @@ def with_waiting_text(job: Job, who: str, text: str, link: str) -> Job:
     return replaced(job, progress=text, link=link, history=cut_history([*history, line], HISTORY_MAX))
 
 
+def with_cause(job: Job, worker_suffix: str, cause: str) -> Job:
+    """The job with `cause` in the note on the end of a worker's attempt, or the same object if that adds nothing."""
+    for index, (start, end) in enumerate(pairwise(job.history), 1):
+        note = end.get("note", "")
+        if start["state"] == RUNNING and start["who"].endswith(worker_suffix) and note and cause not in note:
+            history = job.history.copy()
+            history[index] = {**end, "note": shortened(f"{cause}: {note}", NOTE_BYTES_MAX)}
+            is_last_error = job.error and all(later["state"] != RUNNING for later in history[index:])
+            return replaced(job, history=history, error=f"{cause}: {job.error}" if is_last_error else job.error)
+    return job
+
+
 def lost_machines(job: Job) -> set[str]:
     """The machines on which the job has lost a worker, as far as its history goes back."""
     return {machine for line in job.history for machine in line.get("lost", ())}
@@ -621,9 +635,9 @@ def time_in(seconds: float) -> float:
 
 
 def machine_of(worker: str) -> str:
-    """The machine of a worker: its name, which is HOST:PID by default, without the `:NUMBER` at the end if any."""
+    """The machine of a worker: its name, which is HOST:PID by default, without a `:NUMBER` or `:LAUNCH` at the end."""
     host, colon, number = worker.rpartition(":")
-    return host if colon and number.isdigit() else worker
+    return host if colon and (number.isdigit() or _LAUNCH_ID.fullmatch(number)) else worker
 
 
 def shortened(text: str, bytes_max: int) -> str:

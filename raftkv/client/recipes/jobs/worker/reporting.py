@@ -138,8 +138,8 @@ class Reporter:
 
         return self._end(job_id, token, failed, known, is_failure=retry)
 
-    def give_back(self, job_id: str, token: Revision, delay: float, known: Known = _UNKNOWN) -> Report:
-        return self._end(job_id, token, lambda attempt, who: attempt.job.given_back(who, delay), known)
+    def give_back(self, job_id: str, token: Revision, delay: float, known: Known = _UNKNOWN, why: str = "") -> Report:
+        return self._end(job_id, token, lambda attempt, who: attempt.job.given_back(who, delay, why), known)
 
     async def _write_progress(self, job_id: str, token: Revision, progress: str, link: str) -> Job:
         """Renew the claim's lease. With a progress text or a link, also renew the progress limit and store them."""

@@ -1,0 +1,119 @@
+"""What the dispatcher asks of Slurm and Kubernetes, and what their two modules share."""
+
+import hashlib
+import json
+import os
+import subprocess
+import tempfile
+import time
+from contextlib import suppress
+from typing import Final, Hashable, Mapping, NamedTuple, Protocol
+
+from raftkv.client.recipes.jobs.model.job import Job
+from raftkv_cli.dispatch.rule import Launch
+from raftkv_cli.jobs.options import bytes_of, pairs
+
+COMMAND_S_MAX: Final = 60.0
+POLL_S: Final = 0.5
+CLAIM_WAIT_S: Final = 15
+"""How long a launch waits for a job that cannot start yet, while it occupies its resources."""
+LAST_LINE_BYTES_MAX: Final = 300
+
+
+class ExecutorError(Exception):
+    """The executor has refused a call, or has not answered. That can pass."""
+
+
+class Unusable(Exception):
+    """A template or a job can never be launched."""
+
+
+class Executor(Protocol):
+    grace_s: float
+    """The time between SIGTERM and SIGKILL."""
+
+    def connect(self) -> str:
+        """Check the template, and return a name for the place of the launches. Raises Unusable or ExecutorError."""
+
+    def demand(self, job: Job) -> Hashable:
+        """What the job asks for beside its resources. Raises Unusable."""
+
+    def launches(self, scope: str, holders: Mapping[str, str]) -> list[Launch]:
+        """The launches with this scope, oldest first. `holders` maps each job to the worker that has claimed it."""
+
+    def start(self, job: Job, scope: str) -> None: ...
+
+    def remove(self, handle: str) -> None: ...
+
+
+class Assignment(NamedTuple):
+    """The value of `job claim --launch`, as JSON. A launch may have another version of raftkv, so fields stay."""
+
+    executor: str
+    scope: str
+    """A digest of raftkv's cluster, the queue and the executor's place. It proves whose launch this is."""
+    order: int
+    grace_s: float
+    limit_s: float = 0.0
+    """A time limit that the launch has to enforce by itself."""
+
+
+def claim_words(job: Job, queue: str, ttl_s: float, assignment: Assignment) -> list[str]:
+    """The command of a launch."""
+    return [
+        *("raftkv", "job", "claim", f"--id={job.id}", f"--queue={queue}", f"--ttl={ttl_s}", f"--wait={CLAIM_WAIT_S}"),
+        *([f"--resources={pairs(job.resources)}"] if job.resources else []),
+        f"--launch={json.dumps(assignment._asdict())}",
+    ]
+
+
+def check_script(payload: str) -> None:
+    """Raise Unusable for a payload that a shell would misread."""
+    if payload.startswith("\ufeff") or payload.partition("\n")[0].endswith("\r"):
+        raise Unusable("its payload has a byte-order mark or the line ends of Windows: convert it, as with dos2unix")
+
+
+def digest(*parts: object) -> str:
+    return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).hexdigest()[:8]
+
+
+def output_of(*words: str, given: str = "", environment: Mapping[str, str] | None = None, hopeless: bytes = b"") -> str:
+    """Run a command with the input `given`. It is killed once it prints `hopeless` on stderr. Raises ExecutorError."""
+    ends_at = time.monotonic() + COMMAND_S_MAX
+    try:
+        with tempfile.TemporaryFile() as source:
+            source.write(bytes_of(given))
+            source.seek(0)
+            pipe = subprocess.PIPE
+            process = subprocess.Popen(words, stdin=source, stdout=pipe, stderr=pipe, env=environment)
+    except (OSError, ValueError) as error:
+        raise ExecutorError(f"{words[0]} cannot be run: {error}") from None
+    with process:
+        try:
+            while True:
+                try:
+                    output, errors = process.communicate(timeout=POLL_S)
+                    break
+                except subprocess.TimeoutExpired as waiting:
+                    errors = waiting.stderr or b""
+                    if time.monotonic() >= ends_at or (hopeless and hopeless in errors):
+                        raise ExecutorError(_one_line(errors) or f"{words[0]} has timed out") from None
+        finally:
+            process.kill()
+    if process.returncode:
+        raise ExecutorError(_one_line(errors) or f"{words[0]} has exited with {process.returncode}")
+    return output.decode(errors="replace")
+
+
+def last_line(path: str) -> str:
+    """The last line of a log, or "" if this machine cannot read it."""
+    with suppress(OSError, IndexError):
+        if os.path.isfile(path):
+            with open(path, "rb") as log:
+                log.seek(max(0, os.path.getsize(path) - LAST_LINE_BYTES_MAX))
+                return _one_line(log.read(LAST_LINE_BYTES_MAX).strip().splitlines()[-1])
+    return ""
+
+
+def _one_line(data: bytes) -> str:
+    return " ".join(data.decode(errors="replace").split())

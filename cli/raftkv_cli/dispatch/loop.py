@@ -1,0 +1,247 @@
+"""One pass of the dispatcher: it applies the rule to all jobs of a queue.
+
+Nothing is stored, so a dispatcher can be killed, or run twice. What it remembers only delays steps, or adds to a text.
+"""
+
+import time
+from collections import Counter, defaultdict
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Callable, Final, Hashable, Iterator, Mapping, NamedTuple
+
+from raftkv.client.blocking.jobs import Jobs
+from raftkv.client.recipes.jobs import tooling
+from raftkv.client.recipes.jobs.model.job import QUEUED, RUNNING, TEXT_BYTES_MAX, Job, shortened, waiting_text
+from raftkv.errors import InvalidRequest, JobNotFound, JobState, NoSpace, PreconditionFailed
+from raftkv_cli.dispatch.active_jobs import ActiveJobs
+from raftkv_cli.dispatch.executor import Executor, ExecutorError, Unusable, last_line
+from raftkv_cli.dispatch.rule import Launch, Situation, Step, decide, launch_id_of, unused_launches
+
+RESOURCES: Final = ("gpu", "cpu", "mem_gb")
+BEHIND: Final = "it waits behind other jobs with the same resources"
+PAUSED: Final = "the queue is paused"
+
+
+class Limits(NamedTuple):
+    pending_max: int
+    keep_s: float
+    pass_s: float
+    """Steps that do not fit into this time wait for the next pass, so that a killed job is reported soon."""
+
+
+@dataclass
+class _Wait:
+    """What is remembered about a job while it is queued."""
+
+    order: int
+    kind: Hashable = None
+    """Jobs of one kind ask for the same, so they share a limit on pending launches."""
+    unusable: str = ""
+    failures: int = 0
+    last_failure: str = ""
+    """The id of the latest launch that `failures` counts."""
+    refusals: list[Launch] = field(default_factory=list)
+    """If the last start was refused: that refusal, as a launch that has ended."""
+
+
+class Dispatcher:
+    def __init__(
+        self,
+        jobs: Jobs,
+        executor: Executor,
+        scope: str,
+        limits: Limits,
+        say: Callable[[str], None],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        """Raises RaftKVError."""
+        self._jobs = jobs
+        self._executor = executor
+        self._scope = scope
+        self._limits = limits
+        self._say = say
+        self._clock = clock
+        self._active = ActiveJobs(jobs)
+        self._waits: dict[str, _Wait] = {}
+        self._since: dict[tuple[str, str], float] = {}
+        """When each launch was first seen in its state."""
+        self._listed: dict[str, Launch] = {}
+        """The last listing of each launch that exists or holds a claim."""
+        self._unrecorded: dict[str, Launch] = {}
+        """The launches whose cause is not in their job's history yet."""
+
+    def run_pass(self) -> None:
+        """Raises RaftKVError or ExecutorError."""
+        is_paused = self._jobs.is_paused()  # This fails in an outage, so nothing is done then.
+        # Jobs and claims are read before launches. So a holder that is not listed has really gone.
+        active = self._active.catch_up()
+        workers = tooling.holders(self._jobs)
+        holders = {job_id: launch_id_of(worker) for job_id, worker in workers.items()}
+        queued = sorted((job for job in active.values() if job.state == QUEUED), key=_position)
+        self._waits = {job.id: self._wait_of(job) for job in queued}
+        try:
+            launches = self._observe(self._executor.launches(self._scope, workers), holders)
+        except ExecutorError as error:
+            for job in queued[: self._limits.pending_max]:
+                with self._tolerating(job.id):
+                    self._report(job, str(error))
+            raise
+        situations = dict(self._of_queued(queued, launches, holders, is_paused))
+        for job_id in launches.keys() - situations.keys():
+            situations[job_id] = Situation(active.get(job_id), launches[job_id], holders.get(job_id, ""))
+        self._record_causes(holders)
+        self._take_steps(situations)
+
+    def _wait_of(self, job: Job) -> _Wait:
+        if (wait := self._waits.get(job.id)) is not None and wait.order == job.order:
+            return wait
+        try:
+            _check_options(job)
+            return _Wait(job.order, (frozenset(job.resources.items()), self._executor.demand(job)))
+        except Unusable as error:
+            return _Wait(job.order, unusable=f"the dispatcher cannot run it: {error}")
+
+    def _observe(self, listed: list[Launch], holders: Mapping[str, str]) -> dict[str, list[Launch]]:
+        """Complete the executor's list with the missing and the refused launches, and group it by job."""
+        before = self._listed
+        self._listed = {launch.id: launch for launch in listed}
+        for launch in listed:
+            if launch.cause and (launch.id not in before or before[launch.id].cause != launch.cause):
+                self._unrecorded[launch.id] = launch
+        found = [*listed, *(refusal for wait in self._waits.values() for refusal in wait.refusals)]
+        for job_id, holder in holders.items():
+            if holder not in self._listed and holder.startswith(f"{self._scope}/"):
+                text = "its launch has disappeared without a report"
+                if holder in before:
+                    self._listed[holder] = before[holder]
+                    text += f"; the last state was: {before[holder].text}"
+                found.append(Launch(holder, job_id, 0, "missing", text))
+        now = self._clock()
+        self._since = {(each.id, each.state): self._since.get((each.id, each.state), now) for each in found}
+        by_job = defaultdict(list)
+        for launch in found:
+            by_job[launch.job_id].append(launch._replace(age_s=now - self._since[launch.id, launch.state]))
+        return by_job
+
+    def _of_queued(
+        self, queued: list[Job], launches: Mapping[str, list[Launch]], holders: Mapping[str, str], is_paused: bool
+    ) -> Iterator[tuple[str, Situation]]:
+        places: Counter[Hashable] = Counter()
+        for job in queued:
+            wait = self._waits[job.id]
+            own = launches.get(job.id, [])
+            for last in unused_launches(job, own)[-1:]:
+                if last.state == "ended" and last.id != wait.last_failure:
+                    wait.last_failure = last.id
+                    wait.failures += 1
+            places[wait.kind] += job.id not in holders
+            is_behind = places[wait.kind] > self._limits.pending_max
+            obstacle = wait.unusable or (BEHIND if is_behind else PAUSED if is_paused else "")
+            yield job.id, Situation(job, own, holders.get(job.id, ""), obstacle, wait.failures)
+
+    def _record_causes(self, holders: Mapping[str, str]) -> None:
+        for launch in list(self._unrecorded.values()):
+            if holders.get(launch.job_id) != launch.id:
+                with self._tolerating(launch.job_id):
+                    tooling.add_cause(self._jobs, launch.job_id, f":{launch.id}", launch.cause)
+                del self._unrecorded[launch.id]
+
+    def _take_steps(self, situations: Mapping[str, Situation]) -> None:
+        by_kind = defaultdict(list)
+        for job_id, situation in situations.items():
+            for step in decide(situation, grace_s=self._executor.grace_s, keep_s=self._limits.keep_s):
+                by_kind[step.kind].append((job_id, step))
+        for job_id, step in by_kind["fail"]:
+            with self._tolerating(job_id):
+                self._fail(job_id, step)
+        by_kind["report"].sort(key=lambda each: each[1].text == BEHIND)
+        # Each kind has its share of the time, so that none starves. Removals free the quota that starts need.
+        kinds = [by_kind["remove"], by_kind["start"], by_kind["report"]]
+        began_at = self._clock()
+        for number, steps in enumerate(kinds, 1):
+            for job_id, step in steps:
+                with self._tolerating(job_id):
+                    if not self._take(job_id, step, situations[job_id]):
+                        continue
+                if self._clock() >= began_at + self._limits.pass_s * number / len(kinds):
+                    break
+
+    def _take(self, job_id: str, step: Step, situation: Situation) -> bool:
+        """Returns whether the step has needed a request."""
+        job = situation.job
+        if step.kind == "report":
+            assert job is not None
+            return self._report(job, _with_output(step))
+        now = self._active.read_again(job_id)
+        if _progress_of(now) != _progress_of(job):
+            return True  # The watch lags, and the launch or another dispatcher may be ahead.
+        if step.launch is not None:
+            self._executor.remove(step.launch.handle)
+            self._say(f"job {job_id}: removed its launch: {step.text}")
+            return True
+        assert now is not None
+        wait = self._waits[job_id]
+        try:
+            self._executor.start(now, self._scope)
+            wait.refusals = []
+            self._say(f"job {job_id}: launched")
+        except ExecutorError as error:
+            wait.refusals = [Launch(f"refusal {wait.failures} of {job_id}", job_id, now.order, "ended", str(error))]
+            self._report(now, str(error))
+        return True
+
+    def _report(self, job: Job, text: str) -> bool:
+        """Returns whether the text is new."""
+        before = waiting_text(job)
+        if text == before or shortened(text, TEXT_BYTES_MAX) == before:
+            return False
+        self._active.note(self._jobs.report_waiting(job.id, text, if_revision=job.revision))
+        if text != BEHIND:
+            self._say(f"job {job.id} waits: {text}")
+        return True
+
+    def _fail(self, job_id: str, step: Step) -> None:
+        assert step.launch is not None
+        # The claim is read after the job. If the launch had reported meanwhile, the next attempt would fail instead.
+        job = self._jobs.show(job_id)
+        if launch_id_of(tooling.holders(self._jobs, job_id).get(job_id, "")) == step.launch.id:
+            text = f"{step.text}; see {job.link}" if step.launch.state == "missing" and job.link else _with_output(step)
+            self._active.note(self._jobs.fail_attempt(job_id, text, if_revision=job.revision))
+            self._say(f"job {job_id}: {'the attempt has failed' if job.state == RUNNING else 'freed'}: {text}")
+
+    @contextmanager
+    def _tolerating(self, job_id: str) -> Iterator[None]:
+        """The trouble of one job must not hold up the others. A full cluster refuses reports, but no launch."""
+        try:
+            yield
+        except (PreconditionFailed, JobNotFound, JobState):
+            self._active.read_again(job_id)
+        except NoSpace as error:
+            self._say(error.message)
+        except (ExecutorError, InvalidRequest) as error:
+            self._say(f"job {job_id}: {error}")
+
+
+def _position(job: Job) -> tuple[int, int]:
+    return -job.priority, job.order
+
+
+def _progress_of(job: Job | None) -> object:
+    """Changes whenever a decision may be outdated. Heartbeats, which change a running job's revision, do not count."""
+    if job is None or job.state not in (QUEUED, RUNNING):
+        return None
+    return job.revision if job.state == QUEUED else job.owners
+
+
+def _with_output(step: Step) -> str:
+    line = last_line(step.launch.log) if step.launch and step.launch.log else ""
+    return f"{step.text}, which ends with: {line}" if line else step.text
+
+
+def _check_options(job: Job) -> None:
+    """A command's directory or environment is a resource too."""
+    if job.workers > 1 or any(name not in RESOURCES or isinstance(n, str) for name, n in job.resources.items()):
+        raise Unusable(
+            f"it takes only amounts of {', '.join(RESOURCES)}, and none of --workers, --here, --directory, --env "
+            "and --sigterm"
+        )

@@ -1,0 +1,103 @@
+"""Asks Slurm about batch jobs and nodes, for the dispatcher and for a launch."""
+
+import os
+import re
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from raftkv_cli.dispatch.executor import ExecutorError, output_of
+
+ENDED: Final = frozenset(
+    {"FAILED", "OUT_OF_MEMORY", "TIMEOUT", "NODE_FAIL", "BOOT_FAIL", "DEADLINE", "COMPLETED", "CANCELLED", "PREEMPTED"}
+)
+WAITING: Final = frozenset(
+    {"PENDING", "REQUEUED", "REQUEUE_FED", "REQUEUE_HOLD", "SPECIAL_EXIT", "RESV_DEL_HOLD", "EXPEDITING"}
+)
+"""In any state that is neither here nor in ENDED, processes may be running."""
+OUT_OF_TIME: Final = "out of time"
+OUT_OF_MEMORY: Final = "out of memory"
+LOST_NODE: Final = "lost its node"
+_COLUMNS: Final = "JobID RestartCnt State Reason exit_code PreemptTime BatchHost UserName Name WorkDir StdOut Comment"
+_SEPARATOR: Final = "\x1f"
+"""Names, paths and comments can have any printable character."""
+
+
+class BatchJob(NamedTuple):
+    """The texts of _COLUMNS."""
+
+    id: str
+    run: str
+    state: str
+    reason: str
+    status: str
+    preempted_at: str
+    host: str
+    user: str
+    name: str
+    folder: str
+    output: str
+    comment: str
+
+    @property
+    def has_run(self) -> bool:
+        return self.host not in ("", "n/a", "(null)")
+
+    @property
+    def cause(self) -> str:
+        """Why Slurm stops or has stopped the batch job, as far as this row says."""
+        if self.state == "PREEMPTED" or self.preempted_at[:1].isdigit():
+            return "preempted"
+        if self.state in ("TIMEOUT", "DEADLINE") or self.reason == "TimeLimit":
+            return OUT_OF_TIME
+        return {"OUT_OF_MEMORY": OUT_OF_MEMORY, "NODE_FAIL": LOST_NODE}.get(self.state, "")
+
+    @property
+    def exit(self) -> str:
+        """Slurm prints CODE:SIGNAL, or nothing. Before 23.02, it printed the wait status."""
+        if not (found := re.fullmatch(r"(\d+)(?::(\d+))?", self.status)):
+            return ""
+        status = int(found[1]) << 8 | int(found[2]) if found[2] else int(found[1])
+        if os.WTERMSIG(status & 0xFF):
+            return f"signal {os.WTERMSIG(status & 0xFF)}"
+        return f"exit code {status >> 8}" if status else ""
+
+    @property
+    def log(self) -> str:
+        """The path of the output. Most versions of squeue print its pattern."""
+        values = {"j": self.id, "J": self.id, "A": self.id, "x": self.name, "u": self.user, "N": self.host}
+        values |= {"%": "%", "n": "0", "t": "0", "s": "batch"}
+
+        def expand(found: re.Match[str]) -> str:
+            value = values.get(found[2], found[0])
+            return value.zfill(int(found[1] or 0)) if value.isdigit() else value
+
+        pattern = "slurm-%j.out" if self.output in ("", "N/A", "(null)") else self.output
+        return os.path.join(self.folder, re.sub(r"%(\d{0,2})(.)", expand, pattern))
+
+
+def slurm(*words: str) -> str:
+    """Run a command of Slurm without the user's filters, which would hide batch jobs that still run."""
+    filters = ("SQUEUE_", "SCANCEL_", "SINFO_", "SLURM_TIME_FORMAT")
+    return output_of(*words, environment={n: value for n, value in os.environ.items() if not n.startswith(filters)})
+
+
+def batch_jobs(selection: str) -> list[BatchJob]:
+    """Those that an option of squeue selects, oldest first. Slurm lists those that have ended for MinJobAge."""
+    columns = ",".join(f"{name}:{_SEPARATOR}" for name in _COLUMNS.split())
+    output = slurm("squeue", selection, "--all", "--states=all", "--sort=i", "--noheader", f"--Format={columns}")
+    found = []
+    for row in output.split(f"{_SEPARATOR}\n")[:-1]:
+        first, *others = row.split(_SEPARATOR, len(BatchJob._fields) - 1)
+        if len(others) != len(BatchJob._fields) - 1 or not others[0].strip().isdigit():
+            raise ExecutorError(f"the output of squeue has an unknown format: {row[:200]!r}")
+        found.append(BatchJob(first.rpartition("\n")[2].strip(), *map(str.strip, others)))  # A banner may come first.
+    if not found and re.search(r"^\d", output, re.MULTILINE):
+        raise ExecutorError(f"the output of squeue has an unknown format: {output[:200]!r}")
+    return found
+
+
+def is_any_down(nodes: str) -> bool:
+    """A batch job that was requeued does not say that it has lost a node."""
+    with suppress(ExecutorError):
+        return bool(slurm("sinfo", "--all", "--noheader", "--states=down", f"--nodes={nodes}", "--format=%N").strip())
+    return False

@@ -1,0 +1,51 @@
+"""The arguments of `raftkv job dispatch`. The dispatcher is in dispatch/."""
+
+from contextlib import suppress
+
+from raftkv_cli.call import Call
+from raftkv_cli.extras import require_posix
+from raftkv_cli.holds.holding import ttl_option
+from raftkv_cli.jobs.options import QUEUE, duration_option
+from raftkv_cli.spec import Action, Argument, OneOf, Option, integer_at_least
+
+
+def dispatch(call: Call) -> None:
+    require_posix("job dispatch")
+    from raftkv_cli.dispatch import daemon  # imported late, so that the other actions do not pay for it
+
+    with suppress(KeyboardInterrupt):  # A signal is the normal way to exit, and leaves the launches running.
+        daemon.run(call, call.argument("EXECUTOR", OneOf("slurm", "kubernetes")))
+
+
+DISPATCH = Action(
+    dispatch,
+    "stay, and start a batch job or a pod for each queued job",
+    (
+        Argument("EXECUTOR", "slurm or kubernetes"),
+        Argument("TEMPLATE", "file with the first lines of a batch script, or with one Pod"),
+    ),
+    (
+        QUEUE,
+        ttl_option("")._replace(help="TTL of the claims; jobs survive an outage of half of it (default 4h)"),
+        duration_option("--interval", "time between two polls of the executor (default 5)"),
+        Option(
+            "--max-pending",
+            "launches that may wait for each set of resources (default 20)",
+            "NUMBER",
+            convert=integer_at_least(1),
+        ),
+        duration_option("--keep-failed", "how long a failed pod is kept for its log (default 24h)"),
+        Option("--gpu-resource", "what Kubernetes calls a job's gpu (default nvidia.com/gpu)", "NAME"),
+    ),
+    description=(
+        "Each launch claims its job, and runs the payload as a script, or the command of the pod's first container. "
+        "Nothing before the claim uses an attempt: the job waits with the executor's reason, and the pause between its "
+        "launches grows from 5 seconds to 4 minutes. A launch that cannot start, or has an older template, is replaced "
+        "after 5 minutes.\n\n"
+        "The dispatcher stores nothing, so it can be killed, run twice, and started during an outage."
+    ),
+    examples=(
+        ("raftkv job dispatch slurm header.sh --queue train", "on a login node"),
+        ("raftkv job dispatch kubernetes pod.yaml --queue train", "wherever kubectl reaches the cluster"),
+    ),
+)
