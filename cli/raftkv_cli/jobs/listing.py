@@ -64,6 +64,8 @@ def list_(call: Call) -> None:
         since=submitted_since(call),
         newest_first=call.flag("--newest-first"),
     )
+    if not found and "--owner" in call.options and not call.user_name:
+        write_message(call.verb, "without users, --owner selects a --tenant; a local account counts only with --active")
     headings = ("id", "state", "attempt", "worker", "progress", "payload")
     documents = (asdict(job) | {"owner": job.owner} for job in found)
     if any(job.owner for job in found):  # the last column, so that scripts find the others where they were

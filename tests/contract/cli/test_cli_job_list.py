@@ -37,6 +37,7 @@ def test_the_active_jobs_of_all_queues_are_listed_with_their_reasons(cli, record
     for owner, ids in {"ann": ["large", "later"], "vision": ["next"], "bob": []}.items():
         listed = cli("job", "list", "--active", "--state", "queued", "--owner", owner, "--limit", "2", "-o", "json")
         assert [one["id"] for one in listed.document] == ids
+    assert "--active" in cli("job", "list", "--queue", "a", "--owner", "ann").stderr
     assert all(re.fullmatch(r"0:\d\d", row.pop("time")) for row in rows)
     reasons = [row.pop("why") for row in rows]
     assert reasons[0] == ""
