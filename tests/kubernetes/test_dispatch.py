@@ -217,6 +217,8 @@ def out_of_memory_beside_a_sidecar(site):
     pod.reason = "OOMKilled"
     pod.send(signal.SIGKILL)
     site.ends(2, "out of memory")
+    site.submit("python -c 'import nope'", "b", attempts=1)
+    site.until(lambda: "nope" in site.jobs.show("b").error)
     site.until(lambda: not site.pods())
 
 
@@ -246,6 +248,14 @@ def quota(site):
     site.ends(job_id="small")
     site.api("DELETE", f"{site.home}/resourcequotas/q")
     site.ends()
+
+
+@event
+def failed_pods_fill_the_quota(site):
+    site.api("POST", f"{site.home}/resourcequotas", {"metadata": {"name": "q"}, "spec": {"hard": {"count/pods": "1"}}})
+    site.dispatch()
+    site.submit("false", attempts=2)
+    site.ends(2, state="failed")
 
 
 @event

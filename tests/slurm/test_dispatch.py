@@ -97,13 +97,18 @@ def test_interruptions(slurm, shell, jobs, steps):
             warning,
             "failed",
             SAVED[:1],
-            "USR1",
+            "warning",
         ),
         "preemption": (train, "", "succeeded", SAVED, "preempted"),
         "cancel": (train, "", "cancelled", SAVED[:2], ""),
         "kill": (f"{train} 999", "scancel --batch --signal=KILL {}", "failed", SAVED[:1], "ended as"),
     }
     table = {f"{name}{srun}": row for name, row in events.items() for srun in ("", "-srun")}
+    forward = f"trap 'kill -USR1 $!; wait $!' USR1; {train} & wait $!; exit"
+    note = "trap 'touch noted' USR1; sh -c 'echo began; sleep 45; echo finished' > own-trap.steps"
+    table["forwarding-trap"] = (f"set +e; {forward}", warning, "succeeded", SAVED, "SIGUSR1")
+    table["own-trap"] = (note, warning, "succeeded", ["began", "finished"], "")
+    table["exit-trap"] = (f"trap true EXIT; {train}", warning, "succeeded", SAVED, "SIGUSR1")
     for name, (command, *_) in table.items():
         place = "-p low -w n1" if name.startswith("preemption") else "-w n0"
         jobs.submit(f"#SBATCH {place}\n{'srun' * name.endswith('srun')} {command}\ntrue", job_id=name, attempts=1)

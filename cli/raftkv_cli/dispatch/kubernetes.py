@@ -22,6 +22,7 @@ from raftkv_cli.dispatch.executor import (
     output_of,
 )
 from raftkv_cli.dispatch.rule import Launch, State
+from raftkv_cli.dispatch.verdict import SAVED
 
 LABEL: Final = "raftkv/dispatcher"
 ANNOTATION: Final = "raftkv/job"
@@ -33,6 +34,7 @@ FIELDS: Final = {
 STEM_CHARACTERS_MAX: Final = 36
 """Leaves room for two digests and a number in a host name of 63 characters."""
 MESSAGE_CHARACTERS_MAX: Final = 600
+LAST_LINE_CHARACTERS_MAX: Final = 120
 START_S_MAX: Final = 3600
 """What a pod's deadline allows for its images and init containers. The launch itself enforces the template's limit."""
 CAUSES: Final = {
@@ -69,7 +71,7 @@ def _kubectl(*words: str, given: str = "") -> Json:
     try:
         return dict(json.loads(output))
     except (ValueError, TypeError):
-        raise ExecutorError(f"kubectl has not printed one object: {output[:100]!r}") from None
+        raise ExecutorError(f"there must be exactly one object, but kubectl has printed {output[:100]!r}") from None
 
 
 class Kubernetes:
@@ -84,6 +86,8 @@ class Kubernetes:
         self._namespace = ""
         self._namespace_uid = ""
         self._names: set[str] = set()
+        self._kept: list[str] = []
+        """The handles of the failed pods, oldest first."""
 
     def connect(self) -> str:
         try:
@@ -111,6 +115,10 @@ class Kubernetes:
             raise Unusable("it must be one valid Pod, with a name and a named container") from None
         if pod["spec"].get("restartPolicy", "Never") != "Never":
             raise Unusable("its restartPolicy must be Never, because raftkv counts the attempts")
+        if "$(RAFTKV_JOB" in json.dumps(self._container):
+            raise Unusable(
+                "Kubernetes cannot expand the job's variables: use `sh -c` and $RAFTKV_JOB, without brackets"
+            )
         if self._container.get("args") and not self._container.get("command"):
             raise Unusable(
                 "its first container has `args`, so it needs a `command`: the image's ENTRYPOINT is not used"
@@ -150,6 +158,7 @@ class Kubernetes:
             if state in ("pending", "starting") and version != self._version:
                 state = "stuck"
                 text = f"has an older template, and {text}"
+            has_failure_log, last_words = _log_of(pod, container)
             found.append(
                 Launch(
                     launch_id_for(scope, meta["uid"]),
@@ -157,19 +166,25 @@ class Kubernetes:
                     order,
                     state,
                     ": ".join(filter(None, (cause, f"pod {name} {text}"))),
-                    cause,
+                    cause or last_words,
                     handle="" if "deletionTimestamp" in meta else f"{name}/{meta['uid']}",
-                    has_failure_log=pod["status"].get("phase") == "Failed",
+                    has_failure_log=has_failure_log,
                 )
             )
         self._names = {pod["metadata"]["name"] for pod in pods}
+        self._kept = [launch.handle for launch in found if launch.has_failure_log and launch.handle]
         return found
 
     def start(self, job: Job, scope: str) -> None:
         # Two dispatchers choose the same name, so only one pod is made.
         stem = f"{self._stem}-{scope}-{digest(job.id, job.order, job.attempt, job.returns)}"
         name = next(name for number in itertools.count() if (name := f"{stem}-{number}") not in self._names)
-        self._create(self._pod_for(job, scope, name))
+        try:
+            self._create(self._pod_for(job, scope, name))
+        except ExecutorError as error:
+            if "count/pods" in str(error) and self._kept:  # This quota counts failed pods, and work goes before logs.
+                self.remove(self._kept.pop(0))
+            raise
 
     def _create(self, pod: Json, options: str = "") -> None:
         url = f"{self._namespace}/pods?fieldValidation=Strict{options}"
@@ -249,6 +264,17 @@ def state_of(pod: Json, container: str) -> tuple[State, str, str]:
         return "stuck", f"cannot start{_details(*stuck)}", ""
     state: State = "starting" if pod["spec"].get("nodeName") else "pending"
     return state, f"is {state}{why}{_details(own.get('waiting', {}))}", ""
+
+
+def _log_of(pod: Json, container: str) -> tuple[bool, str]:
+    """Whether a pod is worth keeping for its log. If a sidecar prevents that, also the last line of that log."""
+    states = {each["name"]: each.get("state", {}) for each in pod["status"].get("containerStatuses", [])}
+    end = states.get(container, {}).get("terminated", {})
+    if end.get("exitCode", 0) in (0, SAVED):
+        return False, ""
+    if any("running" in state for state in states.values()):
+        return False, end.get("message", "").strip().rpartition("\n")[2][:LAST_LINE_CHARACTERS_MAX]
+    return True, ""
 
 
 def _details(*parts: Json) -> str:

@@ -165,7 +165,7 @@ def _run_and_report(
             stopper.must_kill,
             rules_of(call, call.seconds("--ttl", TTL_SECONDS))._replace(is_killed_by_executor=True),
             received=signals.received,
-            work=Work(is_assigned=True, requeue_code=SAVED, on_orphan_exit=orphan_codes.append),
+            work=Work(is_assigned=True, requeue_code=SAVED, on_orphan_exit=orphan_codes.append, is_batch_script=True),
         )
         result = read_result(variables)
     interruption = squeue.OUT_OF_TIME if stopper.is_out_of_time else launch.interruption(signals)
@@ -175,6 +175,7 @@ def _run_and_report(
     elif verdict.kind == "give back":
         tooling.give_back(held, f"{verdict.why}; see {launch.link}")
         write_message(call.verb, f"job {held.id} was given back: {verdict.why}")
+        return SAVED
     else:
         line = last_line(launch.link)
         held.fail(f"{verdict.why}{result and ': '}{result}; see {launch.link}{line and ', which ends with: '}{line}")

@@ -3,6 +3,7 @@
 Nothing is stored, so a dispatcher can be killed, or run twice. What it remembers only delays steps, or adds to a text.
 """
 
+import os
 import time
 from collections import Counter, defaultdict
 from contextlib import contextmanager
@@ -234,7 +235,11 @@ def _progress_of(job: Job | None) -> object:
 
 
 def _with_output(step: Step) -> str:
-    line = last_line(step.launch.log) if step.launch and step.launch.log else ""
+    if step.launch is None or not step.launch.log:
+        return step.text
+    if not os.path.isdir(os.path.dirname(step.launch.log)):
+        return f"{step.text}, whose folder the dispatcher does not find"
+    line = last_line(step.launch.log)
     return f"{step.text}, which ends with: {line}" if line else step.text
 
 
@@ -243,5 +248,5 @@ def _check_options(job: Job) -> None:
     if job.workers > 1 or any(name not in RESOURCES or isinstance(n, str) for name, n in job.resources.items()):
         raise Unusable(
             f"it takes only amounts of {', '.join(RESOURCES)}, and none of --workers, --here, --directory, --env "
-            "and --sigterm"
+            "and --sigterm; use `cd` and `export` in the payload"
         )

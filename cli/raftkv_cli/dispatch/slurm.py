@@ -116,7 +116,8 @@ class Slurm:
         self._sbatch([*defaults, *own], command, *options)
 
     def _sbatch(self, lines: Sequence[Directive], command: str, *options: str) -> None:
-        script = "\n".join([self._first_line, *map(str, lines), self._commands, command, ""])
+        # `set -a` hands the template's variables and functions, such as `conda`, to the payload.
+        script = "\n".join([self._first_line, *map(str, lines), "set -a", self._commands, command, ""])
         output_of("sbatch", *options, given=script, environment=self._environment, hopeless=_IS_FULL)
 
     def remove(self, handle: str) -> None:

@@ -5,8 +5,7 @@ from typing import Final, Literal, NamedTuple, Sequence
 
 from raftkv_cli import exit_codes
 from raftkv_cli.dispatch.squeue import LOST_NODE, OUT_OF_TIME
-from raftkv_cli.stop_signals import WARNING
-from raftkv_cli.supervision.exit_cause import Outcome
+from raftkv_cli.supervision.exit_cause import KilledByWarning, Outcome
 
 SAVED: Final = 75
 
@@ -30,9 +29,9 @@ def verdict_of(outcome: Outcome, orphan_codes: Sequence[int], interruption: str)
         return Verdict("give back", interruption)
     if outcome.stopped_by:
         name = signal.Signals(outcome.stopped_by).name
-        was_killed = exit_codes.SIGNALLED + outcome.stopped_by in (orphan_codes or [outcome.code])
-        if outcome.stopped_by in WARNING and was_killed and not has_saved:  # It would never reach the limit itself.
-            return Verdict("fail", f"{OUT_OF_TIME}: the warning {name} has killed the program")
+        was_killed = isinstance(outcome, KilledByWarning) and (not orphan_codes or outcome.code in orphan_codes)
+        if was_killed and not has_saved:  # It would never reach the limit itself.
+            return Verdict("fail", f"{OUT_OF_TIME}: the warning signal has killed the program")
         return Verdict("give back", f"stopped by {name}")
     if outcome.code == exit_codes.OK:
         return Verdict("complete")

@@ -221,6 +221,8 @@ def why_no_log(call: Call, job: Job) -> str:
     if job.logs:
         attempts, ranks = (", ".join(map(str, sorted({log[key] for log in job.logs}))) for key in ("attempt", "rank"))
         return f"job {job.id} lists no such log, but those of attempts {attempts} and ranks {ranks}"
+    if job.has_run and job.link:
+        return f"job {job.id} lists no log of `raftkv job work`: see {job.link}"
     if job.has_run:
         return f"job {job.id} lists no log: it has only just started, or was not run by `raftkv job work`"
     return f"job {job.id} has not started, so it has no output. {jobs_of(call).explain(job.id)}"

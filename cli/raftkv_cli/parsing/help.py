@@ -59,8 +59,8 @@ def verb_help(verb: Verb) -> str:
     sections = [filled(["usage:", *words], width()), paragraphs(text.strip())]
     if verb.actions:  # with a compact head, the longest list of actions fits on one screen
         pointer = paragraphs(f"Arguments, options and examples: raftkv {verb.name} ACTION --help")
-        sections = ["\n".join([*sections, pointer])]
-        sections.append(section("actions", [(name, action.summary) for name, action in verb.actions.items()]))
+        actions = section("actions", [(name, action.summary) for name, action in verb.actions.items()])
+        sections = ["\n".join([*sections, pointer, actions])]
     if verb.arguments:
         sections.append(section("arguments", [(argument.name, argument.help) for argument in verb.arguments]))
     if verb.options and not verb.actions:

@@ -39,6 +39,8 @@ class Work(NamedTuple):
     """The exit code with which the command asks to be run again."""
     on_orphan_exit: Callable[[int], None] = lambda _: None
     """Gets the exit code of each process of assigned work that has outlived its parent."""
+    is_batch_script: bool = False
+    """If the command catches SIGUSR1 or SIGUSR2, it alone gets the signal, as from Slurm's `--signal=B:`."""
 
 
 class Facts(NamedTuple):
@@ -73,6 +75,10 @@ class Outcome(NamedTuple):
     The exit code cannot tell this, because many programs exit with 0 when they are stopped. It is also SIGTERM if the
     command was stopped because its lease was about to expire.
     """
+
+
+class KilledByWarning(Outcome):
+    """SIGUSR1 or SIGUSR2 has killed the command. A script whose `wait` is interrupted can exit with the same code."""
 
 
 def cause_of(facts: Facts) -> Cause:

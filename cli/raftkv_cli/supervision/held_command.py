@@ -33,6 +33,7 @@ from raftkv_cli.supervision.exit_cause import (
     SIGNAL_SPREAD_SECONDS,
     Cause,
     Facts,
+    KilledByWarning,
     Outcome,
     Work,
     cause_of,
@@ -49,6 +50,8 @@ from raftkv_cli.supervision.supervisor import (
     all_pids,
     lease_clock,
     reaction_seconds,
+    read_processes,
+    send_each,
     with_mark,
 )
 from raftkv_cli.supervision.terminal import Terminal, is_piped
@@ -107,7 +110,7 @@ def run_while_held(
         code = child if isinstance(child, int) else wait_while_held(child, lost, time_limit, received)
         return Outcome(code, received[0] if received else 0)
     mark, terminal = os.urandom(8).hex(), Terminal()
-    target = Target(received, terminal, on_stop)
+    target = Target(received, terminal, on_stop, work is not None and work.is_batch_script)
     supervisor = WatchedSupervisor(mark, rules, valid_for)
     # Install the handlers before starting the command. Otherwise a Ctrl-C in between could kill only this process, and
     # the command would keep running.
@@ -161,6 +164,9 @@ class HeldCommand:
             )
             self.exited_at = time.monotonic()
             self.target.count_missed(missed)
+            was_killed_by_warning = -code in WARNING
+            if was_killed_by_warning and self.target.has_warned_only_script:  # bash catches it for a trap on EXIT, too.
+                self.supervisor.send_to_group(-code)
             self._wait_for_cause(code)
             # The listener would count as a leftover. Its exit can also reveal a signal, so the cause is decided again.
             self.target.listener.stop()
@@ -172,7 +178,8 @@ class HeldCommand:
             os.killpg(os.getpgrp(), to_pass_on)
         if facts.is_overdue:
             say_overdue(self.rules, "was stopped")
-        return outcome_of(cause, facts, awaits_leftovers=self.rules.leftovers == WAIT)
+        outcome = outcome_of(cause, facts, awaits_leftovers=self.rules.leftovers == WAIT)
+        return KilledByWarning(*outcome) if was_killed_by_warning else outcome
 
     @contextmanager
     def _supervised(self) -> Iterator[None]:
@@ -374,7 +381,11 @@ class Target:
     Signals that arrive before the group exists are sent as soon as it does.
     """
 
-    def __init__(self, received: list[int], terminal: Terminal, on_stop: Callable[[], None]) -> None:
+    def __init__(
+        self, received: list[int], terminal: Terminal, on_stop: Callable[[], None], is_batch_script: bool = False
+    ) -> None:
+        self._is_batch_script = is_batch_script
+        self.has_warned_only_script = False
         self._on_stop = on_stop
         self._supervisor = Supervisor(0)
         self._terminal = terminal
@@ -435,6 +446,11 @@ class Target:
             self.forwarded.append(Sent.now(number))
         elif number in WARNING:
             self.warning = Sent.now(number)
+            scripts = read_processes([self._supervisor.group] if self._is_batch_script else [])
+            self.has_warned_only_script = any(script.catches(number) for script in scripts)
+            if self.has_warned_only_script:
+                send_each([self._supervisor.group], number)
+                return
         if has_arrived:  # a second SIGTERM could interrupt the checkpoint, or kill the program that writes it
             self._supervisor.note_group_terminated()
             if self.children_listener.have_only_children_got_sigterm():

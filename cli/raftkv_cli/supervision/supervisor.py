@@ -42,7 +42,10 @@ class Process(NamedTuple):
 
     @property
     def handles_sigterm(self) -> bool:
-        return bool(self.caught_signals >> (signal.SIGTERM - 1) & 1)
+        return self.catches(signal.SIGTERM)
+
+    def catches(self, number: int) -> bool:
+        return bool(self.caught_signals >> (number - 1) & 1)
 
     def ignores(self, number: int) -> bool:
         return bool(self.ignored_signals >> (number - 1) & 1)

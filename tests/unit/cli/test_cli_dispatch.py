@@ -11,7 +11,7 @@ from raftkv_cli.dispatch.executor import ExecutorError, Unusable, output_of
 from raftkv_cli.dispatch.loop import BEHIND, Dispatcher, Limits
 from raftkv_cli.dispatch.rule import Launch, Situation, decide
 from raftkv_cli.dispatch.verdict import verdict_of
-from raftkv_cli.supervision.exit_cause import Outcome
+from raftkv_cli.supervision.exit_cause import KilledByWarning, Outcome
 from tests.support.waiting import wait_until
 
 QUEUED = Job("a", "", state="queued", order=1, history=[{"state": "running", "who": "node:used"}])
@@ -74,8 +74,9 @@ def test_the_rule(situation, steps):
         (Outcome(143, signal.SIGTERM), [143], "out of time", "fail"),
         (Outcome(143, signal.SIGTERM), [143, 75], "out of time", "give back"),
         (Outcome(75, signal.SIGTERM), [], "lost its node", "fail"),
-        (Outcome(128 + signal.SIGUSR1, signal.SIGUSR1), [], "", "fail"),
-        (Outcome(128 + signal.SIGUSR1, signal.SIGUSR1), [0], "", "give back"),
+        (KilledByWarning(128 + signal.SIGUSR1, signal.SIGUSR1), [], "", "fail"),
+        (Outcome(128 + signal.SIGUSR1, signal.SIGUSR1), [], "", "give back"),
+        (KilledByWarning(128 + signal.SIGUSR1, signal.SIGUSR1), [0], "", "give back"),
     ],
 )
 def test_the_verdict(outcome, orphans, interruption, kind):

@@ -599,6 +599,7 @@ def with_waiting_text(job: Job, who: str, text: str, link: str) -> Job:
 
 def with_cause(job: Job, worker_suffix: str, cause: str) -> Job:
     """The job with `cause` in the note on the end of a worker's attempt, or the same object if that adds nothing."""
+    cause = shortened(cause, NOTE_BYTES_MAX - len(": ..."))
     for index, (start, end) in enumerate(pairwise(job.history), 1):
         note = end.get("note", "")
         if start["state"] == RUNNING and start["who"].endswith(worker_suffix) and note and cause not in note:
