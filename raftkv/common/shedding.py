@@ -7,17 +7,31 @@ applied after its caller has gone. A write that is given up was certainly not do
 from typing import Final
 
 ADVICE: Final = "nothing was changed; send fewer writes at once, or give them a longer timeout"
+BURST_MARGIN_SHARE: Final = 0.1
+"""A burst is given up only in this last share of its timeout. Its rest may be cheaper than any estimate says."""
+FLOOD_MARGIN_SHARE: Final = 0.25
+"""If some writes must fail anyway, this margin costs nothing, and covers delays that no estimate has seen."""
+ANSWER_MARGIN: Final = 2
+"""A client sends a write that has waited only with this many times the usual time of an answer left."""
 
 
-def must_shed(waited: float, left: float, needed: float, backlog: float) -> bool:
+def has_mostly_waited(waited: float, left: float) -> bool:
+    """No write is given up, and no client slows down, before half of a timeout has passed."""
+    return waited >= left
+
+
+def must_shed(waited: float, left: float, needed: float, backlog: float, newest_left: float) -> bool:
     """Whether to give up a write. All times have the same unit.
 
-    `left` is the time until its deadline, `needed` the time for its answer with a margin, and `backlog` an optimistic
-    estimate of the time to serve the whole queue.
+    `left` is the time until its deadline, and `newest_left` that of the newest write in the queue. `needed` is the time
+    for its answer with a margin, and `backlog` an estimate of the time to serve the whole queue.
     """
     # A short timeout alone is no reason. Neither is a long wait if all can still be served, as at the end of a burst.
-    if left > waited or left >= backlog:
+    if not has_mostly_waited(waited, left) or left >= backlog:
         return False
-    # If more has arrived during the wait than could be served in it, some writes must fail anyway. A margin of a
-    # quarter of the timeout then costs nothing, and covers delays that no estimate has seen.
-    return left <= needed or (backlog > waited and 3 * left <= waited)
+    timeout = waited + left
+    # If even the newest write has about the same deadline, none gains from this one's failure.
+    if newest_left - left <= FLOOD_MARGIN_SHARE * timeout and left > BURST_MARGIN_SHARE * timeout:
+        return False
+    # With a backlog above `waited`, more has arrived during the wait than could be served in it.
+    return left <= needed or (backlog > waited and left <= FLOOD_MARGIN_SHARE * timeout)

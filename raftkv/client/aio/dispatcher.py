@@ -42,6 +42,7 @@ from raftkv.client.sansio.retry import (
 )
 from raftkv.client.sansio.session import ENDS_SESSION, WINDOW, ClientSession, ClientSessions, draw_session_id
 from raftkv.client.sansio.write_window import WriteWindow, is_late
+from raftkv.common.shedding import has_mostly_waited
 from raftkv.errors import ClientClosed, ClusterMismatch, RaftKVError, SessionExpired
 from raftkv.wire import causes
 from raftkv.wire.commands import Answer, Command
@@ -305,7 +306,9 @@ class AsyncNativeDispatcher:
         now, queue = self._time(), self._window_queue
         while queue:
             call = queue[0]
-            if call.future.done() or self._window.must_shed(now - call.started_at, call.deadline - now, len(queue)):
+            if call.future.done() or self._window.must_shed(
+                now - call.started_at, call.deadline - now, len(queue), queue[-1].deadline - now
+            ):
                 self._expire([queue.popleft()], now)
             elif self._assign_sequence(call, now) is None:
                 return
@@ -330,6 +333,7 @@ class AsyncNativeDispatcher:
         is_overloaded = connection.backlog_at == now and is_late(
             now - write.sent_at, write.deadline - write.started_at, connection.route.round_trip_s
         )
+        is_overloaded = is_overloaded and has_mostly_waited(now - write.started_at, write.deadline - now)
         self._window.on_answers(now, write.sent_at, served, session.outstanding + served, is_overloaded=is_overloaded)
         if not self._window_queue and not is_overloaded:
             self._window.on_queue_empty(session.outstanding)

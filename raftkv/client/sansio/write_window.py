@@ -1,8 +1,8 @@
 """How many writes the asyncio client keeps in flight, and which of the others it gives up. No I/O.
 
 The excess of an overload should wait in the client, where it costs the cluster nothing and fails as certainly not done.
-So the window shrinks while answers are late and the leader reports a backlog. Late answers alone change nothing: behind
-a long round trip or a slow disk, a smaller window would only be slower.
+So the window shrinks while answers are late and the leader reports a backlog of this client's writes. Late answers
+alone change nothing: behind a long round trip or a slow disk, a smaller window would only be slower.
 
 The window changes once per round. A round is over when a write that was sent during it has been answered. If the
 window holds more work than fits into a timeout, no such answer comes. So writes that fail in a backlog shrink it too.
@@ -10,12 +10,20 @@ window holds more work than fits into a timeout, no such answer comes. So writes
 
 from typing import Final
 
-from raftkv.common.shedding import must_shed
+from raftkv.common.shedding import ANSWER_MARGIN, must_shed
 
 SIZE_MIN: Final = 16
-"""A quiet client gets reports of a backlog too, and stays below this size. Only failed writes make a window smaller."""
+"""Fewer writes at once would leave the leader idle between entries. Only failed writes make a window smaller."""
 QUEUED_S_MAX: Final = 0.25
-"""An answer is late after this time, or after an eighth of its timeout, beyond the time for the network."""
+QUEUED_SHARE_MAX: Final = 1 / 8
+"""An answer is late after that time or this share of its timeout, so that two fit into the margin of shedding."""
+NETWORK_ROUND_TRIPS: Final = 2
+"""What `is_late` allows for the network. A follower that forwards a write adds a round trip."""
+SHRINK_DIVISOR: Final = 2
+EXCESS_DIVISOR: Final = 4
+"""A failed write shows a window of a whole timeout. This leaves one that fits into the margin of shedding."""
+GROWTH: Final = 1.5
+"""Below SHRINK_DIVISOR, so that one round without a backlog does not undo one with it."""
 
 
 class WriteWindow:
@@ -42,15 +50,16 @@ class WriteWindow:
             return
         self._end_round(now)
         if is_overloaded:
-            self.size = max(min(self.size, SIZE_MIN), min(self.size, in_flight) // 2)
+            self.size = max(min(self.size, SIZE_MIN), min(self.size, in_flight) // SHRINK_DIVISOR)
         else:
-            self.size = min(self._size_max, self.size + max(1, self.size // 2))
+            self.size = min(self._size_max, max(self.size + 1, int(self.size * GROWTH)))
 
     def on_excess(self, now: float, sent_at: float) -> None:
         """A write has timed out or was shed in the leader's backlog. Those that were sent with it count as one."""
         if sent_at <= self._shrunk_at:
             return
-        self.size, self._shrunk_at = max(1, self.size // 4), now
+        self.size = max(1, self.size // EXCESS_DIVISOR)
+        self._shrunk_at = now
         if self._rates[0] == float("inf") and now > self._round_began:
             # Without a rate, writes are sent in their last moment, and no answer would ever end a round.
             self._end_round(now)
@@ -64,14 +73,15 @@ class WriteWindow:
 
     def on_queue_empty(self, in_flight: int) -> None:
         """No write waits for the window."""
-        if not in_flight or (self.size == self._size_max and 2 * in_flight <= self.size):
+        if not in_flight or (self.size == self._size_max and SHRINK_DIVISOR * in_flight <= self.size):
             self.reset()
 
-    def must_shed(self, waited_s: float, left_s: float, queued: int) -> bool:
+    def must_shed(self, waited_s: float, left_s: float, queued: int, newest_left_s: float = float("inf")) -> bool:
         """Whether to give up the first of `queued` writes instead of sending it."""
         rate = max(self._rates)  # One round may have included a pause or a failover.
-        return left_s <= 0 or must_shed(waited_s, left_s, 2 * self.size / rate, max(self.size, queued) / rate)
+        needed_s = ANSWER_MARGIN * self.size / rate
+        return left_s <= 0 or must_shed(waited_s, left_s, needed_s, max(self.size, queued) / rate, newest_left_s)
 
 
 def is_late(took_s: float, timeout_s: float, round_trip_s: float) -> bool:
-    return took_s > min(QUEUED_S_MAX, timeout_s / 8) + 2 * round_trip_s
+    return took_s > min(QUEUED_S_MAX, QUEUED_SHARE_MAX * timeout_s) + NETWORK_ROUND_TRIPS * round_trip_s

@@ -27,7 +27,7 @@ from raftkv.client.sansio.requests import draw
 from raftkv.client.sansio.retry import connect_error, connection_lost_error, no_handshake_error
 from raftkv.client.sansio.session import ClientSession
 from raftkv.client.tls import TlsConnector
-from raftkv.common.shedding import must_shed
+from raftkv.common.shedding import ANSWER_MARGIN, must_shed
 from raftkv.errors import ClientClosed, DeadlineExceeded, RaftKVError
 from raftkv.wire.commands import Answer, Command
 from raftkv.wire.protocol import SLOW_ID
@@ -529,7 +529,8 @@ class Pool:
             return  # One pause of the cluster can explain half of these times.
         call_s, now = sorted(self._borrowed_s)[len(self._borrowed_s) // 2], self._clock()
         backlog_s = call_s * max(1.0, len(self._waiters) / self._connections_max)
-        if must_shed(now - waiter.since, deadline - now, 2 * call_s, backlog_s):
+        later_s = next(reversed(self._waiters), waiter).since - waiter.since  # Their timeouts are taken to be equal.
+        if must_shed(now - waiter.since, deadline - now, ANSWER_MARGIN * call_s, backlog_s, deadline + later_s - now):
             raise DeadlineExceeded(
                 f"no time is left for an answer: {len(self._waiters)} calls wait for the {self._connections_max} "
                 f"connections to {waiter.address}; make fewer calls at once, or give them a longer timeout"

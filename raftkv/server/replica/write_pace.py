@@ -14,11 +14,20 @@ from raftkv.wire.commands import DELETE_RANGE, GUARDED, TAKE, TXN
 OF_UNKNOWN_COST: Final = frozenset({TXN, GUARDED, DELETE_RANGE, TAKE})
 """Only these writes wait for a later entry because of the limit."""
 APPLY_MS_MAX: Final = 30
+APPLY_PER_COMMIT: Final = 2
+"""An entry may take this many times a commit. Shorter ones would leave the leader idle until the next commit."""
 FIRST_WRITES_MAX: Final = 32
-"""The limit while there is no recent measurement."""
+"""The limit while there is no recent measurement, if commits are fast."""
+FIRST_WRITES_PER_COMMIT_MS: Final = 5
+"""Each step of the growth costs a commit. From commits of 200 ms on, a client's whole window fits at once."""
+MEASURED_SHARE_MIN: Final = 0.25
+"""An entry that has taken less of the allowed time proves little, so the limit then moves by GROWTH_MAX or DECAY."""
 GROWTH_MAX: Final = 8
+DECAY: Final = 0.875
 MEASUREMENT_AGE_MS_MAX: Final = 1_000
 ENTRIES_KEPT: Final = 8
+ENTRIES_MIN: Final = 3
+"""So many entries give a rate even without the slowest one."""
 
 
 class WritePace:
@@ -30,17 +39,29 @@ class WritePace:
         self._writes_max = FIRST_WRITES_MAX
         self._measured_ms: Milliseconds = 0
         self._applied_ms: Milliseconds = 0
+        self._commit_ms: Milliseconds = 0
+        self._lone_commit_ms: Milliseconds | None = None
         self._applying_since_ms: Milliseconds | None = None
         self._entries: deque[tuple[Milliseconds, int]] = deque(maxlen=ENTRIES_KEPT)  # time and writes, in a backlog
 
     def entry_writes_max(self, now_ms: Milliseconds) -> int:
         if not self.is_backlogged and now_ms > self._measured_ms + MEASUREMENT_AGE_MS_MAX:
-            self._writes_max = FIRST_WRITES_MAX
+            self._writes_max = self._first_writes_max()
         return self._writes_max
+
+    def _first_writes_max(self) -> int:
+        return max(FIRST_WRITES_MAX, FIRST_WRITES_PER_COMMIT_MS * self._commit_ms)
+
+    def _on_committed(self, commit_ms: Milliseconds, *, was_alone: bool) -> None:
+        """The time of an entry behind another is only an upper bound. One lone entry may have met a pause."""
+        if was_alone:
+            self._commit_ms = commit_ms if self._lone_commit_ms is None else self._lone_commit_ms
+            self._lone_commit_ms = commit_ms
+        self._commit_ms = min(self._commit_ms, commit_ms)
 
     def write_ms(self) -> float:
         """The time per write during the present backlog, or 0 while it is not known."""
-        if len(self._entries) < 3:
+        if len(self._entries) < ENTRIES_MIN:
             return 0.0
         entries = sorted(self._entries)[:-1]  # The slowest one may have included a pause.
         return sum([took_ms for took_ms, _ in entries]) / sum([writes for _, writes in entries])
@@ -54,7 +75,9 @@ class WritePace:
         """An entry of this leader was applied."""
         took_ms = now_ms - max(proposed_ms, self._applied_ms)
         apply_ms = 0 if self._applying_since_ms is None else min(took_ms, now_ms - self._applying_since_ms)
-        self._applied_ms, self._applying_since_ms = now_ms, None
+        self._on_committed(now_ms - apply_ms - proposed_ms, was_alone=proposed_ms >= self._applied_ms)
+        self._applied_ms = now_ms
+        self._applying_since_ms = None
         operations = [command[0] for group in groups for command in group.commands]
         writes = len(operations)
         if self.is_backlogged:
@@ -64,12 +87,11 @@ class WritePace:
         if OF_UNKNOWN_COST.isdisjoint(operations):
             return
         self._measured_ms = now_ms
-        # With slow disks or distant members, shorter entries would leave the leader idle until the next commit.
-        allowed_ms = max(APPLY_MS_MAX, 2 * (took_ms - apply_ms))
+        allowed_ms = max(APPLY_MS_MAX, APPLY_PER_COMMIT * max(self._commit_ms, took_ms - apply_ms))
         fitting = max(1, writes * allowed_ms // max(1, apply_ms))
-        if 4 * apply_ms > allowed_ms:
+        if apply_ms > MEASURED_SHARE_MIN * allowed_ms:
             self._writes_max = fitting
         else:
-            # A short entry proves little, so the limit moves gradually. One that is not used falls back to the first.
-            unused = min(self._writes_max, max(FIRST_WRITES_MAX, self._writes_max * 7 // 8))
+            # A limit that is not used falls back to the first.
+            unused = min(self._writes_max, max(self._first_writes_max(), int(self._writes_max * DECAY)))
             self._writes_max = max(unused, min(fitting, GROWTH_MAX * writes))

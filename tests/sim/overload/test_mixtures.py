@@ -1,0 +1,28 @@
+"""The rules of overload spare the loads that fit."""
+
+import pytest
+
+from tests.sim.overload.mixtures import Load, Mixture, Plan, Writes
+
+pytestmark = [pytest.mark.plain_build, pytest.mark.slow]
+
+PLANS = {
+    "small puts beside an upload": Plan(
+        (Load("loop", (Writes(10, 10**6),)), Load("steady", (Writes(200),))), seconds=6, sync_ms=150, timeout_s_min=1
+    ),
+    "transactions on slow disks": Plan(
+        (Load("steady", (Writes(350, 1, "transactions"),)),), seconds=8, capacity=2000, sync_ms=800
+    ),
+    "a burst of mixed sizes": Plan((Load("burst", (Writes(3400, 2000), Writes(6000))),), bytes_per_s=1e6),
+}
+
+
+@pytest.mark.parametrize("name", PLANS)
+def test_an_ordinary_load_is_spared(name):
+    Mixture(0, plan=PLANS[name]).run()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(40))
+def test_a_mixture_is_spared(seed):
+    Mixture(seed).run()
