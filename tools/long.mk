@@ -35,7 +35,7 @@ sim-networks: $(DEV) ## both clients on simulated balancers and slow links (MINU
 sim-slow: $(DEV) ## simulated members with a slow CPU, disk or link (MINUTES=60)
 	$(BIN)/python -m tests.sim.slow --minutes $(MINUTES) $(FLAGS)
 
-sim-overload: $(DEV) ## more writes than simulated members can serve (MINUTES=60)
+sim-overload: $(DEV) ## simulated floods, and mixed loads that fit (MINUTES=60)
 	$(BIN)/python -m tests.sim.overload --minutes $(MINUTES) $(FLAGS)
 
 sim-fleet: $(DEV) ## simulated weeks of `job work` on mixed fleets (MINUTES=60)

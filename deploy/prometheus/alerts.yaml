@@ -150,6 +150,14 @@ groups:
           summary: "{{ $labels.instance }} refuses clients: too many are connected"
           description: "Find the clients with `ss -tn sport = :2379`; close idle ones, or raise `client_connections_max` and the limit of open files."
 
+      - alert: RaftkvOverloaded
+        expr: sum without (instance, pod) (increase(raftkv_writes_shed_total[5m])) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} is overloaded, and has shed {{ $value | humanize }} writes in five minutes"
+          description: "`raftkv doctor --usage` shows who writes. Let those clients send fewer writes at once, or give the members faster cores or disks."
+
       - alert: RaftkvMemberBusy
         expr: max_over_time(raftkv_loop_stall_seconds[5m]) > 0.5
         for: 10m  # longer than the range: one slow moment is no alert

@@ -15,11 +15,6 @@ ANSWER_MARGIN: Final = 2
 """A client sends a write that has waited only with this many times the usual time of an answer left."""
 
 
-def has_mostly_waited(waited: float, left: float) -> bool:
-    """No write is given up, and no client slows down, before half of a timeout has passed."""
-    return waited >= left
-
-
 def must_shed(waited: float, left: float, needed: float, backlog: float, newest_left: float) -> bool:
     """Whether to give up a write. All times have the same unit.
 
@@ -27,7 +22,7 @@ def must_shed(waited: float, left: float, needed: float, backlog: float, newest_
     for its answer with a margin, and `backlog` an estimate of the time to serve the whole queue.
     """
     # A short timeout alone is no reason. Neither is a long wait if all can still be served, as at the end of a burst.
-    if not has_mostly_waited(waited, left) or left >= backlog:
+    if left > waited or left >= backlog:
         return False
     timeout = waited + left
     # If even the newest write has about the same deadline, none gains from this one's failure.

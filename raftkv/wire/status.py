@@ -110,6 +110,9 @@ class Resources(TypedDict, total=False):
     days_since_start: float
     cpu_throttled_percent: int | None
     fsync_ms: float | None
+    writes_shed: int
+    """The writes that the member has refused under overload since its start."""
+    seconds_since_shed: int | None
     log_lines_dropped: int
     damage_found: list[str]
 

@@ -54,7 +54,9 @@ def test_alerts_fire_in_their_trouble_and_at_no_other_time(project: Path, tmp_pa
 
 def test_every_alert_has_its_trouble(project: Path) -> None:
     rules = (project / "deploy" / "prometheus" / "alerts.yaml").read_text()
-    assert set(re.findall(r"- alert: Raftkv(\w+)", rules)) == {"LimitNearlyReached", "UsersOff"}.union(*FIRING.values())
+    assert set(re.findall(r"- alert: Raftkv(\w+)", rules)) == {"LimitNearlyReached", "UsersOff", "Overloaded"}.union(
+        *FIRING.values()
+    )
 
 
 def test_one_alert_names_a_nearly_reached_limit(project, tmp_path):
@@ -92,6 +94,12 @@ def test_a_cluster_that_comes_back_without_its_users_is_reported(project, tmp_pa
     firing = {'{alertname="RaftkvUsersOff"}': 1.0} if before > after else {}
     expectations = [expect(FIRING_NOW, 59, {}), expect(f"group by (alertname) ({FIRING_NOW})", 80, firing)]
     run_rules_on(project, tmp_path, series, expectations)
+
+
+def test_one_alert_reports_shed_writes_until_they_stop(project, tmp_path):
+    series = {f'raftkv_writes_shed_total{{job="etcd",instance="{name}"}}': "0+0x20 50+0x60" for name in ("n1", "n2")}
+    firing = expect(f"count by (alertname) ({FIRING_NOW})", 30, {'{alertname="RaftkvOverloaded"}': 1})
+    run_rules_on(project, tmp_path, series, [expect(FIRING_NOW, 20, {}), firing, expect(FIRING_NOW, 80, {})])
 
 
 def test_one_alert_names_a_slow_member_that_answers_no_scrape(project, tmp_path):

@@ -42,7 +42,6 @@ from raftkv.client.sansio.retry import (
 )
 from raftkv.client.sansio.session import ENDS_SESSION, WINDOW, ClientSession, ClientSessions, draw_session_id
 from raftkv.client.sansio.write_window import WriteWindow, is_late
-from raftkv.common.shedding import has_mostly_waited
 from raftkv.errors import ClientClosed, ClusterMismatch, RaftKVError, SessionExpired
 from raftkv.wire import causes
 from raftkv.wire.commands import Answer, Command
@@ -333,7 +332,6 @@ class AsyncNativeDispatcher:
         is_overloaded = connection.backlog_at == now and is_late(
             now - write.sent_at, write.deadline - write.started_at, connection.route.round_trip_s
         )
-        is_overloaded = is_overloaded and has_mostly_waited(now - write.started_at, write.deadline - now)
         self._window.on_answers(now, write.sent_at, served, session.outstanding + served, is_overloaded=is_overloaded)
         if not self._window_queue and not is_overloaded:
             self._window.on_queue_empty(session.outstanding)

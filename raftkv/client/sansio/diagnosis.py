@@ -25,6 +25,7 @@ QUOTA_SHARE_MAX = 0.8
 CERTIFICATE_DAYS_MIN = 14
 BACKUP_DAYS_MAX = 2  # as in the alert RaftkvBackupOld
 THROTTLED_PERCENT_MAX = 25  # as in the log of a member
+SHED_SHOWN_S = 900  # long enough for an operator to follow the alert RaftkvOverloaded
 LOOP_WAIT_MS_MAX = 100
 FSYNC_MS_MAX = 100  # as in the alert RaftkvSlowFsync
 
@@ -769,6 +770,13 @@ def _bottlenecks(row: StatusRow, slow: MemberDelays | None) -> list[Finding]:
     if fsync_ms > FSYNC_MS_MAX and reported not in ("disk", "cpu"):
         text = f"has a slow disk: an fsync of its log takes up to {fsync_ms:.0f} ms (estimated over a minute)"
         found.append(Finding(NOTICE, row["name"], text, SLOW_REPAIRS["disk"]))
+    if (seconds := row.get("seconds_since_shed")) is not None and seconds <= SHED_SHOWN_S:
+        text = f"was overloaded {seconds} s ago, and has shed {row['writes_shed']} writes since its start"
+        repair = (
+            "`raftkv doctor --usage` shows who writes: let those clients send fewer writes at once, or give a burst a "
+            "longer timeout. Otherwise give the members faster cores or disks; more members do not help"
+        )
+        found.append(Finding(NOTICE, row["name"], text, repair))
     if dropped := row.get("log_lines_dropped"):
         text = f"has dropped {dropped} lines of its log output since its start"
         repair = "check the program that reads its stderr, or the disk of the file that stderr goes to"

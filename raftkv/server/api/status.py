@@ -314,6 +314,7 @@ class MemberStatusView:
             status["disk_free_bytes"], status["disk_size_bytes"] = space
         ends = [(end, path) for port in member.tls.values() for path, end in port.ends.items()]
         backup_at = member.backups.last_at
+        shed_at = member.counters.shed_at
         status |= {
             "certificate_days_left": round((min(ends)[0] - time.time()) / 86_400, 1) if ends else None,
             "certificate_file": min(ends)[1] if ends else None,
@@ -321,6 +322,8 @@ class MemberStatusView:
             "days_since_start": round((time.monotonic() - self._started_at) / 86_400, 1),
             "cpu_throttled_percent": member.cpu_quota.throttled_percent,
             "fsync_ms": member.recent.fsync_ms(),
+            "writes_shed": member.counters.writes_shed,
+            "seconds_since_shed": None if shed_at is None else round(time.monotonic() - shed_at),
             "log_lines_dropped": dropped_lines(),
             "damage_found": damage_notes.read(member.directory.path),
         }

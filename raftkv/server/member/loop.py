@@ -160,7 +160,7 @@ class ReplicaLoop:
         self.failed: asyncio.Future[BaseException] = loop.create_future()
         loop.set_exception_handler(self._on_unhandled)
         service.on_leader_change = self._on_leader_change
-        service.report_dropped_writes(_log_dropped_write)
+        service.report_dropped_writes(self._on_dropped_write)
         service.report_write_latency(counters.write_seconds.observe)
         service.on_read_confirmed = counters.read_seconds.observe
         storage.on_progress = self._run_queue.schedule
@@ -469,6 +469,17 @@ class ReplicaLoop:
             )
         else:
             log.warning("the store is within its quota again: accepting writes")
+
+    def _on_dropped_write(self, group: Group, error: RaftKVError) -> None:
+        _log_dropped_write(group, error)
+        if self._service.is_overload(group, error):
+            self._counters.writes_shed += len(group.commands)
+            self._counters.shed_at = time.monotonic()
+            if self._limiter.log_once_per(60, "shed"):
+                log.warning(
+                    "overloaded: shedding writes, %d since the start; `raftkv doctor --usage` shows who writes",
+                    self._counters.writes_shed,
+                )
 
     # Changes of the Raft leader.
 

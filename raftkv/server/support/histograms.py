@@ -100,6 +100,8 @@ class Counters:
 
     def __init__(self) -> None:
         self.leader_changes = 0
+        self.writes_shed = 0
+        self.shed_at: float | None = None  # When the last write was shed, as a time of `time.monotonic`.
         self.loop_stall = RecentMaximum()
         self.read_seconds = Histogram(DISK_BUCKETS)
         self.write_seconds = Histogram(DISK_BUCKETS)

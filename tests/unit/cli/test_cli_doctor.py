@@ -112,6 +112,7 @@ def test_a_missing_backup_is_noticed(days, texts):
         ([row(1, "leader", errors=["certificate_unused: x"])], MEMBERS, "certificate_unused", "before that member"),
         ([row(1, "leader", fsync_ms=412.5)], MEMBERS, "slow disk: an fsync of its log takes up to 412 ms", "iotop"),
         ([row(1, "leader", cpu_throttled_percent=60)], MEMBERS, "CPU quota in 60 % of the periods", "docker --cpus"),
+        ([row(1, "leader", writes_shed=6230, seconds_since_shed=9)], MEMBERS, "shed 6230 writes", "fewer writes"),
         (
             [row(1, lacks="entries", last_index=7), row(2, **NO_STORE, last_index=9), row(3, **SILENT)],
             MEMBERS,

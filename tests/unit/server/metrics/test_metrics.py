@@ -13,6 +13,7 @@ from raftkv.server.server import Server
 from raftkv.server.support.histograms import DISK_BUCKETS, Histogram, RecentMaximum
 from raftkv.server.transport.peers import PeerStatistics
 from tests.unit.server.metrics.scraping import scrape
+from tests.unit.server.replica.response_sinks import ResponseRecorder, put_group
 
 pytestmark = pytest.mark.asyncio
 
@@ -132,3 +133,10 @@ async def test_the_longest_stall_is_shown_to_all_who_scrape_for_a_minute_or_two(
     counters.loop_stall.observe(0.2)
     now_s[0] = 1_000.0
     assert counters.loop_stall.value == 0
+
+
+async def test_shed_writes_are_counted_and_logged_once(server, caplog):
+    for _ in range(3):
+        server.member.service.submit_writes(put_group(ResponseRecorder(), "a", "b", size_bytes=10**10))
+    assert scrape(server)[0]["raftkv_writes_shed_total", ()] == 6
+    assert caplog.text.count("overloaded") == 1

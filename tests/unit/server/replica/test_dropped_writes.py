@@ -1,5 +1,7 @@
 """Writes that are refused or given up are reported once each, with the error that the client gets."""
 
+import pytest
+
 from raftkv.server.raft.effects import RoleChange
 from raftkv.server.replica.service import SWEEP_INTERVAL_MS
 from tests.unit.server.replica.fakes import Bench
@@ -21,3 +23,30 @@ def test_dropped_writes_are_reported_once():
     bench.service.submit_writes(put_group(client, "refused"))
     assert dropped[1:] == [(b"lost", "leadership_lost"), (b"queued", "not_leader"), (b"refused", "not_leader")]
     assert [error.code for error in client.errors] == [code for _, code in dropped]
+
+
+@pytest.mark.parametrize(
+    ("arrives_ms", "is_flood", "event", "count"),
+    [
+        (2_000, True, "timeout", 2),
+        (2_000, True, "election", 0),
+        (2_000, False, "timeout", 0),
+        (100, True, "timeout", 0),
+    ],
+    ids=["overload", "lost leadership", "lost quorum", "after an election"],
+)
+def test_only_an_overload_counts_as_one(arrives_ms, is_flood, event, count):
+    bench, counted = Bench(), []
+    service = bench.service
+    service.report_dropped_writes(lambda group, error: counted.append(service.is_overload(group, error)))
+    for now_ms in range(0, arrives_ms + 1, 50):
+        bench.step(now_ms)
+    for key in "abcd":
+        service.submit_writes(put_group(ResponseRecorder(), key, deadline_ms=arrives_ms + 10, size_bytes=10**6))
+        if not is_flood or key == "d":
+            bench.step(arrives_ms)
+    if event == "election":
+        bench.follow(2)
+        service.on_role_change(RoleChange("follower", 2, 2))
+    service.tick(arrives_ms + SWEEP_INTERVAL_MS - 1)
+    assert (len(counted), sum(counted)) == (4, count)
