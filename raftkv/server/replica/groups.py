@@ -89,6 +89,7 @@ class Group:
         "sink",
         "size_bytes",
         "timeout_ms",
+        "was_held_back",
     )
 
     def __init__(
@@ -118,6 +119,7 @@ class Group:
         self.register = register
         self.ack_below = ack_below
         self.since_ms: Milliseconds = 0  # When these requests entered the leader's write queue.
+        self.was_held_back = False  # Whether an entry has had no room for them.
 
     def add(self, request_id: int, command: Command, timeout_ms: Milliseconds) -> None:
         """Append a request."""
@@ -147,6 +149,7 @@ class Group:
             ack_below=self.ack_below,
         )
         part.since_ms = self.since_ms
+        part.was_held_back = self.was_held_back
         part.caller_deadline_ms = self.caller_deadline_ms
         return part
 
