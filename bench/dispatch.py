@@ -8,9 +8,9 @@ import time
 from typing import Mapping
 
 import raftkv
-from raftkv_cli.dispatch.daemon import INTERVAL_S, PENDING_MAX
-from raftkv_cli.dispatch.loop import Dispatcher, Limits
-from raftkv_cli.dispatch.rule import Launch
+from raftkv_cli.jobs.dispatch.daemon import INTERVAL_S, PENDING_MAX
+from raftkv_cli.jobs.dispatch.loop import Dispatcher, Limits
+from raftkv_cli.jobs.dispatch.rule import Launch
 from raftkv_jepsen.machines.cluster import Cluster
 
 START_S = 0.05

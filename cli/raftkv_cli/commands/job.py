@@ -1,6 +1,7 @@
 """`raftkv job`: a job queue for the shell. The actions are in jobs/."""
 
-from raftkv_cli.jobs import changes, claim, dispatch, executor_reports, listing, logs, machines, submit, watching
+from raftkv_cli.jobs import changes, claim, executor_reports, listing, logs, machines, submit, watching
+from raftkv_cli.jobs.dispatch.action import DISPATCH
 from raftkv_cli.jobs.options import WORKER, with_queue_advice
 from raftkv_cli.spec import Verb
 
@@ -19,7 +20,7 @@ ACTIONS = {
     "pause": changes.PAUSE,
     "resume": changes.RESUME,
     "work": claim.WORK,
-    "dispatch": dispatch.DISPATCH,
+    "dispatch": DISPATCH,
     "workers": machines.WORKERS,
     "drain": machines.DRAIN,
     "reinstate": machines.REINSTATE,

@@ -82,7 +82,7 @@ def claim(call: Call) -> int:
             raise UsageError("give the job's id once, as ID or with --id")
         call.arguments = {**call.arguments, "ID": call.text("--id")}
     if "--launch" in call.options:
-        from raftkv_cli.dispatch import launched
+        from raftkv_cli.jobs.dispatch import launched
 
         return launched.run(call)
     if "--token" in call.options and "ID" not in call.arguments:

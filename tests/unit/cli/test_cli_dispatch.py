@@ -6,11 +6,11 @@ import pytest
 
 import raftkv
 from raftkv.client.recipes.jobs.model.job import Job, machine_of
-from raftkv_cli.dispatch import directives, squeue
-from raftkv_cli.dispatch.executor import ExecutorError, Unusable, output_of
-from raftkv_cli.dispatch.loop import BEHIND, Dispatcher, Limits
-from raftkv_cli.dispatch.rule import Launch, Situation, decide
-from raftkv_cli.dispatch.verdict import verdict_of
+from raftkv_cli.jobs.dispatch import directives, squeue
+from raftkv_cli.jobs.dispatch.executor import ExecutorError, Unusable, output_of
+from raftkv_cli.jobs.dispatch.loop import BEHIND, Dispatcher, Limits
+from raftkv_cli.jobs.dispatch.rule import Launch, Situation, decide
+from raftkv_cli.jobs.dispatch.verdict import verdict_of
 from raftkv_cli.supervision.exit_cause import KilledByWarning, Outcome
 from tests.support.waiting import wait_until
 
@@ -123,7 +123,7 @@ def test_the_formats_of_squeue(monkeypatch, status, text):
 
 @pytest.mark.slow
 def test_a_command_that_would_retry_for_minutes_is_killed(monkeypatch):
-    monkeypatch.setattr("raftkv_cli.dispatch.executor.COMMAND_S_MAX", 3600)
+    monkeypatch.setattr("raftkv_cli.jobs.dispatch.executor.COMMAND_S_MAX", 3600)
     with pytest.raises(ExecutorError, match="full, retrying"):
         output_of("sh", "-c", "echo full, retrying >&2; exec sleep 100", hopeless=b"retrying")
 

@@ -12,7 +12,7 @@ import re
 from typing import Any, Final, Hashable, Mapping
 
 from raftkv.client.recipes.jobs.model.job import Job
-from raftkv_cli.dispatch.executor import (
+from raftkv_cli.jobs.dispatch.executor import (
     Assignment,
     ExecutorError,
     Unusable,
@@ -21,8 +21,8 @@ from raftkv_cli.dispatch.executor import (
     digest,
     output_of,
 )
-from raftkv_cli.dispatch.rule import Launch, State
-from raftkv_cli.dispatch.verdict import SAVED
+from raftkv_cli.jobs.dispatch.rule import Launch, State
+from raftkv_cli.jobs.dispatch.verdict import SAVED
 
 LABEL: Final = "raftkv/dispatcher"
 ANNOTATION: Final = "raftkv/job"

@@ -8,7 +8,7 @@ import re
 import shlex
 from typing import Any, Final, Iterator, Mapping, NamedTuple, Sequence
 
-from raftkv_cli.dispatch.executor import Unusable
+from raftkv_cli.jobs.dispatch.executor import Unusable
 
 REFUSED: Final = {
     "array": "only one of its tasks could claim the job; submit a sweep instead",

@@ -5,7 +5,7 @@ import re
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from raftkv_cli.dispatch.executor import ExecutorError, output_of
+from raftkv_cli.jobs.dispatch.executor import ExecutorError, output_of
 
 ENDED: Final = frozenset(
     {"FAILED", "OUT_OF_MEMORY", "TIMEOUT", "NODE_FAIL", "BOOT_FAIL", "DEADLINE", "COMPLETED", "CANCELLED", "PREEMPTED"}

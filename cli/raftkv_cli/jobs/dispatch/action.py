@@ -1,4 +1,4 @@
-"""The arguments of `raftkv job dispatch`. The dispatcher is in dispatch/."""
+"""The arguments of `raftkv job dispatch`."""
 
 from contextlib import suppress
 
@@ -11,7 +11,7 @@ from raftkv_cli.spec import Action, Argument, OneOf, Option, integer_at_least
 
 def dispatch(call: Call) -> None:
     require_posix("job dispatch")
-    from raftkv_cli.dispatch import daemon  # imported late, so that the other actions do not pay for it
+    from raftkv_cli.jobs.dispatch import daemon  # imported late, so that the other actions do not pay for it
 
     with suppress(KeyboardInterrupt):  # A signal is the normal way to exit, and leaves the launches running.
         daemon.run(call, call.argument("EXECUTOR", OneOf("slurm", "kubernetes")))

@@ -14,9 +14,9 @@ from raftkv.client.blocking.jobs import Jobs
 from raftkv.client.recipes.jobs import tooling
 from raftkv.client.recipes.jobs.model.job import QUEUED, RUNNING, TEXT_BYTES_MAX, Job, shortened, waiting_text
 from raftkv.errors import InvalidRequest, JobNotFound, JobState, NoSpace, PreconditionFailed
-from raftkv_cli.dispatch.active_jobs import ActiveJobs
-from raftkv_cli.dispatch.executor import Executor, ExecutorError, Unusable, last_line
-from raftkv_cli.dispatch.rule import Launch, Situation, Step, decide, launch_id_of, unused_launches
+from raftkv_cli.jobs.dispatch.active_jobs import ActiveJobs
+from raftkv_cli.jobs.dispatch.executor import Executor, ExecutorError, Unusable, last_line
+from raftkv_cli.jobs.dispatch.rule import Launch, Situation, Step, decide, launch_id_of, unused_launches
 
 RESOURCES: Final = ("gpu", "cpu", "mem_gb")
 BEHIND: Final = "it waits behind other jobs with the same resources"

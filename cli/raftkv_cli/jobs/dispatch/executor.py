@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Final, Hashable, Mapping, NamedTuple, Protocol
 
 from raftkv.client.recipes.jobs.model.job import Job
-from raftkv_cli.dispatch.rule import Launch
+from raftkv_cli.jobs.dispatch.rule import Launch
 from raftkv_cli.jobs.options import bytes_of, pairs
 
 COMMAND_S_MAX: Final = 60.0

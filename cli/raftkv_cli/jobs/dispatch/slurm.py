@@ -12,9 +12,9 @@ from typing import Callable, Final, Hashable, Mapping, Sequence
 from urllib.parse import quote, unquote
 
 from raftkv.client.recipes.jobs.model.job import Job, machine_of
-from raftkv_cli.dispatch import directives, squeue
-from raftkv_cli.dispatch.directives import Directive, directive, value_of
-from raftkv_cli.dispatch.executor import (
+from raftkv_cli.jobs.dispatch import directives, squeue
+from raftkv_cli.jobs.dispatch.directives import Directive, directive, value_of
+from raftkv_cli.jobs.dispatch.executor import (
     Assignment,
     ExecutorError,
     Unusable,
@@ -23,8 +23,8 @@ from raftkv_cli.dispatch.executor import (
     digest,
     output_of,
 )
-from raftkv_cli.dispatch.rule import Launch, State, launch_id_of
-from raftkv_cli.dispatch.squeue import BatchJob, slurm
+from raftkv_cli.jobs.dispatch.rule import Launch, State, launch_id_of
+from raftkv_cli.jobs.dispatch.squeue import BatchJob, slurm
 
 NAME_CHARACTERS_MAX: Final = 100
 """A job's name can become a part of the name of its log."""

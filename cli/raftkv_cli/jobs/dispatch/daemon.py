@@ -11,11 +11,11 @@ from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.errors import NoSpace, RaftKVError
 from raftkv_cli.call import Call
 from raftkv_cli.connection.connect import is_etcd, login
-from raftkv_cli.dispatch.executor import Executor, ExecutorError, Unusable, digest
-from raftkv_cli.dispatch.kubernetes import Kubernetes
-from raftkv_cli.dispatch.loop import Dispatcher, Limits
-from raftkv_cli.dispatch.slurm import Slurm
 from raftkv_cli.holds.cluster_variables import given_options, variable_of
+from raftkv_cli.jobs.dispatch.executor import Executor, ExecutorError, Unusable, digest
+from raftkv_cli.jobs.dispatch.kubernetes import Kubernetes
+from raftkv_cli.jobs.dispatch.loop import Dispatcher, Limits
+from raftkv_cli.jobs.dispatch.slurm import Slurm
 from raftkv_cli.jobs.options import queue_of
 from raftkv_cli.output import write_message
 from raftkv_cli.spec import Failed, UsageError

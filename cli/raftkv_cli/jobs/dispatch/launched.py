@@ -14,12 +14,12 @@ from raftkv.client.recipes.jobs.model.job import NAME_BYTES_MAX, Job
 from raftkv.errors import FencingTokenStale, NotAcquired
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
-from raftkv_cli.dispatch import squeue
-from raftkv_cli.dispatch.executor import Assignment, ExecutorError, last_line
-from raftkv_cli.dispatch.kubernetes import launch_id_for
-from raftkv_cli.dispatch.verdict import SAVED, verdict_of
 from raftkv_cli.holds.holding import TTL_SECONDS, rules_of
 from raftkv_cli.holds.waiting import wait_to_acquire
+from raftkv_cli.jobs.dispatch import squeue
+from raftkv_cli.jobs.dispatch.executor import Assignment, ExecutorError, last_line
+from raftkv_cli.jobs.dispatch.kubernetes import launch_id_for
+from raftkv_cli.jobs.dispatch.verdict import SAVED, verdict_of
 from raftkv_cli.jobs.job_command import is_completed, job_variables, read_result
 from raftkv_cli.jobs.options import queue_of, resources
 from raftkv_cli.output import write_message

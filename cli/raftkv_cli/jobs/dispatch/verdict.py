@@ -4,7 +4,7 @@ import signal
 from typing import Final, Literal, NamedTuple, Sequence
 
 from raftkv_cli import exit_codes
-from raftkv_cli.dispatch.squeue import LOST_NODE, OUT_OF_TIME
+from raftkv_cli.jobs.dispatch.squeue import LOST_NODE, OUT_OF_TIME
 from raftkv_cli.supervision.exit_cause import KilledByWarning, Outcome
 
 SAVED: Final = 75
