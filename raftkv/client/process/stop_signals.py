@@ -1,21 +1,15 @@
-"""Catches SIGTERM and SIGUSR1 for `stoppable`, and keeps forked workers alive until their parent has saved.
+"""Catches SIGTERM and SIGUSR1 for `stoppable`. The program's own handlers get the signals too."""
 
-The program's own handlers get the signals too. Importing this module adds hooks to each fork.
-"""
-
-import _thread
-import multiprocessing.util
 import os
 import signal
-import subprocess
 import sys
 import threading
 import time
 from contextlib import contextmanager, suppress
 from types import FrameType
-from typing import Any, Callable, Final, Iterator
+from typing import Callable, Final, Iterator
 
-from raftkv.client.process import fork
+from raftkv.client.process.stand_ins import StandIn, run_in_child
 
 SIGNALS: Final = tuple(getattr(signal, name) for name in ("SIGTERM", "SIGUSR1") if hasattr(signal, name))
 REPORT_S: Final = 10.0
@@ -23,34 +17,32 @@ REPORT_S: Final = 10.0
 WAKE_UP: Final = getattr(signal, "SIGURG", 0)
 """A signal without an effect, which interrupts a wait of the main thread so that it runs the pending handlers."""
 WAKE_UP_INTERVAL_S: Final = 0.5
+PIPE_BYTES: Final = 65_536
 
 _woken_at = 0.0
 _listeners: list[Callable[[], None]] = []
 _is_received = False
 _ignored_until = 0.0
-_forking = threading.local()
+_arrivals: tuple[int, int] | None = None
+"""A pipe into which the interpreter writes the number of each signal, whichever handler is set."""
 
 
-class _Handler:
-    """A signal handler that temporarily replaces the program's handler `former`."""
-
-    def __init__(self, former: Any) -> None:
-        self.former = signal.SIG_DFL if former is None else former
-
+class _Handler(StandIn):
     def __call__(self, number: int, frame: FrameType | None) -> None:
-        global _is_received
         if _listeners or time.monotonic() < _ignored_until:
-            _is_received = bool(_listeners)
-            for listener in _listeners:
-                listener()
+            _notify()
             if callable(self.former):
                 with suppress(SystemExit):  # The program exits after the save instead.
                     self.former(number, frame)
-        elif callable(self.former):
-            self.former(number, frame)
-        elif self.former == signal.SIG_DFL:
-            signal.signal(number, signal.SIG_DFL)
-            signal.raise_signal(number)
+        else:
+            super().__call__(number, frame)
+
+
+def _notify() -> None:
+    global _is_received
+    _is_received = bool(_listeners)
+    for listener in _listeners:
+        listener()
 
 
 def is_catching() -> bool:
@@ -72,9 +64,10 @@ def caught(listener: Callable[[], None], *, reports_later: bool) -> Iterator[Non
     process_id = os.getpid()
     _listeners.append(listener)
     try:
-        if WAKE_UP and signal.getsignal(WAKE_UP) == signal.SIG_DFL:
-            signal.signal(WAKE_UP, _do_nothing)
+        make_main_thread_wakeable()
         keep_catching()
+        if len(_listeners) == 1:
+            _record_arrivals()
         yield
     finally:
         if os.getpid() == process_id:
@@ -83,8 +76,9 @@ def caught(listener: Callable[[], None], *, reports_later: bool) -> Iterator[Non
             _listeners.remove(listener)
             if not _listeners:
                 _is_received = False
+                _stop_recording()
                 if not stays:
-                    _restore()
+                    _Handler.remove(SIGNALS)
 
 
 def keep_catching() -> None:
@@ -96,13 +90,20 @@ def keep_catching() -> None:
         for number in SIGNALS:  # A framework may have set its own handler meanwhile.
             if not isinstance(former := signal.getsignal(number), _Handler):
                 signal.signal(number, _Handler(former))
+        if _has_recorded_signal():  # Such a handler may have let the work return early.
+            _notify()
     elif time.monotonic() >= _woken_at + WAKE_UP_INTERVAL_S:
         # The kernel can deliver a signal to any thread. A main thread that waits for a lock does not notice that.
         _woken_at = time.monotonic()
-        _wake_main_thread()
+        wake_main_thread()
 
 
-def _wake_main_thread() -> None:
+def make_main_thread_wakeable() -> None:
+    if WAKE_UP and signal.getsignal(WAKE_UP) == signal.SIG_DFL:
+        signal.signal(WAKE_UP, _do_nothing)
+
+
+def wake_main_thread() -> None:
     if WAKE_UP and signal.getsignal(WAKE_UP) is _do_nothing:
         signal.pthread_kill(threading.main_thread().ident or 0, WAKE_UP)
 
@@ -111,21 +112,33 @@ def _do_nothing(number: int, frame: FrameType | None) -> None:
     pass
 
 
-def _restore() -> None:
-    for number in SIGNALS:
-        # A handler that the program has set meanwhile stays.
-        if isinstance(handler := signal.getsignal(number), _Handler):
-            signal.signal(number, handler.former)
+def _record_arrivals() -> None:
+    """The interpreter has only one wake-up descriptor. If an event loop uses it, the loop keeps it."""
+    global _arrivals
+    if sys.platform == "win32":  # It takes only sockets.
+        return
+    _arrivals = os.pipe()
+    for end in _arrivals:
+        os.set_blocking(end, False)
+    if (former := signal.set_wakeup_fd(_arrivals[1], warn_on_full_buffer=False)) != -1:
+        signal.set_wakeup_fd(former, warn_on_full_buffer=False)
 
 
-def _before_fork() -> None:
-    # A blocked signal stays pending until the child has its own handlers. Python would otherwise drop it.
-    _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS) if _listeners else None
+def _has_recorded_signal() -> bool:
+    with suppress(BlockingIOError):
+        return _arrivals is not None and not set(os.read(_arrivals[0], PIPE_BYTES)).isdisjoint(SIGNALS)
+    return False
 
 
-def _after_fork() -> None:
-    if (mask := getattr(_forking, "mask", None)) is not None:
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+def _stop_recording() -> None:
+    global _arrivals
+    if _arrivals is None:
+        return
+    if (current := signal.set_wakeup_fd(-1)) != _arrivals[1]:
+        signal.set_wakeup_fd(current, warn_on_full_buffer=False)
+    for end in _arrivals:
+        os.close(end)
+    _arrivals = None
 
 
 def _in_child() -> None:
@@ -133,55 +146,7 @@ def _in_child() -> None:
     _listeners.clear()
     _is_received = False
     _ignored_until = 0.0
-    _restore()
-    _after_fork()
+    _stop_recording()  # A signal to the child is none to its parent.
 
 
-def _protect_worker(_: object) -> None:
-    """Let a child of `multiprocessing` accept the signals only from its parent, for as long as that runs.
-
-    Slurm, systemd and `job claim` signal all processes. The step of a parent whose workers have been killed would fail
-    or hang before its next check. Only a blocked signal shows its sender, and bypasses the handler of a DataLoader.
-    """
-    if getattr(_forking, "mask", None) is not None and hasattr(signal, "sigwaitinfo"):
-        signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
-        _unblock_for_subprocesses()
-        inherited = {int(number): signal.getsignal(number) for number in SIGNALS}
-        fork.new_thread("raftkv-signals", _filter_signals, os.getppid(), inherited).start()
-
-
-def _unblock_for_subprocesses() -> None:
-    """A program would inherit the blocked signals, and could not be terminated. `subprocess` has no hook for that."""
-    popen: Any = subprocess.Popen
-    start = popen.__init__
-
-    def start_unblocked(*arguments: Any, **options: Any) -> None:
-        mask = signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
-        try:
-            start(*arguments, **options)
-        finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-
-    popen.__init__ = start_unblocked
-
-
-def _filter_signals(parent: int, inherited: dict[int, Any]) -> None:
-    while True:
-        info = signal.sigwaitinfo(SIGNALS)
-        handler = signal.getsignal(info.si_signo)
-        has_own_handler = callable(handler) and handler is not inherited[info.si_signo]
-        if info.si_pid not in (parent, os.getpid()) and os.getppid() == parent and not has_own_handler:
-            continue
-        if (data := sys.modules.get("torch.utils.data")) and data.get_worker_info() and not has_own_handler:
-            os._exit(0)  # A DataLoader reports any other exit as an error.
-        if callable(handler):
-            _thread.interrupt_main(signal.Signals(info.si_signo))
-            _wake_main_thread()
-        elif handler != signal.SIG_IGN:
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
-            signal.raise_signal(info.si_signo)
-
-
-if hasattr(os, "register_at_fork"):  # Windows has no forks.
-    os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_in_child)
-    multiprocessing.util.register_after_fork(_protect_worker, _protect_worker)
+run_in_child(_in_child)

@@ -11,12 +11,14 @@ A process that was signalled has to exit, so an error of the last column or of `
 import inspect
 import logging
 import os
+import signal
 import threading
 from contextlib import ExitStack, contextmanager
 from typing import Any, Callable, Iterator, NamedTuple
 
 from raftkv.client.process import stop_signals
 from raftkv.client.process.fork import inherited_error
+from raftkv.client.process.protected_children import protecting
 from raftkv.client.recipes.base import open_block
 from raftkv.client.recipes.base.claims import AsyncClaimBase
 from raftkv.client.recipes.base.holding import AsyncParticipant
@@ -81,9 +83,9 @@ class stoppable:
 
     Args:
         *holds: The claims, locks, semaphores, elections, grants and leases that the work needs. Acquire them first.
-        save: A function without arguments that saves the state of the work. The holds last while it runs, and the two
-            signals are ignored. With `async with`, it may be an `async def`, and a plain function runs in a thread.
-            It is not called after an error, Ctrl-C or the cancellation of a task, which interrupt a step.
+        save: A function without arguments that saves the state of the work. The holds last while it runs, and this
+            process ignores the two signals. With `async with`, it may be an `async def`, and a plain function runs in
+            a thread. It is not called after an error, Ctrl-C or the cancellation of a task, which interrupt a step.
 
     Raises:
         LockLost: A hold was lost, or its job was cancelled.
@@ -168,7 +170,9 @@ class _Block:
     def open(self) -> None:
         if self._call is None:
             self._catch_signals()
+            self._undo.enter_context(protecting(stop_signals.SIGNALS))
         else:
+            self._undo.enter_context(protecting((*stop_signals.SIGNALS, signal.SIGINT)))  # Ctrl-C stops `work` too.
             self._call.wants_stop_signals = True  # A handler's thread cannot catch them.
             if self._has_save:
                 self._add_to(self._handled._saving_blocks)

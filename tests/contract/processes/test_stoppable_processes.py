@@ -38,18 +38,51 @@ with raftkv.Client(sys.argv[1]) as kv, kv.jobs(sys.argv[2]).claim() as claim:
 """
 
 
+def run_in_own_group(*words):
+    with subprocess.Popen([sys.executable, "-c", *words], stdout=subprocess.PIPE, start_new_session=True) as process:
+        try:
+            return process.communicate(timeout=120)[0], process.returncode
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1])
 def test_a_signal_to_all_processes_spares_the_workers(healthy, kv, number):
     name = str(int(number))
     job = kv.jobs(name).submit("train", attempts=1)
-    words = [sys.executable, "-c", TRAINER, healthy.endpoints, name]
-    with subprocess.Popen(words, stdout=subprocess.PIPE, start_new_session=True) as trainer:
-        try:
-            assert (trainer.communicate(timeout=120)[0], trainer.returncode) == (b"the child's own handler\n", 75)
-        finally:
-            with suppress(ProcessLookupError):
-                os.killpg(trainer.pid, signal.SIGKILL)
+    assert run_in_own_group(TRAINER, healthy.endpoints, name) == (b"the child's own handler\n", 75)
     assert (kv.jobs(name).show(job.id).state, kv.get(f"{name}-saved")) == ("queued", b"yes")
+
+
+WORKER = """
+import multiprocessing, os, signal, sys, time, raftkv
+
+def train(claim):
+    with raftkv.stoppable(claim, save=lambda: print("saved")) as check, context.Pool(1) as first:
+        while signal.getsignal(signal.SIGUSR1) == signal.SIG_DFL:  # Later children are forked under other handlers.
+            time.sleep(0.01)
+        with context.Pool(1) as second:
+            second.apply(os.getpid)
+            first.apply(os.system, [f"kill -{sys.argv[2]} 0"])
+            claim.stopping.wait()
+            second.apply(time.sleep, [0.1])
+            second.apply_async(time.sleep, [600])
+        check()
+
+context = multiprocessing.get_context("fork")
+signal.signal(signal.SIGINT, signal.default_int_handler)
+with raftkv.Client(sys.argv[1]) as kv:
+    kv.jobs("work" + sys.argv[2]).work(train)
+"""
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_the_children_of_a_handler_obey_only_their_parent(healthy, kv, number):
+    jobs = kv.jobs(f"work{int(number)}")
+    job = jobs.submit("train", attempts=1)
+    assert run_in_own_group(WORKER, healthy.endpoints, str(int(number))) == (b"saved\n", 0)
+    assert jobs.show(job.id).state == "queued"
 
 
 def test_a_guard_can_be_pickled(kv):

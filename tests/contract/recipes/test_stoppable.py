@@ -202,11 +202,13 @@ def test_work_that_is_repeated_after_a_lost_lock_succeeds(client):
     assert client.jobs("x").show("a").state == "succeeded"
 
 
-def test_a_handler_that_is_set_inside_the_block_does_not_disable_it():
+@pytest.mark.parametrize("checks", [True, False])
+def test_a_handler_that_is_set_inside_the_block_does_not_disable_it(checks):
     got = []
     with pytest.raises(SystemExit, match="75"), raftkv.stoppable(save=sys.exit) as check:
         signal.signal(signal.SIGTERM, lambda *_: got.append(1))
-        check()
+        if checks:
+            check()
         send()
     assert got == [1]
 
@@ -344,3 +346,29 @@ async def test_a_second_task_is_refused():
     first, second = await asyncio.gather(work(), work(), return_exceptions=True)
     assert first is None
     assert "jobs.work" in str(second)
+
+
+def test_a_merge_that_returns_at_its_own_handler_is_not_published(client, tmp_path):
+    def partial_merge(old, new):
+        former = signal.signal(signal.SIGTERM, lambda *_: (tmp_path / new).write_text("87 of 600 parts"))
+        send()
+        signal.signal(signal.SIGTERM, former)
+
+    with pytest.raises(SystemExit, match="75"), client.lock("merge") as lock, raftkv.stoppable(lock):
+        lock.publish("total", partial_merge, folder=tmp_path)
+    assert client.get("total") is None
+    assert signal.set_wakeup_fd(-1) == -1
+
+
+async def test_an_event_loop_keeps_its_signals():
+    loop, got = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_signal_handler(signal.SIGUSR2, got.set)
+    try:
+        async with raftkv.stoppable():
+            send(signal.SIGUSR2)
+            await asyncio.wait_for(got.wait(), 60)
+        got.clear()
+        send(signal.SIGUSR2)
+        await asyncio.wait_for(got.wait(), 60)
+    finally:
+        loop.remove_signal_handler(signal.SIGUSR2)

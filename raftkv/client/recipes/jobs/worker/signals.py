@@ -5,38 +5,29 @@ without `work`. Handlers from asyncio's `add_signal_handler` need no forwarding,
 loop whichever handler is set. An ignored signal stays ignored. A forked child gets the program's original handlers.
 """
 
-import os
 import signal
 import threading
 from contextlib import contextmanager
 from types import FrameType
 from typing import Any, Callable, Final, Iterator
 
+from raftkv.client.process.stand_ins import StandIn, run_in_child
+
 SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
 _listeners: dict[Callable[[], None], bool] = {}
 """Maps each listener to whether it runs in the main thread. Only that thread can set and restore handlers."""
-_forking = threading.local()
 
 
-class _Handler:
-    """A signal handler that temporarily replaces the program's handler `former`."""
-
-    def __init__(self, former: Any) -> None:
-        self.former = signal.SIG_DFL if former is None else former
-
+class _Handler(StandIn):
     def __call__(self, number: int, frame: FrameType | None) -> None:
-        _restore()
+        _Handler.remove(SIGNALS)
         listeners = list(_listeners)
         for listener in listeners:
             listener()
         if listeners and _is_default(self.former):
             return  # the default handler would kill the program before its jobs have finished
-        if callable(self.former):
-            self.former(number, frame)
-        elif self.former == signal.SIG_DFL:  # the program saved this handler and set it again after `work` returned
-            signal.signal(number, signal.SIG_DFL)
-            signal.raise_signal(number)
+        super().__call__(number, frame)  # also if the program saved this handler, and set it again after `work`
 
 
 def _is_default(handler: Any) -> bool:
@@ -65,32 +56,7 @@ def listening(listener: Callable[[], None]) -> Iterator[None]:
     finally:
         _listeners.pop(listener, None)
         if is_main and not any(list(_listeners.values())):
-            _restore()
+            _Handler.remove(SIGNALS)
 
 
-def _restore() -> None:
-    for number in SIGNALS:
-        # A handler that the program has set meanwhile stays.
-        if isinstance(handler := signal.getsignal(number), _Handler):
-            signal.signal(number, handler.former)
-
-
-def _before_fork() -> None:
-    # Python drops a signal that reaches a new child while the child still has a Python handler. So block the signals
-    # during the fork: a blocked signal stays pending.
-    _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS) if _listeners else None
-
-
-def _after_fork() -> None:
-    if (mask := getattr(_forking, "mask", None)) is not None:
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-
-
-def _in_child() -> None:
-    _listeners.clear()
-    _restore()
-    _after_fork()
-
-
-if hasattr(os, "register_at_fork"):  # Windows has no forks
-    os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_in_child)
+run_in_child(_listeners.clear)
