@@ -111,7 +111,7 @@ class Resources(TypedDict, total=False):
     cpu_throttled_percent: int | None
     fsync_ms: float | None
     writes_shed: int
-    """The writes that the member has refused under overload since its start."""
+    """The writes that the member has refused, or served too late, under overload since its start."""
     seconds_since_shed: int | None
     log_lines_dropped: int
     damage_found: list[str]

@@ -134,7 +134,7 @@ def _add_consensus(scrape: Scrape, member: Member, view: MemberStatusView) -> No
     gauge("raftkv_proposals_pending", "Writes in progress", stats.pending_commands)
     gauge("raftkv_loop_stall_seconds", "Longest stall of the last minute or two", counters.loop_stall.value)
     counter("raftkv_proposals_failed", "Proposed writes that failed", stats.failed_commands)
-    counter("raftkv_writes_shed", "Writes that this member has refused under overload", counters.writes_shed)
+    counter("raftkv_writes_shed", "Writes refused, or served too late, under overload", counters.writes_shed)
     counter("raftkv_leader_changes", "Leader changes seen by this member", counters.leader_changes)
     counter(
         "raftkv_leader_handovers",

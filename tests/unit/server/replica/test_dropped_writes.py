@@ -3,7 +3,9 @@
 import pytest
 
 from raftkv.server.raft.effects import RoleChange
+from raftkv.server.replica.groups import SINK_DISCONNECTED
 from raftkv.server.replica.service import SWEEP_INTERVAL_MS
+from raftkv.server.replica.write_queue import ABANDONED_AFTER_MS, ProposedWrites
 from tests.unit.server.replica.fakes import Bench
 from tests.unit.server.replica.response_sinks import ResponseRecorder, put_group
 
@@ -50,3 +52,16 @@ def test_only_an_overload_counts_as_one(arrives_ms, is_flood, event, count):
         service.on_role_change(RoleChange("follower", 2, 2))
     service.tick(arrives_ms + SWEEP_INTERVAL_MS - 1)
     assert (len(counted), sum(counted)) == (4, count)
+
+
+@pytest.mark.parametrize("cleared", ["", "held back", "disconnected", "late"])
+def test_a_write_whose_client_has_left_the_backlog_is_reported(cleared):
+    proposed, client, dropped = ProposedWrites(), ResponseRecorder(), []
+    proposed.on_dropped = lambda group, error: dropped.append(error.may_have_happened)
+    group = put_group(client, "a")
+    group.was_held_back = cleared != "held back"
+    if cleared != "disconnected":
+        client.sink_state = SINK_DISCONNECTED
+    proposed.add(1, 1, [group], 0)
+    proposed.on_applied(1, 1, [[[0]]], ABANDONED_AFTER_MS - (cleared == "late"))
+    assert dropped == ([] if cleared else [True])
