@@ -434,9 +434,12 @@ class Txn(Generic[Result_co]):
 BranchItem: TypeAlias = Operation | Txn[Any]
 
 
-def nested(compares: Sequence[Compare], operations: Sequence[Operation]) -> Operation:
+def nested(
+    compares: Sequence[Compare], operations: Sequence[Operation], otherwise: Sequence[Operation] = ()
+) -> Operation:
     """A nested transaction, for recipes that build many of them. It skips the builder's checks of the arguments."""
-    return Operation(builders.txn([each.items for each in compares], [each.command for each in operations]))
+    success = [each.command for each in operations]
+    return Operation(builders.txn([each.items for each in compares], success, [each.command for each in otherwise]))
 
 
 def _check_kind(arguments: tuple[Any, ...], kinds: tuple[type, ...], wanted: str) -> None:

@@ -1,11 +1,13 @@
 """The rules of `job dispatch` as tables, and its passes with an executor in memory."""
 
 import signal
+from unittest.mock import AsyncMock
 
 import pytest
 
 import raftkv
 from raftkv.client.recipes.jobs.model.job import Job, machine_of
+from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv_cli.jobs.dispatch import directives, squeue
 from raftkv_cli.jobs.dispatch.executor import ExecutorError, Unusable, output_of
 from raftkv_cli.jobs.dispatch.loop import BEHIND, Dispatcher, Limits
@@ -166,6 +168,15 @@ class Site:
 def site(raftkv_cluster):
     with raftkv.Client() as kv:
         yield Site(kv)
+
+
+def test_a_pass_notifies_for_a_launch_that_has_exited(site, monkeypatch):
+    site.jobs.submit("true", job_id="a")
+    site.jobs.submit("true", job_id="b", needs=["a"])
+    with monkeypatch.context() as exited:
+        exited.setattr(JobTable, "notify_recorded", AsyncMock())
+        site.claim("a").complete()
+    site.until(lambda: "b" in site.listed)
 
 
 def test_pending_launches_are_bounded_and_a_quiet_pass_writes_nothing(site):

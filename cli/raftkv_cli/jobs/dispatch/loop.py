@@ -6,7 +6,7 @@ Nothing is stored, so a dispatcher can be killed, or run twice. What it remember
 import os
 import time
 from collections import Counter, defaultdict
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Callable, Final, Hashable, Iterator, Mapping, NamedTuple
 
@@ -74,6 +74,8 @@ class Dispatcher:
     def run_pass(self) -> None:
         """Raises RaftKVError or ExecutorError."""
         is_paused = self._jobs.is_paused()  # This fails in an outage, so nothing is done then.
+        with suppress(NoSpace):
+            tooling.finish_notifications(self._jobs)
         # Jobs and claims are read before launches. So a holder that is not listed has really gone.
         active = self._active.catch_up()
         workers = tooling.holders(self._jobs)

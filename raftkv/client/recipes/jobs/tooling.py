@@ -107,6 +107,11 @@ def holders(jobs: BlockingJobs, job_id: str = "") -> dict[str, str]:
     return found
 
 
+def finish_notifications(jobs: BlockingJobs) -> None:
+    """Queue the jobs that wait for one whose worker has exited before it could notify them. Raises RaftKVError."""
+    run(jobs._async._upkeep.finish_notifications())
+
+
 def add_cause(jobs: BlockingJobs, job_id: str, worker_suffix: str, cause: str) -> None:
     """Record why an attempt has ended, if only its executor knows that. Raises RaftKVError."""
     run(jobs._async._table.change(job_id, lambda job: with_cause(job, worker_suffix, cause)))

@@ -14,6 +14,7 @@ No other file spells the name of a table or of a key. entries.py says which of t
 | `s/TIME/ID`, `d/ID` | the job waits for a time. `d/ID` exists until that time. TIME only sorts the keys |
 | `e/` | the index that says when `d/ID` expires, unless that key is on a lease of its own (delays.py) |
 | `w/NEEDED/ID` | job ID waits for job NEEDED to succeed, or only to finish if the value is `end` |
+| `raftkv.notify/ID` | the job has finished, and the jobs that wait for it may not have been notified: see notifications.py |
 | `is/STATE/ORDER/ID`, `is/indexed` | the job is submitted, has failed, has timed out or was cancelled: see entries.py and older_clients/indexes.py |
 | `is/needing/`, `is/scanned` | the queued jobs by the resources that they need: see entries.py, needs_index.py and kinds.py |
 | `raftkv.awaited/`, `raftkv.followed/`, `raftkv.failed/`, `raftkv.sweeps/` | the jobs that a job waits for by label (label_waits.py), the failed jobs of a sweep (sweep_failures.py), and what the upkeep has to check for both |
@@ -55,6 +56,7 @@ PROGRESS_LIMIT_TABLE: Final = b"h/"
 DELAYED_TABLE: Final = b"s/"
 DELAY_TIMER_TABLE: Final = b"d/"
 WAIT_TABLE: Final = b"w/"
+NOTIFY_TABLE: Final = b"raftkv.notify/"
 WORKER_TABLE: Final = b"v/"
 MACHINE_FAILURE_TABLE: Final = b"f/"
 SET_ASIDE_TABLE: Final = b"a/"
@@ -128,6 +130,9 @@ class JobKeys:
 
     def retried_key(self, job_id: str) -> bytes:
         return self.prefix + RETRIED_TABLE + job_id.encode()
+
+    def notify_key(self, job_id: str) -> bytes:
+        return self.prefix + NOTIFY_TABLE + job_id.encode()
 
     def worker_key(self, lease: int) -> bytes:
         # The "w" keeps this apart from the key of a lock, which ends in the bare lease id.

@@ -45,6 +45,8 @@ class Table(Protocol):
 
     async def states(self, job_ids: Sequence[str]) -> dict[str, str | None]: ...
 
+    async def had_succeeded(self, removed: str, wait_key: bytes) -> bool: ...
+
     async def write(self, old: Job, new: Job, *conditions: Compare, also: Sequence[Operation] = ()) -> Job | None: ...
 
 
@@ -147,6 +149,8 @@ async def tell(table: Table, wait: LabelWait, awaited: str, state: str | None) -
     """
     prefix = wait.awaited_prefix(table.prefix)
     key, trigger = prefix + awaited.encode(), table.need_prefix(awaited) + wait.name
+    if state is None and await table.had_succeeded(awaited, trigger):
+        state = SUCCEEDED
     if state is None and wait.needs_success:
         # A needed job was removed. Its key in `raftkv.awaited/` stays, so that a retry does not start the waiting job.
         while await table.kv.get_kv(key) is not None and (found := await _waiting(table, wait)) is not None:

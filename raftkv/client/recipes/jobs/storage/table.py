@@ -4,6 +4,8 @@ A change writes the document and the difference of its index entries (entries.py
 document is as it was read.
 """
 
+import math
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
@@ -13,6 +15,7 @@ from raftkv.client.process.clock import time
 from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.base.operations import ClientOperations
+from raftkv.client.recipes.base.outages import Expiring, release
 from raftkv.client.recipes.base.paging import page, pages, ranges_of
 from raftkv.client.recipes.jobs.model.job import (
     DOCUMENT_BYTES_MAX,
@@ -30,7 +33,7 @@ from raftkv.client.recipes.jobs.model.job import (
 )
 from raftkv.client.recipes.jobs.model.label_entries import is_label_entry
 from raftkv.client.recipes.jobs.older_clients.marks import UNMARKED_ENTRY, is_own_entry, marked
-from raftkv.client.recipes.jobs.storage import label_waits, usage
+from raftkv.client.recipes.jobs.storage import label_waits, notifications, usage
 from raftkv.client.recipes.jobs.storage.delays import Placement, entry_name
 from raftkv.client.recipes.jobs.storage.entries import entry_changes
 from raftkv.client.recipes.jobs.storage.keys import (
@@ -43,7 +46,7 @@ from raftkv.client.recipes.jobs.storage.leases import ExpiryLeases, grant_for, h
 from raftkv.client.recipes.jobs.storage.presence import silent_claims
 from raftkv.client.recipes.jobs.storage.reading import OPERATIONS_AT_ONCE, JobReader
 from raftkv.client.recipes.jobs.storage.sweep_failures import FAILURES, counted_s
-from raftkv.client.results import KeyValue, OperationResult, RangeResult, TxnResult
+from raftkv.client.results import KeyValue, OperationResult, TxnResult
 from raftkv.client.sansio.txn import (
     BranchItem,
     Compare,
@@ -112,7 +115,7 @@ class Change(NamedTuple):
     unless_needed: bool = False
     """Whether the job is finished only on the condition that no job waits for it.
 
-    That saves a read, and the time to notify waiters.
+    That saves the time to notify waiters.
     """
 
 
@@ -139,8 +142,8 @@ class _Plan:
     """The leases of the new timers. They are revoked if the change is not made."""
     afterwards: list[Callable[[], Awaitable[object]]]
     """The steps that follow if the change is made. An error in one of them skips the rest."""
-    waiters_index: int | None = None
-    """The index of the operation that reads whether any job waits for this one, if there is such an operation."""
+    record_index: int | None = None
+    """The index of the operation `notifications.record`, if there is one."""
 
 
 class _Shared:
@@ -163,11 +166,11 @@ class JobTable(JobReader):
         self.on_failure: Callable[[Job], Awaitable[None]] | None = None
         """Called after a job with `max_failures` has failed. Without it, the next upkeep checks the count."""
 
-    async def read_attempt(self, job_id: str, token: Revision) -> Attempt:
+    async def read_attempt(self, job_id: str, token: Revision, timeout: float | None = None) -> Attempt:
         """The attempt that a claim belongs to. Raises JobNotFound, or FencingTokenStale when the claim is lost."""
         keys = (self.job_key(job_id), self.running_key(job_id), self.timer_key(job_id), self.progress_key(job_id))
         while True:
-            done = await self.kv.txn().then(page(self.claims_prefix(job_id)), *map(Get, keys)).commit()
+            done = await self.kv.txn().then(page(self.claims_prefix(job_id)), *map(Get, keys)).commit(timeout=timeout)
             claims, documents, running, limit, progress = ranges_of(done)
             job = self.job_in(documents)
             if job is None:
@@ -346,8 +349,8 @@ class JobTable(JobReader):
         if change.unless_needed:
             plan.conditions.append(self.is_not_needed(new.id))
         elif new.has_ended:
-            plan.waiters_index = len(plan.operations)
-            plan.operations.append(page(self.need_prefix(new.id), limit=1, keys_only=True))
+            plan.record_index = len(plan.operations)
+            plan.operations.append(notifications.record(self, new))
 
     async def _finish(
         self, plans: Sequence[_Plan], results: Sequence[OperationResult], revision: Revision
@@ -361,16 +364,39 @@ class JobTable(JobReader):
             if not result.succeeded:
                 await revoke_all(self.kv, plan.granted)
                 continue
-            try:
-                for step in plan.afterwards:
+            steps = plan.afterwards
+            if plan.record_index is not None and notifications.was_recorded(result.responses[plan.record_index]):
+                notify = partial(self.notify_recorded, new.id, new.state, revision)
+                # A success comes first, because a step that fails skips the others. A failure comes after
+                # `on_failure`, because notifying the waiters can queue jobs of the sweep.
+                steps = [partial(self._persist, notify), *steps] if new.state == SUCCEEDED else [*steps, notify]
+            with suppress(RaftKVError):  # the upkeep of any worker catches up later
+                for step in steps:
                     await step()
-                # This comes after `on_failure`, because notifying the waiters can queue jobs of the sweep.
-                waiters = None if plan.waiters_index is None else result.responses[plan.waiters_index]
-                if isinstance(waiters, RangeResult) and waiters.kvs:
-                    await self.notify_dependents(new.id, new.state)
-            except RaftKVError:
-                pass  # the upkeep of any worker catches up later
         return jobs
+
+    async def _persist(self, notify: Callable[[], Awaitable[None]]) -> None:
+        """If a notification is interrupted, repeat it in the background until the client is closed.
+
+        The next upkeep may be hours away, because only a worker that looks for a job runs it.
+        """
+        await release(self.kv, Expiring(math.inf), "queue the jobs that wait", notify, waits=False)
+
+    async def notify_after_lost_answer(self, job_id: str) -> None:
+        """Notify the waiters of a job whose outcome was written, although its transaction got no answer."""
+
+        async def notify() -> None:
+            if (record := await self.kv.get_kv(self.notify_key(job_id))) is not None:
+                await self.notify_recorded(job_id, (await self.states([job_id]))[job_id], record.mod_revision)
+
+        with suppress(RaftKVError):
+            await self._persist(notify)
+
+    async def notify_recorded(self, needed: str, state: str | None, revision: Revision) -> None:
+        """Call `notify_dependents`, and then delete the record (notifications.py) that has this mod revision."""
+        await self.notify_dependents(needed, state)
+        key = self.notify_key(needed)
+        await self.kv.txn().if_(ModRevision(key) == revision).then(Delete(key)).commit()
 
     async def _without_excess(self, changed: Sequence[Operation], plan: _Plan) -> list[Operation]:
         """The part of the changed entries that fits into the transaction of a job with many dependencies.
@@ -500,6 +526,8 @@ class JobTable(JobReader):
     async def tell(self, job_id: str, needed: str, state: str | None) -> bool:
         """Like `notify_dependents`, for one waiting job. Returns whether that job was waiting for `needed`."""
         while (job := (await self.find_all([job_id]))[0]) is not None and needed in job.waits_for:
+            if state is None and await self.had_succeeded(needed, self.need_prefix(needed) + job_id.encode()):
+                state = SUCCEEDED
             if state == SUCCEEDED or needed not in job.needs:
                 others = [other for other in job.waits_for if other != needed]
                 note = f"{needed} has succeeded" if state == SUCCEEDED else f"{needed} has ended: {state or 'removed'}"
@@ -511,6 +539,10 @@ class JobTable(JobReader):
             if await self.write(job, changed) is not None:
                 return True
         return False
+
+    async def had_succeeded(self, removed: str, wait_key: bytes) -> bool:
+        """Whether a job that no longer exists had succeeded for the waiter with this key in `w/`."""
+        return await notifications.proves_success(self, removed, wait_key)
 
     def removal(self, job: Job) -> Sequence[Operation]:
         """The operations that delete a finished job and its entries. Commit them only on the condition `unchanged`."""

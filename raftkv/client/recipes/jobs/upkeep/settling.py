@@ -33,7 +33,7 @@ from raftkv.client.recipes.jobs.model.job import (
     without_workers,
 )
 from raftkv.client.recipes.jobs.older_clients import indexes
-from raftkv.client.recipes.jobs.storage import delays
+from raftkv.client.recipes.jobs.storage import delays, notifications
 from raftkv.client.recipes.jobs.storage.keys import (
     BUCKET_TABLE,
     CLAIM_TABLE,
@@ -43,6 +43,7 @@ from raftkv.client.recipes.jobs.storage.keys import (
     DELAYED_TABLE,
     INDEXED,
     LAST_UPKEEP_KEY,
+    NOTIFY_TABLE,
     PROGRESS_LIMIT_TABLE,
     PROGRESS_TIMER_TABLE,
     RUN_TIMER_TABLE,
@@ -63,7 +64,7 @@ from raftkv.errors import RaftKVError
 
 DUE_MAX: Final = 64
 NEEDED_MAX: Final = 8
-"""Each upkeep checks this many dependencies, round robin. Usually a finished job's worker notifies its waiters."""
+"""Each upkeep checks this many dependencies, round robin, for what storage/notifications.py does not record."""
 WAITS_READ: Final = 16
 QUEUED_AT_ONCE: Final = 16
 """This many delayed jobs are queued in one transaction, which a member plans and applies without yielding."""
@@ -139,10 +140,11 @@ class Upkeep:
         """Run the upkeep, unless another client has just begun it. Returns whether a job has changed."""
         self._last = monotonic()
         table = self._table
-        parts = RUNNING_TABLE, DELAYED_TABLE, WAIT_TABLE, SWEEP_TABLE, CRON_JOB_TABLE
+        parts = RUNNING_TABLE, DELAYED_TABLE, WAIT_TABLE, SWEEP_TABLE, CRON_JOB_TABLE, NOTIFY_TABLE
         firsts = [page(table.prefix + part, limit=1, keys_only=True) for part in parts]
-        running, delayed, waiting, sweeps, has_cron = (bool(found.kvs) for found in await read(table.kv, *firsts))
-        self.is_needed = running or delayed or waiting or sweeps or has_cron
+        has_keys = [bool(found.kvs) for found in await read(table.kv, *firsts)]
+        running, delayed, waiting, sweeps, has_cron, has_notifications = has_keys
+        self.is_needed = any(has_keys)
         await self.listing.repair.keep_up(is_idle=not self.is_needed)
         if not self.is_needed:
             return False
@@ -161,11 +163,23 @@ class Upkeep:
                 begun += await self._check_cron()
         if sweeps:
             await self._sweeps.keep_up(in_full=False)
+        if has_notifications:
+            begun += await self.finish_notifications()
         if waiting:
             self._cursor = await self.check_dependencies(self._cursor)
             if noted:
                 await self._record_upkeep(noted)
         return bool(ended or begun)
+
+    async def finish_notifications(self) -> int:
+        """Notify the waiters of the jobs whose notification was interrupted. Returns the number of those jobs."""
+        table = self._table
+        count = 0
+        async for job_id, record in notifications.outstanding(table):
+            await self._sweeps.check_failures()  # A sweep that has to be cancelled must not start further jobs.
+            await table.notify_recorded(job_id, (await table.states([job_id]))[job_id], record.mod_revision)
+            count += 1
+        return count
 
     async def _record_upkeep(self, revision: Revision) -> Revision:
         """Record an upkeep in `NAME/tended`, if that key still has this mod revision (0 if it was missing).
@@ -202,6 +216,7 @@ class Upkeep:
         await self.queue_due()
         ended = await self.end_lost()
         await self._sweeps.keep_up(in_full=True)
+        await self.finish_notifications()
         cursor = await self.check_dependencies("")
         while cursor:
             cursor = await self.check_dependencies(cursor)

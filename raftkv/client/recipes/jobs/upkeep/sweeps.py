@@ -46,7 +46,7 @@ class Sweeps:
     async def keep_up(self, *, in_full: bool) -> None:
         """Check the failure counts, and the waits for labels: all of them if `in_full`, otherwise a sample."""
         table = self._table
-        await self._check_all(UNCHECKED_TABLE)
+        await self.check_failures()
         listed = pages(table.kv, table.prefix + LABEL_WAIT_TABLE)
         waits = [wait async for keys in listed for key in keys if (wait := label_waits.wait_named(key))]
         self._starts = {wait: self._starts.get(wait, b"") for wait in waits}
@@ -54,6 +54,10 @@ class Sweeps:
         for wait in waits if in_full else sorted(waits, key=lambda _: os.urandom(4))[:WAITS_MAX]:
             start = b"" if in_full else self._starts.get(wait, b"")
             self._starts[wait] = await label_waits.keep_up(table, wait, start, to_the_end=in_full)
+
+    async def check_failures(self) -> None:
+        """Cancel the waiting jobs of the sweeps that have reached `max_failures`."""
+        await self._check_all(UNCHECKED_TABLE)
 
     async def on_failure(self, job: Job) -> None:
         """Check the failure count of a sweep after this client has recorded the failure of one of its jobs."""

@@ -86,8 +86,11 @@ class Reporter:
         # Another object or process has the lease, so its remaining time is not known here.
         return await through_outages(kv, Deadline(self._ttl), f"the report on job {job_id}", as_one_write(report))
 
-    def progress(self, job_id: str, token: Revision, progress: object, link: object) -> Report:
-        return lambda: self._write_progress(job_id, token, as_text(progress), as_text(link))
+    def progress(
+        self, job_id: str, token: Revision, progress: object, link: object, timeout: float | None = None
+    ) -> Report:
+        """`timeout` limits the first request, which is the one that meets an outage."""
+        return lambda: self._write_progress(job_id, token, as_text(progress), as_text(link), timeout)
 
     def success(
         self, job_id: str, token: Revision, result: object, known: Known = _UNKNOWN, *, frees_slot: bool = False
@@ -141,11 +144,13 @@ class Reporter:
     def give_back(self, job_id: str, token: Revision, delay: float, known: Known = _UNKNOWN, why: str = "") -> Report:
         return self._end(job_id, token, lambda attempt, who: attempt.job.given_back(who, delay, why), known)
 
-    async def _write_progress(self, job_id: str, token: Revision, progress: str, link: str) -> Job:
+    async def _write_progress(
+        self, job_id: str, token: Revision, progress: str, link: str, timeout: float | None
+    ) -> Job:
         """Renew the claim's lease. With a progress text or a link, also renew the progress limit and store them."""
         table = self.table
         while True:
-            attempt = await table.read_attempt(job_id, token)
+            attempt = await table.read_attempt(job_id, token, timeout)
             job = attempt.job
             leases = [attempt.claim.lease]
             if progress or link:
@@ -206,6 +211,7 @@ class Reporter:
                 except (FencingTokenStale, JobNotFound):
                     written = await self._find_written(job_id, unanswered)
                     if written is not None:
+                        await self.table.notify_after_lost_answer(job_id)
                         break
                     # The claim is lost, so the report is refused. But the work has finished, and the next attempt may
                     # start.
