@@ -20,6 +20,8 @@ FIRST_WRITES_MAX: Final = 32
 """The limit while there is no recent measurement, if commits are fast."""
 FIRST_WRITES_PER_COMMIT_MS: Final = 5
 """Each step of the growth costs a commit. From commits of 200 ms on, a client's whole window fits at once."""
+COMMITS_WITHOUT_BACKLOG: Final = 3
+"""Any write can wait for a free entry, for the sync of the entry before its own, and for its own."""
 MEASURED_SHARE_MIN: Final = 0.25
 """An entry that has taken less of the allowed time proves little, so the limit then moves by GROWTH_MAX or DECAY."""
 GROWTH_MAX: Final = 8
@@ -58,6 +60,10 @@ class WritePace:
             self._commit_ms = commit_ms if self._lone_commit_ms is None else self._lone_commit_ms
             self._lone_commit_ms = commit_ms
         self._commit_ms = min(self._commit_ms, commit_ms)
+
+    def is_delayed_by_backlog(self, took_ms: Milliseconds) -> bool:
+        """On slow disks, a write that has missed one entry takes hardly longer than any other."""
+        return self.is_backlogged and took_ms >= COMMITS_WITHOUT_BACKLOG * self._commit_ms
 
     def write_ms(self) -> float:
         """The time per write during the present backlog, or 0 while it is not known."""

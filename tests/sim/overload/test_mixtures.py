@@ -13,6 +13,12 @@ PLANS = {
     "transactions on slow disks": Plan(
         (Load("steady", (Writes(350, 1, "transactions"),)),), seconds=8, capacity=2000, sync_ms=800
     ),
+    "a short backlog on slow disks": Plan(
+        (Load("steady", (Writes(451, 100, "transactions"),), 1.5), Load("steady", (Writes(20, 50_000),))),
+        seconds=8,
+        capacity=1000,
+        sync_ms=800,
+    ),
     "a burst of mixed sizes": Plan((Load("burst", (Writes(3400, 2000), Writes(6000))),), bytes_per_s=1e6),
 }
 
