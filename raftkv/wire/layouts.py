@@ -168,7 +168,7 @@ class GetCommand(NamedTuple):
 
 
 class RangeCommand(NamedTuple):
-    """RANGE. With UNCOUNTED, the keys past the returned ones are not counted."""
+    """RANGE. With UNCOUNTED, the keys past the returned ones are not counted. Hints may follow (hints.py)."""
 
     op: int
     flags: int  # SERIALIZABLE, KEYS_ONLY, COUNT_ONLY, UNCOUNTED, ENTRIES_ONLY, WITHOUT_READERS

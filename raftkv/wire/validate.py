@@ -64,6 +64,7 @@ from raftkv.wire.commands import (
     only_reads,
     unwrap,
 )
+from raftkv.wire.hints import HINT_TEXT_BYTES_MAX, HINT_TEXTS_MAX, HINTS_FIELD, HINTS_MAX
 from raftkv.wire.intervals import check_intervals
 from raftkv.wire.layouts import PutCommand
 from raftkv.wire.limit_changes import check_limits_set
@@ -345,6 +346,27 @@ def _check_range(command: Sequence[Any], bounds: Limits | Settings, known_flags:
     return key_bytes
 
 
+def _check_range_with_hints(command: Sequence[Any], bounds: Limits | Settings) -> int:
+    """Check a RANGE outside a transaction, which may have hints."""
+    if len(command) != HINTS_FIELD + 1:
+        return _check_range(command, bounds)
+    plain = command[:HINTS_FIELD]
+    key_bytes = _check_range(plain, bounds, SERIALIZABLE | UNCOUNTED)
+    _, flags, _, _, _, _, sort_order, sort_target, *filters = plain  # RangeCommand
+    if not flags & UNCOUNTED or sort_order or sort_target or any(filters):
+        raise InvalidRequest("a RANGE with hints cannot count, sort, or filter by revision")
+    hints = command[HINTS_FIELD]
+    if type(hints) is not list or not 0 < len(hints) <= HINTS_MAX:
+        raise InvalidRequest(f"the hints of RANGE must be a list of 1 to {HINTS_MAX} hints")
+    for texts in hints:
+        if type(texts) is not list or not 0 < len(texts) <= HINT_TEXTS_MAX:
+            raise InvalidRequest(f"a hint must be a list of 1 to {HINT_TEXTS_MAX} texts")
+        for text in texts:
+            if type(text) is not bytes or not 0 < len(text) <= HINT_TEXT_BYTES_MAX:
+                raise InvalidRequest(f"a text of a hint must be 1 to {HINT_TEXT_BYTES_MAX} bytes")
+    return key_bytes
+
+
 def _check_read_txn(command: Sequence[Any], bounds: Limits | Settings) -> int:
     range_flags = _RANGE_FLAGS | ENTRIES_ONLY | WITHOUT_READERS
     total = _TxnCheck(bounds, range_flags).txn_bytes(command, bounds.txn_operations_max, 0)
@@ -383,7 +405,7 @@ _CHECKS: Final[dict[int, Callable[[Sequence[Any], Limits | Settings], int]]] = {
     LEASE_TTL: _check_lease_ttl,
     LEASES: _check_leases,
     GET: _check_get,
-    RANGE: _check_range,
+    RANGE: _check_range_with_hints,
     READ_TXN: _check_read_txn,
     **AUTH_CHECKS,
     **POOL_CHECKS,

@@ -29,6 +29,7 @@ from raftkv.wire.commands import (
     walk,
 )
 from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.hints import HINTS_FIELD
 from raftkv.wire.layouts import TxnCommand
 
 _OPERANDS: Final = {
@@ -47,7 +48,7 @@ def kv_items(kv: Any) -> KeyValueItems:
 def range_request(command: Command) -> Any:
     # RangeCommand
     _, flags, key, range_end, limit, revision, sort_order, sort_target, min_mod, max_mod, min_create, max_create = (
-        command
+        command[:HINTS_FIELD]  # etcd knows no hints, so its answer has all values.
     )
     return rpc.RangeRequest(
         key=key,

@@ -50,6 +50,7 @@ from raftkv.wire.commands import (
     failure,
     prefix_range_end,
 )
+from raftkv.wire.hints import HINTS_FIELD
 from raftkv.wire.layouts import (
     AppendCommand,
     GuardedCommand,
@@ -227,7 +228,7 @@ def _delete_range(leases: Leases, grants: Grants, command: Sequence[Any]) -> Non
 
 
 def _range(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    read = RangeCommand(*command)
+    read = RangeCommand(*command[:HINTS_FIELD])
     _require(grants.read.covers(read.key, read.range_end))
 
 

@@ -11,6 +11,7 @@ from typing import Any, Final, Sequence
 from raftkv.common.units import Revision
 from raftkv.server.store.mvcc.changed_ranges import ChangedCursor
 from raftkv.server.store.mvcc.creation_order import OrderedRange
+from raftkv.server.store.mvcc.hinted_ranges import HintedCursor
 from raftkv.server.store.mvcc.mvcc import Mvcc
 from raftkv.server.store.mvcc.ranges import RangeCursor, ReplyBudget, range_bound
 from raftkv.server.store.mvcc.records import key_value, without_value
@@ -26,6 +27,7 @@ from raftkv.wire.commands import (
     WITHOUT_READERS,
     Answer,
 )
+from raftkv.wire.hints import HINTS_FIELD
 from raftkv.wire.layouts import RangeCommand
 from raftkv.wire.queue_entries import READER
 
@@ -44,6 +46,8 @@ def open_range(
     mvcc: Mvcc, command: Sequence[Any], reply_bytes_max: int, *, live: bool = False, at: Revision | None = None
 ) -> "RangeCursor | CreationCursor":
     """The cursor for a valid RANGE. For the arguments and errors see RangeCursor."""
+    if len(command) > HINTS_FIELD:
+        return HintedCursor(mvcc, command, reply_bytes_max)
     if uses_creation_order(command):
         return CreationCursor(mvcc, command, reply_bytes_max, live, at)
     _, flags, _, range_end, _, _, _, _, min_mod, _, _, _ = command  # RangeCommand
