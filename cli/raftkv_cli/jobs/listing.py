@@ -49,21 +49,17 @@ PAYLOAD_SHOWN_MAX = 2_000
 def list_(call: Call) -> None:
     if call.at_most_one("--active", "--summary") == "--active":
         call.at_most_one("--active", "--newest-first")
+        call.at_most_one("--active", "--after")
         list_active(call)
         return
     if call.flag("--summary"):
-        for option in ("--state", "--limit", "--since", "--newest-first"):
+        for option in ("--state", "--limit", "--since", "--newest-first", "--after"):
             call.at_most_one("--summary", option)
         summary = jobs_of(call).summary(labels=labels(call), owner=call.options.get("--owner"))
         line = sweep.with_bar(summary) if terminal_width() else sweep.summary_line(summary)
         call.show(sweep.summary_document(summary), line)
         return
-    found = jobs_of(call).list(
-        **filters(call),
-        limit=call.number("--limit"),
-        since=submitted_since(call),
-        newest_first=call.flag("--newest-first"),
-    )
+    found = chosen_jobs(call)
     if not found and "--owner" in call.options and not call.user_name:
         write_message(call.verb, "without users, --owner selects a --tenant; a local account counts only with --active")
     headings = ("id", "state", "attempt", "worker", "progress", "payload")
@@ -72,6 +68,15 @@ def list_(call: Call) -> None:
         call.show(documents, table=((*headings, "owner"), ((*table_row(job), job.owner) for job in found)))
     else:
         call.show(documents, table=(headings, map(table_row, found)))
+
+
+def chosen_jobs(call: Call) -> list[Job]:
+    limit = call.number("--limit")
+    after_id = call.options.get("--after")
+    options: dict[str, Any] = {"since": submitted_since(call), "newest_first": call.flag("--newest-first")}
+    if limit or after_id is not None:
+        return tooling.list_page(jobs_of(call), after_id, limit=limit, **options, **filters(call))
+    return jobs_of(call).list(**options, **filters(call))
 
 
 def past_time(text: str) -> float:
@@ -245,11 +250,14 @@ LIST = Action(
             convert=past_time,
         ),
         Option("--newest-first", "begin with the job that was submitted last"),
+        Option("--after", "the next page: continue after the job with this id, which must still exist", "ID"),
         Option("--limit", "print only the first NUMBER jobs", "NUMBER", convert=integer_at_least(1)),
         Option("--summary", "print only how many jobs are in each state"),
     ),
     description="Without --active, it lists the jobs of one queue, by default the oldest first. --label, --sweep, "
-    "--owner and --state succeeded have no index: they read jobs until --limit or --since ends the search.",
+    "--owner and --state succeeded have no index: the cluster searches the jobs until --limit or --since ends that. "
+    "With --limit or --after, submissions that overlapped in time can come in the order in which they were stored. "
+    "So the pages skip no job while others submit. With --state, a job that enters the state meanwhile can be missing.",
     examples=(
         ("raftkv job list --active", "what runs, since when and where, and why the others wait"),
         ("raftkv job list --sweep lr --state failed", "the jobs of a sweep that have failed"),

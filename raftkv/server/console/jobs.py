@@ -42,7 +42,9 @@ from raftkv.client.recipes.jobs.storage.keys import (
     QUEUED_TABLE,
     RUNNING_TABLE,
 )
-from raftkv.client.recipes.jobs.storage.listing import Listing, order_of
+from raftkv.client.recipes.jobs.storage.listing import Listing
+from raftkv.client.recipes.jobs.storage.search import hints_for
+from raftkv.client.recipes.jobs.storage.selection import order_of
 from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.recipes.jobs.upkeep.cron import next_run_text
 from raftkv.client.recipes.pool import AsyncPool
@@ -66,6 +68,7 @@ from raftkv.server.console.call import (
 from raftkv.server.console.catalog import JOBS, QUEUE, Name
 from raftkv.server.console.locks import count_names, find_names
 from raftkv.wire.commands import Command, prefix_range_end
+from raftkv.wire.hints import may_match
 
 DOCUMENTS_READ: Final = 200
 ORDER_TIMEOUT_S: Final = 0.3
@@ -252,6 +255,7 @@ class _Page:
         self.state = state
         self.search = search
         self.sweep = sweep
+        self._hints = hints_for({"sweep": sweep})
         self.rows: list[Json] = []
         self.active: list[Job] = []
         self._deadline = 0.0  # The page's time limit starts when the first job is examined.
@@ -264,7 +268,7 @@ class _Page:
         """Add the job stored in this key-value if it matches the state, the sweep and the search."""
         # An encoded job contains the name of its state. Searching the bytes for that name avoids decoding most jobs.
         may_be_wanted = self.state is None or self.state.encode() in document.value
-        self.add_job(_unpack(document) if may_be_wanted else None)
+        self.add_job(_unpack(document) if may_be_wanted and may_match(document.value, self._hints) else None)
 
     def add_job(self, job: Job | None) -> None:
         """Add the job if it matches the state, the sweep and the search."""

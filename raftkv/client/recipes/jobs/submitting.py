@@ -19,7 +19,6 @@ from typing import Any, Final, Iterable, Iterator, NamedTuple, Sequence
 from raftkv.client.recipes.base.adapter import is_blocking, runtime_of
 from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.base.operations import ClientOperations
-from raftkv.client.recipes.base.paging import pages
 from raftkv.client.recipes.jobs.model.document import as_json
 from raftkv.client.recipes.jobs.model.job import (
     CODEC,
@@ -45,8 +44,9 @@ from raftkv.client.recipes.jobs.storage.dependencies import (
     unfinished,
 )
 from raftkv.client.recipes.jobs.storage.entries import entry_changes
-from raftkv.client.recipes.jobs.storage.keys import COUNTER_KEY, DOCUMENT_TABLE
+from raftkv.client.recipes.jobs.storage.keys import COUNTER_KEY
 from raftkv.client.recipes.jobs.storage.kinds import QueuedKinds
+from raftkv.client.recipes.jobs.storage.search import hints_for_any, search
 from raftkv.client.recipes.jobs.storage.table import Change, JobTable, batches
 from raftkv.client.results import TxnResult
 from raftkv.client.sansio.txn import Compare, Operation, Put, Value, exists, missing, nested
@@ -212,7 +212,7 @@ class Submitter:
                 if job is not None and not job.is_recurring and not is_excluded(job, None, wanted):
                     states[entry][job.id] = job.state
 
-        async for documents in pages(table.kv, table.prefix + DOCUMENT_TABLE):
+        async for documents in search(table, hints_for_any(labels.values())):
             for document in documents:
                 add(table.job_of(document))
         awaited: dict[int, dict[str, list[str]]] = {}

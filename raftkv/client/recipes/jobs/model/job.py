@@ -167,6 +167,9 @@ class Job:
         sigterm: Which processes get SIGTERM when `raftkv job work` stops the job: "command", "all", or "" by default.
     """
 
+    # A list notes a job's place in these slots (storage/selection.py), which `vars`, copies and pickles leave out.
+    __slots__ = ("__dict__", "__weakref__", "_created", "_cursor")
+
     id: str
     payload: str
     state: State = SUBMITTED
@@ -215,6 +218,9 @@ class Job:
     skipped: str = ""
     gap: list[float] = field(default_factory=list)
     sigterm: str = ""
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self)
 
     def __setstate__(self, state: Mapping[str, Any] | list[Any]) -> None:
         # A pickle of version 0.4.0 or older has a list of the values, and one of 0.5.0 lacks the unused fields.

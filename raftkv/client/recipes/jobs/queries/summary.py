@@ -1,8 +1,8 @@
 """Counts jobs by state, and waits until all jobs with some labels have finished.
 
 The wait reads the jobs once and then follows their changes, so it knows how a job has finished even after its removal.
-It also tracks which jobs of the queue wait for others and which have finished without success. From that it can tell,
-without reading them again, when the remaining jobs are blocked and can never start.
+Once one of them has dependencies, it also tracks which jobs of the whole queue wait for others and which have finished
+without success. From that it can tell, without reading them again, when the remaining jobs are blocked.
 """
 
 import re
@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass
 from typing import Callable, Final, Mapping, NamedTuple
 
 from raftkv.client.recipes.base.outages import pause_or_raise
-from raftkv.client.recipes.base.paging import page, pages
+from raftkv.client.recipes.base.paging import page
 from raftkv.client.recipes.base.waiting import Deadline, revisions_until
 from raftkv.client.recipes.jobs.model.job import (
     ENDED,
@@ -27,10 +27,12 @@ from raftkv.client.recipes.jobs.model.label_entries import is_label_entry
 from raftkv.client.recipes.jobs.storage import label_waits
 from raftkv.client.recipes.jobs.storage.keys import DOCUMENT_TABLE
 from raftkv.client.recipes.jobs.storage.label_waits import LabelWait
+from raftkv.client.recipes.jobs.storage.search import hints_for, search
 from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.results import KeyValue
 from raftkv.common.units import Revision
 from raftkv.errors import Compacted, JobNotFound, NotAcquired, RaftKVError
+from raftkv.wire.hints import Hints, may_match
 
 UNKNOWN: Final = "unknown"
 # Matches the end of a document whose job neither waits for others nor has finished without success, and so blocks no
@@ -91,18 +93,21 @@ class _Waiting(NamedTuple):
 class Progress:
     """Tracks the states of the jobs that `is_chosen` selects in a queue."""
 
-    def __init__(self, table: JobTable, is_chosen: Callable[[Job], bool], hint: bytes = b"") -> None:
-        """`hint` occurs in the document of every chosen job, so that most other documents need not be decoded."""
+    def __init__(self, table: JobTable, is_chosen: Callable[[Job], bool], hints: Hints) -> None:
+        """`hints` match the document of every chosen job, so that most other documents need not be read."""
         self._table = table
         self._documents = table.prefix + DOCUMENT_TABLE
         self._is_chosen = is_chosen
-        self._hint = hint
+        self._hints = hints
+        self._needs_others = False
+        """Whether a chosen job has waited for dependencies. Until then, the other jobs cannot block one."""
+        self._knows_others = not hints
         self._chosen: dict[str, str] = {}
         """The state of each chosen job, by id."""
         self._counts: Counter[str] = Counter()
         self._waiting: dict[str, _Waiting] = {}
         self._unsuccessful: dict[str, str] = {}
-        """The state of each job that finished without success, by id. Like `_waiting`, it covers the whole queue."""
+        """The state of each job that finished without success, by id. Like `_waiting`, it also has other jobs."""
         # A cache of the job ids that each wait for labels stands for.
         self._awaited: dict[LabelWait, frozenset[str]] = {}
         self.causes: dict[str, tuple[str, str]] = {}
@@ -116,14 +121,23 @@ class Progress:
         return JobSummary(**{**self._counts, SUBMITTED: self._counts[SUBMITTED] - blocked, "blocked": blocked})
 
     async def read(self) -> Revision:
-        """Read all jobs, and return the revision. Raises Compacted."""
+        """Read the jobs, and return the revision. Raises Compacted."""
         kv, gone = self._table.kv, {*self._chosen, *self._waiting, *self._unsuccessful}
         revision = (await kv.txn().then(page(self._documents, limit=1, keys_only=True)).commit()).revision
-        async for documents in pages(kv, self._documents, revision=revision):
+        async for documents in search(self._table, [] if self._knows_others else self._hints, revision):
             gone -= {self._note(document) for document in documents}
         for job_id in gone:
             self._note_removal(job_id)
+        await self._read_others(revision)
         return revision
+
+    async def _read_others(self, revision: Revision) -> None:
+        """Read the rest of the queue, if it has begun to matter. Raises Compacted."""
+        if self._needs_others and not self._knows_others:
+            async for documents in search(self._table, [], revision):
+                for document in documents:
+                    self._note(document)
+            self._knows_others = True
 
     async def count_blocked(self) -> int:
         """How many of the chosen jobs can never start."""
@@ -140,6 +154,7 @@ class Progress:
                 # A watch is also silent during an outage, so only a read can show that jobs have not finished.
                 if not seen or deadline.has_passed:
                     seen = await self.read()
+                await self._read_others(seen)  # An outage may have interrupted that.
                 if await self._is_over():
                     return True
                 on_change()
@@ -150,6 +165,7 @@ class Progress:
                         for event in events:
                             self._note(event.kv)
                             seen = event.revision  # a watch delivers a revision in full or not at all
+                        await self._read_others(seen)
                         if await self._is_over():
                             return True
                         on_change()
@@ -162,7 +178,7 @@ class Progress:
         """Update the state from a job's document, which is empty if the job was removed. Returns the job's id."""
         job_id = as_id(document.key[len(self._documents) :])
         if (
-            self._hint not in document.value
+            not may_match(document.value, self._hints)
             and job_id not in self._chosen
             and _BLOCKS_NO_JOB.search(document.value[-80:])
         ):
@@ -182,6 +198,7 @@ class Progress:
             self._has_changed = True
         if self._is_chosen(job):
             self._set_state(job_id, job.state)
+            self._needs_others |= job_id in self._waiting
         else:
             self._note_gone(job_id)  # a chosen job may have been removed, and its id reused by this one
         return job_id
@@ -283,11 +300,8 @@ class Progress:
 
 
 def _progress_of(table: JobTable, labels: Mapping[str, str], owner: str | None = None) -> Progress:
-    # Every version writes a plain ASCII word into the document unescaped, so such a word can be searched for in the
-    # bytes.
-    words = [word for pair in labels.items() for word in pair if re.fullmatch(r"[\w.-]+", word, re.ASCII)]
-    hint = max(words, key=len, default="").encode()
-    return Progress(table, lambda job: not job.is_recurring and not is_excluded(job, None, labels, owner), hint)
+    hints = hints_for(labels, owner)
+    return Progress(table, lambda job: not job.is_recurring and not is_excluded(job, None, labels, owner), hints)
 
 
 async def summarize(table: JobTable, labels: Mapping[str, str], owner: str | None) -> JobSummary:

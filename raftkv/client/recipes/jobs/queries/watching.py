@@ -4,7 +4,6 @@ Each function reads the jobs, and then watches from the revision of that read. I
 because that revision may be compacted. If the history is compacted during an outage, it reads again.
 """
 
-import json
 from typing import AsyncIterator, Awaitable, Callable, Mapping
 
 from raftkv.client.recipes.base.outages import pause_or_raise
@@ -13,6 +12,7 @@ from raftkv.client.recipes.base.waiting import Deadline, revisions_until
 from raftkv.client.recipes.jobs.model.job import SUCCEEDED, Job
 from raftkv.client.recipes.jobs.model.label_entries import is_label_entry
 from raftkv.client.recipes.jobs.queries.summary import Progress
+from raftkv.client.recipes.jobs.storage.search import hints_for_id
 from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.sansio.txn import Get
 from raftkv.common.units import Revision
@@ -93,7 +93,7 @@ async def _wait_behind_labels(table: JobTable, job_id: str, deadline: Deadline) 
             seen[job_id] = job
         return job.id == job_id
 
-    progress = Progress(table, is_chosen, json.dumps(job_id).encode() if job_id.isascii() else b"")
+    progress = Progress(table, is_chosen, hints_for_id(job_id))
     if not await progress.wait(lambda: None, deadline):
         raise _not_finished(seen[job_id], deadline)
     if job_id in seen and seen[job_id].has_ended:

@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from raftkv.client.recipes.jobs.model.job import STATES, Job, find_job, queue_name
+from raftkv.client.recipes.jobs.model.job import STATES, Job
 from raftkv.client.recipes.jobs.older_clients import indexes
 from raftkv.client.recipes.jobs.older_clients.indexes import StateIndexRepair
 from raftkv.client.recipes.jobs.storage import listing
@@ -18,26 +18,9 @@ from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.sansio.txn import Put
 from raftkv.errors import InvalidRequest, JobState, NoSpace, NotAcquired, PermissionDenied
 from raftkv.wire.commands import RANGE, TXN
+from tests.unit.client.recipes.jobs.documents import numbered, stored, submitted_at, write_as_old_client
 
 OLD_STATES = (*INDEXED_STATES, "succeeded")
-
-
-async def write_as_old_client(kv, jobs):
-    """Only documents and `q/`, and many at one revision."""
-    for first in range(0, len(jobs), 60):
-        part = jobs[first : first + 60]
-        puts = [Put(f"jobs/j/{job.id}", job.pack()) for job in part]
-        puts += [Put(b"jobs/q/" + queue_name(job), "") for job in part if job.state == "queued"]
-        await kv.txn().then(*puts).commit()
-
-
-def numbered(count, state, first=1):
-    """Their ids sort in another order than their numbers."""
-    return [Job(f"{order * 7919 % 10007}", "x", state, order=order) for order in range(first, first + count)]
-
-
-async def stored(kv):
-    return sorted(filter(None, map(find_job, await kv.get_prefix("jobs/j/"))), key=lambda job: job.order)
 
 
 async def newest_first(kv, state):
@@ -45,20 +28,6 @@ async def newest_first(kv, state):
     snapshot = await lists.repair.snapshot()
     count = await lists.count(snapshot, state)
     return [job async for job in lists.newest_in_state(snapshot, state)], count
-
-
-@pytest.fixture
-def answered(memory_cluster, monkeypatch):
-    """The size of each answer of the cluster."""
-    sizes, execute = [], memory_cluster._execute
-
-    def measured(command):
-        answer = execute(command)
-        sizes.append(len(repr(answer)))
-        return answer
-
-    monkeypatch.setattr(memory_cluster, "_execute", measured)
-    return sizes
 
 
 @pytest.mark.slow
@@ -113,10 +82,6 @@ async def test_a_list_reads_no_more_in_a_larger_queue(kv, jobs, answered):
             await jobs.list(state=state, limit=10)
             costs[-1].append(sum(answered))
     assert all(large < 1.2 * small for small, large in zip(*costs, strict=True)), costs
-
-
-def submitted_at(job, when, **changes):
-    return replace(job, history=[{"state": "submitted", "who": "w", "when": when, "attempt": 0}], **changes)
 
 
 @pytest.mark.slow

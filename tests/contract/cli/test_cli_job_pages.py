@@ -1,0 +1,24 @@
+"""`job list --after` prints the next page."""
+
+from tests.contract.messages import mentions
+
+
+def test_pages_in_both_directions(cli, recording_cluster):
+    def ids(line):
+        return "".join(job["id"] for job in cli("job", "list", *line.split(), "-o", "json").document)
+
+    for name in "ebdac":
+        cli("job", "submit", "x", "--id", name, "--label", f"vowel={name in 'ae'}")
+    for state in ("", "--state queued", "--since 1h"):
+        assert [ids(f"{state} --limit 2 {after}") for after in ("", "--after b", "--after a")] == ["eb", "da", "c"]
+        assert ids(f"{state} --after c") == ""
+        assert ids(f"{state} --newest-first --after a") == "dbe"
+    assert ids("--label vowel=False --after e --limit 2") == "bd"
+
+
+def test_a_page_needs_a_stored_job_and_a_plain_list(cli, recording_cluster):
+    missing = cli("job", "list", "--after", "gone")
+    assert missing.code == 3 and mentions(missing.stderr, "gone")
+    assert cli("job", "list", "--after", "\udcff").code == 2
+    for option in ("--active", "--summary"):
+        assert cli("job", "list", option, "--after", "a").code == 2
