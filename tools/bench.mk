@@ -16,6 +16,11 @@ bench-jobs: $(DEV) $(VENV)/peers/.installed
 	@tools/install_packages.sh postgresql
 	$(BIN)/python bench/jobs.py --peers-python $(VENV)/peers/bin/python $(FLAGS)
 
+# Searches among 60,000 jobs beside PostgreSQL (FLAGS="--jobs=600000 --base=COMMIT"); two minutes.
+bench-job-search: $(DEV)
+	@tools/install_packages.sh postgresql
+	$(BIN)/python bench/job_search.py $(FLAGS)
+
 # `job dispatch` with 20,000 queued jobs; a minute.
 bench-dispatch: $(DEV)
 	PYTHONPATH=jepsen-like $(BIN)/python bench/dispatch.py $(FLAGS)
