@@ -59,7 +59,15 @@ def list_(call: Call) -> None:
         line = sweep.with_bar(summary) if terminal_width() else sweep.summary_line(summary)
         call.show(sweep.summary_document(summary), line)
         return
-    found = chosen_jobs(call)
+    jobs = jobs_of(call)
+    is_paged = "--limit" in call.options or "--after" in call.options
+    found = jobs.list(
+        **filters(call),
+        limit=call.number("--limit"),
+        since=submitted_since(call),
+        newest_first=call.flag("--newest-first"),
+        after=tooling.page_start(jobs, call.options.get("--after")) if is_paged else None,
+    )
     if not found and "--owner" in call.options and not call.user_name:
         write_message(call.verb, "without users, --owner selects a --tenant; a local account counts only with --active")
     headings = ("id", "state", "attempt", "worker", "progress", "payload")
@@ -68,15 +76,6 @@ def list_(call: Call) -> None:
         call.show(documents, table=((*headings, "owner"), ((*table_row(job), job.owner) for job in found)))
     else:
         call.show(documents, table=(headings, map(table_row, found)))
-
-
-def chosen_jobs(call: Call) -> list[Job]:
-    limit = call.number("--limit")
-    after_id = call.options.get("--after")
-    options: dict[str, Any] = {"since": submitted_since(call), "newest_first": call.flag("--newest-first")}
-    if limit or after_id is not None:
-        return tooling.list_page(jobs_of(call), after_id, limit=limit, **options, **filters(call))
-    return jobs_of(call).list(**options, **filters(call))
 
 
 def past_time(text: str) -> float:

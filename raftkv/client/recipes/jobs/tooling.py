@@ -3,7 +3,6 @@
 The functions that send requests block, and take the queue or the claim of a blocking client.
 """
 
-from math import inf
 from typing import AsyncIterator, Callable, Iterator, Mapping, Protocol, Sequence
 
 from raftkv.client.recipes.base.adapter import iterate, run
@@ -13,7 +12,7 @@ from raftkv.client.recipes.jobs.model.job import Job, State, as_id, with_cause
 from raftkv.client.recipes.jobs.queries import explain
 from raftkv.client.recipes.jobs.storage.bulk import Action
 from raftkv.client.recipes.jobs.storage.keys import AT_WORK_TABLE
-from raftkv.client.recipes.jobs.storage.selection import Selection
+from raftkv.client.recipes.jobs.storage.selection import before_all_jobs
 from raftkv.client.recipes.jobs.worker.claim import AsyncJobClaim
 from raftkv.common.units import Revision
 
@@ -45,20 +44,9 @@ def scan_by_id_prefix(jobs: BlockingJobs, id_prefix: str) -> Iterator[Job]:
         yield from filter(None, map(table.job_of, documents))
 
 
-def list_page(
-    jobs: BlockingJobs,
-    after_id: str | None,
-    *,
-    limit: int,
-    since: float | None,
-    newest_first: bool,
-    state: State | None = None,
-    labels: Mapping[str, str] | None = None,
-    owner: str | None = None,
-) -> list[Job]:
-    """Like `list`, in pages that can be continued after the id of a job. Raises JobNotFound and RaftKVError."""
-    wanted = Selection(state, labels, owner, -inf if since is None else since, newest_first)
-    return run(jobs._async._listing.page_after_id(wanted, limit, after_id))
+def page_start(jobs: BlockingJobs, after_id: str | None) -> Job:
+    """The `after` of `list` for the page that follows an id, or for the first page. Raises JobNotFound, RaftKVError."""
+    return before_all_jobs() if after_id is None else run(jobs._async._listing.find_placed(after_id))
 
 
 def explain_briefly(jobs: BlockingJobs, active: Sequence[Job]) -> dict[str, str]:

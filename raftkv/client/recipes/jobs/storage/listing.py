@@ -35,7 +35,7 @@ from raftkv.client.recipes.jobs.storage.keys import (
 )
 from raftkv.client.recipes.jobs.storage.reading import DOCUMENTS_READ
 from raftkv.client.recipes.jobs.storage.search import hints_for, search
-from raftkv.client.recipes.jobs.storage.selection import Cursor, Selection, order_of, placed, submitted_at
+from raftkv.client.recipes.jobs.storage.selection import Selection, order_of, placed, submitted_at
 from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.results import KeyValue, RangeResult
 from raftkv.client.sansio.requests import range_
@@ -91,18 +91,13 @@ class Listing:
         wanted.add_cursors(listed)
         return listed
 
-    async def page_after_id(self, wanted: Selection, limit: int, job_id: str | None) -> list[Job]:
-        """The page that follows a job, or the first one. Raises JobNotFound.
-
-        An id tells only a job's own place. So the first page must have the same order as the others.
-        """
-        if job_id is None:
-            return await self.select(wanted._replace(cursor=Cursor(wanted.newest_first)), limit)
+    async def find_placed(self, job_id: str) -> Job:
+        """Read a job after which a list can continue in the order of storing. Raises JobNotFound."""
         document = await self._table.kv.get_kv(self._table.job_key(job_id))
         job = None if document is None else self._job_of(document)
         if job is None:
             raise JobNotFound(f"there is no job {job_id!r}: continue after an earlier job of the previous page")
-        return await self.select(wanted.after(job), limit)
+        return job
 
     async def _first(self, wanted: Selection, limit: int) -> list[Job] | None:
         """Jobs that include the `limit` oldest matching ones. None if there is no cheaper way than `_among_all`."""

@@ -41,6 +41,10 @@ class Cursor(NamedTuple):
         return place <= self.passed or (place <= self.first_page_end and order <= self.first_page_order)
 
     @property
+    def is_at_start(self) -> bool:
+        return self.passed == self.first_page_end == START
+
+    @property
     def created(self) -> Revision:
         """The create revision at which the next page begins, or 0 if it can begin anywhere."""
         return 0 if self.passed == START else int(abs(self.passed[0]))
@@ -72,8 +76,10 @@ class Selection(NamedTuple):
                 "after must be a job that list() has returned for the same state, and not an id or a copy: "
                 "pass the last job of the previous page"
             )
-        cursor: Cursor | None = None if self.has_index else getattr(job, "_cursor", None)
-        if cursor is None or cursor.newest_first != self.newest_first:
+        cursor: Cursor | None = getattr(job, "_cursor", None)
+        if cursor is not None and cursor.is_at_start:
+            cursor = Cursor(self.newest_first)
+        elif cursor is None or self.has_index or cursor.newest_first != self.newest_first:
             cursor = Cursor(self.newest_first, self._place_of(job))
         return self._replace(cursor=cursor)
 
@@ -124,6 +130,14 @@ def placed(job: Job | None, document: KeyValue) -> Job | None:
     """Let a job know when its document was created, which a list without an index needs."""
     if job is not None:
         object.__setattr__(job, "_created", document.create_revision)
+    return job
+
+
+def before_all_jobs() -> Job:
+    """The `after` for a first page in the order of storing. Only such a page can be continued after a bare id."""
+    job = Job("", "")
+    object.__setattr__(job, "_created", 0)
+    object.__setattr__(job, "_cursor", Cursor(newest_first=False))
     return job
 
 

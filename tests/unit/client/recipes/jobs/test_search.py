@@ -13,7 +13,7 @@ from raftkv.client.recipes.base.paging import page
 from raftkv.client.recipes.jobs.model.job import Job, find_job, is_excluded
 from raftkv.client.recipes.jobs.model.options import NewJob
 from raftkv.client.recipes.jobs.storage import listing, search
-from raftkv.client.recipes.jobs.storage.selection import Selection
+from raftkv.client.recipes.jobs.storage.selection import before_all_jobs
 from raftkv.errors import InvalidRequest
 from raftkv.wire.commands import RANGE
 from raftkv.wire.hints import HINTS_FIELD
@@ -148,9 +148,8 @@ def shuffled_batches(chance, state):
 async def next_page(jobs, found, limit, is_by_id, options):
     if not is_by_id:
         return await jobs.list(limit=limit, after=found[-1] if found else None, **options)
-    since = options["since"] or float("-inf")
-    wanted = Selection(options["state"], options["labels"], None, since, options["newest_first"])
-    return await jobs._listing.page_after_id(wanted, limit, found[-1].id if found else None)
+    after = await jobs._listing.find_placed(found[-1].id) if found else before_all_jobs()
+    return await jobs.list(limit=limit, after=after, **options)
 
 
 @pytest.mark.parametrize("state", first_quick([None, "succeeded", "queued", "failed"]))
