@@ -16,6 +16,7 @@ from collections import defaultdict
 from unittest.mock import patch
 
 import raftkv
+from raftkv.client.sansio.session import WINDOW
 from raftkv.common.limits import KIB, Limits
 from raftkv.errors import RaftKVError
 from tests.sim.knobs import Knobs
@@ -37,6 +38,7 @@ CASES = (
     ("tenfold", "transactions", 20),
 )
 IDLE_S = 2
+FAR_ROUND_TRIP_S = 0.4
 ARRIVAL_INTERVAL_S = 0.02
 FLOOD_TIMEOUTS = 5
 UNKNOWN_SHARE_MAX = 0.05
@@ -62,7 +64,9 @@ class Scenario:
         knobs = Knobs(latency_us=(100, 400), turn_us=50, write_us=10**6 // self._capacity, limits=limits)
         self._world = World(seed, knobs, tell)
         way = ("tunnel", "refused") if self.load == "forwarded" else ("direct", "reachable")
-        self._topology = Topology(self._world, Shape(*way, 0.4 if "far" in self.load else 0.001, 1e8, 4096 * KIB, 0))
+        self._topology = Topology(
+            self._world, Shape(*way, FAR_ROUND_TRIP_S if "far" in self.load else 0.001, 1e8, 4096 * KIB, 0)
+        )
         self._loop = Loop(self._world, self._topology)
         self._clients = []
         self._succeeded_at = []
@@ -161,7 +165,9 @@ class Scenario:
         if self.load == "burst":
             await self._burst(0.9 * self._timeout_s)
         elif self.load == "far":
-            await self._burst(0.8 * self._timeout_s - 0.5)
+            # A burst above the window needs a second round trip, with the rules of overload or without them.
+            work_s = 0.8 * self._timeout_s - 0.5
+            await self._burst(max(min(work_s, WINDOW / self._capacity), work_s - FAR_ROUND_TRIP_S))
             await self._arrive(0.9, 2 * self._timeout_s)
         else:
             self._loop.call_later(1, self._begin_fault)
