@@ -1,9 +1,10 @@
 """Exit codes, the exceptions that abort a verb, and the mapping from the client's errors to exit codes.
 
-Scripts rely on the numbers; docs/reference/cli.md lists them. A write that may have happened always gives 5, whatever
-the error.
+Scripts rely on the numbers; docs/reference/cli.md lists them. A request that may have been applied always gives 5,
+whatever the error. So does an outage after a part of a command, for which 4 would say that nothing was changed.
 """
 
+from raftkv.client.sansio.outcome import is_partial, request_may_have_happened
 from raftkv.errors import RaftKVError
 
 OK = 0
@@ -38,8 +39,10 @@ class Failed(Exception):
 
 def exit_code_of(error: RaftKVError, *, writes: bool) -> int:
     """Returns the exit code for an error. `writes`: the verb can change the cluster."""
-    if writes and error.may_have_happened:
+    if writes and request_may_have_happened(error):
         return UNKNOWN
+    if is_partial(error):
+        return UNKNOWN if error.code in NOT_DONE_CODES else FAILED
     if error.code in NOT_FOUND_CODES:
         return NOT_FOUND
     if error.code == "config":

@@ -10,6 +10,7 @@ import sys
 from contextlib import nullcontext, suppress
 from typing import NamedTuple, Sequence
 
+from raftkv.client.sansio.outcome import request_may_have_happened
 from raftkv.errors import RaftKVError
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
@@ -286,7 +287,7 @@ def error_text(error: RaftKVError, writes: bool) -> str:
         # The command line shows lease ids in hexadecimal.
         message = re.sub(r"-?\b\d+\b", lambda number: lease_name(int(number[0])), message)
     text = f"{error.code}: {message}"
-    if writes and error.may_have_happened and "may have happened" not in text:
+    if writes and request_may_have_happened(error) and "may have happened" not in text:
         text += " (the write may have happened)"
     return text
 

@@ -1,6 +1,6 @@
 """The errors of raftkv. All derive from RaftKVError, have a stable code, and say whether the write may have happened.
 
-Check `may_have_happened` before you retry a write. If it is False, the request has changed nothing and never will. If
+Check `may_have_happened` before you retry a write. If it is False, the call has changed nothing and never will. If
 it is True, the write may have been applied, or may still be: repeat it only with a condition such as `if_revision`.
 
 Protocols carry the code, and `from_code` turns it back into an error. Two classes with the same code fail at import.

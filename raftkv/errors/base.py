@@ -18,8 +18,9 @@ class RaftKVError(Exception):
         default_message: The message of an error that is made without one.
         details: Further facts as plain values (str, int, bytes, list, dict, None), such as the known leader in
             NotLeader. They are sent with the error.
-        may_have_happened: False if the request has changed nothing and never will. True if a write may have been
-            applied.
+        may_have_happened: False if the call has changed nothing and never will. True if a write may have been
+            applied, or if a call of several writes has failed after a part of them. The message then says what was
+            done, and `details["request_may_have_happened"]` is about the failed request alone.
         retryable: Whether the cause is temporary, so that the same call can succeed later. That does not make a retry
             safe: check `may_have_happened`, too.
     """

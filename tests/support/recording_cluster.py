@@ -13,8 +13,8 @@ from raftkv.common.limits import MIB, Limits
 class Cluster(testing.Cluster):
     """What all clients of one test share."""
 
-    def __init__(self, **limits: int) -> None:
-        super().__init__(Limits(map_bytes=64 * MIB, **limits))
+    def __init__(self, *, upkeep: bool = True, paced: bool = True, **limits: int) -> None:
+        super().__init__(Limits(map_bytes=64 * MIB, **limits), upkeep=upkeep, paced=paced)
         self.error: BaseException | None = None
         """Every call raises it."""
         self.instead: dict[str, Callable[..., Any]] = {}

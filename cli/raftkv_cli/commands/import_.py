@@ -10,6 +10,7 @@ from itertools import islice
 from typing import Iterator
 
 from raftkv.client.results import KeyValue
+from raftkv.client.sansio.outcome import mark_partial, request_may_have_happened
 from raftkv.common.printable import json_line
 from raftkv.errors import PermissionDenied, RaftKVError
 from raftkv.wire.protocol import IMPORT_CLIENT
@@ -24,6 +25,7 @@ from raftkv_cli.transfer.import_target import Target
 from raftkv_cli.transfer.key_lines import Record, internal_keys_note, keys_text
 
 NOTHING_CHANGED = "nothing was changed"
+HOW_TO_FINISH = "run the same import again to write the rest"
 PRINTED_AT_ONCE = 1_000
 
 
@@ -123,7 +125,7 @@ def write(file: ImportFile, target: Target, total: int) -> None:
         done = f"{target.written_count} of {keys_text(total)} are written"
         if target.written_count:
             done += f", up to line {target.written_line}"
-        return f"{done}; run the same import again to write the rest"
+        return done
 
     try:
         with ProgressLine() as progress:
@@ -131,12 +133,16 @@ def write(file: ImportFile, target: Target, total: int) -> None:
                 target.write(batch)
                 progress.show(f"writing: {target.written_count} of {keys_text(total)}")
     except RaftKVError as error:
-        if target.written_count and not error.may_have_happened:
-            # The error's own exit code could mean "nothing was changed", which is no longer true.
-            raise Failed(f"{error.code}: {error.message}; {state()}") from None
-        raise type(error)(f"{error.message}; {state()}", may_have_happened=error.may_have_happened) from None
+        if not target.written_count:
+            error.args = (f"{error.message}; {state()}; {HOW_TO_FINISH}",)
+            raise
+        mark_partial(error, state(), HOW_TO_FINISH)
+        if request_may_have_happened(error):
+            raise
+        # The exit code 1 of an import that has stopped at a known line is promised, also for an outage.
+        raise Failed(f"{error.code}: {error.message}") from None
     except KeyboardInterrupt:
-        write_message("import", f"interrupted; at least {state()}")
+        write_message("import", f"interrupted; at least {state()}; {HOW_TO_FINISH}")
         raise
 
 

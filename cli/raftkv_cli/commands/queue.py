@@ -8,6 +8,7 @@ import os
 from raftkv.client.blocking.queue import Claim, Queue
 from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.queue import Item
+from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.errors import LockLost, RaftKVError
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
@@ -55,7 +56,9 @@ def claim(call: Call) -> int:
         if not call.rest:
             # Acknowledge before printing. Otherwise the claim could be lost between the two steps, and two workers
             # would get the item.
-            item.ack()
+            with CallOutcome("it returns to the queue unless it was acknowledged") as acknowledging:
+                acknowledging.on_changed(f"item {item.id.decode()} was claimed")
+                item.ack()
             call.show(document(item, attempt=item.attempt), item.value + b"\n")
             return exit_codes.OK
         with data_variables("RAFTKV_ITEM", item.value) as variables:

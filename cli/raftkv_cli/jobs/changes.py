@@ -7,6 +7,7 @@ from raftkv.client.blocking.jobs import Jobs
 from raftkv.client.recipes.jobs import tooling
 from raftkv.client.recipes.jobs.model.job import Job
 from raftkv.client.recipes.jobs.storage import bulk
+from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.errors import JobNotFound, JobState
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
@@ -67,18 +68,20 @@ def change_each(call: Call, action: str) -> int:
     """Goes on after a job that cannot be changed, and returns the exit code for the first such job."""
     jobs, code, documents = jobs_of(call), exit_codes.OK, []
     try:
-        for job_id in dict.fromkeys(call.rest):
-            try:
-                job: Job | None = getattr(jobs, action)(job_id)
-            except (JobNotFound, JobState) as error:
-                write_message("job", f"{error.code}: {error.message}{queue_advice(error.message, call.options)}")
-                code = code or exit_codes.exit_code_of(error, writes=True)
-                continue
-            documents.append({"id": job_id, "ok": True} if job is None else asdict(job))
-            if call.output != "json":
-                write_line(f"{job_id} {'removed' if job is None else job.state}")
-            if job is not None:
-                say_whose(call, job)
+        with CallOutcome("repeat it with the ids that were not printed") as outcome:
+            for job_id in dict.fromkeys(call.rest):
+                try:
+                    job: Job | None = getattr(jobs, action)(job_id)
+                except (JobNotFound, JobState) as error:
+                    write_message("job", f"{error.code}: {error.message}{queue_advice(error.message, call.options)}")
+                    code = code or exit_codes.exit_code_of(error, writes=True)
+                    continue
+                documents.append({"id": job_id, "ok": True} if job is None else asdict(job))
+                outcome.on_changed(f"{action} is complete for {len(documents)} of the jobs")
+                if call.output != "json":
+                    write_line(f"{job_id} {'removed' if job is None else job.state}")
+                if job is not None:
+                    say_whose(call, job)
     finally:  # also in an outage, a script has to know which jobs were changed
         if call.output == "json":
             write_json(documents)

@@ -12,6 +12,7 @@ from raftkv.client.blocking.job_claim import JobClaim
 from raftkv.client.blocking.jobs import Jobs
 from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.jobs import tooling
+from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.errors import FencingTokenStale, JobNotFound, RaftKVError
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
@@ -100,10 +101,12 @@ def claim(call: Call) -> int:
             if not shutil.which(call.arguments.get("ID", "")):
                 raise
             raise JobNotFound(f"{error.message} (write -- before a command)", details=error.details) from None
-        if "ID" in call.arguments:
-            held.detach(call.seconds("--ttl", TTL_SECONDS))
-        else:
-            tooling.leave_to_heartbeats(held)
+        with CallOutcome("that attempt ends when its claim expires") as outcome:
+            outcome.on_changed(f"job {held.id} was claimed with token {held.token}")
+            if "ID" in call.arguments:
+                held.detach(call.seconds("--ttl", TTL_SECONDS))
+            else:
+                tooling.leave_to_heartbeats(held)
     document = {"id": held.id, "token": held.token, "payload": held.job.payload, "attempt": held.job.attempt}
     call.show(document, bytes_of(f"{held.id} {held.token} {held.job.payload}\n"))
     return exit_codes.OK

@@ -19,6 +19,7 @@ from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.recipes.jobs.worker import gone
 from raftkv.client.recipes.jobs.worker.drain import DrainedMachine, machine_named, suggestion, undrained_among
 from raftkv.client.recipes.jobs.worker.registry import Worker
+from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.common.durations import plain_number
 from raftkv.errors import PermissionDenied
 from raftkv_cli.call import Call
@@ -89,7 +90,11 @@ def drain(call: Call) -> None:
             )
         warn("%s also works on %s, and may go on starting jobs there", machine, listed(undrained))
     # All queues are drained before the wait. Otherwise the machine would fill up with the jobs of the later ones.
-    known = [jobs_at(call, prefix).drain(machine, reason=call.text("--reason")) for prefix in chosen]
+    known = []
+    with CallOutcome() as outcome:
+        for prefix in chosen:
+            known.append(jobs_at(call, prefix).drain(machine, reason=call.text("--reason")))
+            outcome.on_changed(f"{machine} is drained in {listed(chosen[: len(known)])}")
     if "--wait" in call.options:
         seconds = call.options["--wait"]
         deadline = Deadline(seconds)
@@ -107,8 +112,11 @@ def reinstate(call: Call) -> None:
     with suppress(PermissionDenied):
         queues = {prefix: run(machines_of(kv, prefix)) for prefix in named} or run(machines_by_queue(kv))
     own = [prefix for prefix, machines in queues.items() if machine in machines.known]
-    for prefix in named or own or [prefix_of(queue_of(call))]:
-        jobs_at(call, prefix).reinstate(worker)
+    chosen = named or own or [prefix_of(queue_of(call))]
+    with CallOutcome() as outcome:
+        for count, prefix in enumerate(chosen, 1):
+            jobs_at(call, prefix).reinstate(worker)
+            outcome.on_changed(f"{machine} is reinstated in {listed(chosen[:count])}")
     if not own:
         warn("%s, so there was nothing to reinstate", unknown(machine, named, queues))
     call.show_ok()

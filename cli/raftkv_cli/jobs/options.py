@@ -55,7 +55,8 @@ def with_queue_advice(action: Action) -> Action:
             if "--queue" in call.options or default_queue(call) != "jobs":
                 raise
             advice = "the default queue is 'jobs', and --queue or RAFTKV_QUEUE names another"
-            raise PermissionDenied(f"{error.message}; {advice}", may_have_happened=error.may_have_happened) from None
+            error.args = (f"{error.message}; {advice}",)
+            raise
 
     return action._replace(run=run) if QUEUE in action.options else action
 

@@ -13,6 +13,8 @@ from raftkv.client.blocking.jobs import Jobs
 from raftkv.client.recipes.jobs import tooling
 from raftkv.client.recipes.jobs.model.job import Job
 from raftkv.client.recipes.jobs.model.options import SIGTERM_CHOICES
+from raftkv.client.recipes.jobs.submitting import HOW_TO_FINISH, QUEUED_JOBS_MAX
+from raftkv.client.sansio.outcome import is_partial, request_may_have_happened
 from raftkv.errors import InvalidRequest, RaftKVError
 from raftkv_cli.call import Call
 from raftkv_cli.input import read_text
@@ -183,15 +185,35 @@ def submit_or_explain(call: Call, jobs: Jobs, new: Sequence[NewJob]) -> Sequence
         if call.output != "json":  # a script has to know which lines need not be submitted again
             for submitted in error.details.get("submitted", ()):
                 write_line(submitted)
-        if "differing" in error.details:
+        if "differing" in error.details and not is_partial(error):
             existing = jobs.show(error.details["existing"])
             raise InvalidRequest(
                 why_refused(call, existing, error.details["differing"]), details=error.details
             ) from None
-        has_generated_ids = not (call.text("--id") or call.text("--sweep"))
-        if error.may_have_happened and has_generated_ids and len(new) > 1:
-            write_message("job", "further lines may have been submitted; with --id, a repetition doubles none")
+        if error.may_have_happened and error.details.get("unconfirmed"):
+            error.args = (f"{error.message.removesuffix(f'; {HOW_TO_FINISH}')}; {how_to_finish(call, error)}",)
         raise
+
+
+def how_to_finish(call: Call, error: RaftKVError) -> str:
+    """Says how to submit the jobs that `error` leaves unconfirmed, so that none is doubled."""
+    if call.text("--id") or call.text("--sweep"):
+        return "repeat the same command, which doubles no job"
+    submitted_count, unconfirmed = len(error.details["submitted"]), error.details["unconfirmed"]
+    if not call.flag("--lines"):
+        return f"repeat the command with --id {unconfirmed[0]}, which does not double the job"
+    # The jobs are written in order and one batch at a time, so only the next batch can exist or still arrive.
+    in_doubt = unconfirmed[:QUEUED_JOBS_MAX] if request_may_have_happened(error) else []
+    rest = submitted_count + len(in_doubt) + 1
+    steps = []
+    if in_doubt:
+        steps.append(
+            f"submit each of the lines {submitted_count + 1} to {rest - 1}, which may exist, without --lines and with "
+            f"its --id from the list [{' '.join(in_doubt)}]"
+        )
+    if len(in_doubt) < len(unconfirmed):
+        steps.append(f"repeat the command with the lines from {rest} on, which `grep '\\S' | tail -n +{rest}` selects")
+    return f"to double no job, {', and then '.join(steps)} (blank lines do not count)"
 
 
 def why_refused(call: Call, existing: Job, differing: Sequence[str]) -> str:

@@ -7,6 +7,7 @@ that the cluster refuses is halved until it fits, or until the line that causes 
 from typing import TYPE_CHECKING, Callable, Iterable, Iterator, Sequence
 
 from raftkv.client.results import KeyValue, RangeResult
+from raftkv.client.sansio.outcome import mark_uncertain
 from raftkv.client.sansio.txn import Get, Put, Version
 from raftkv.common.limits import KIB
 from raftkv.errors import (
@@ -142,7 +143,8 @@ def send_until_answered(batch: Batch, request: Callable[[Batch], None]) -> None:
             return
         except RaftKVError as error:
             # An earlier attempt may have been applied, even if this one certainly was not.
-            error.may_have_happened |= attempt > 1
+            if attempt > 1:
+                mark_uncertain(error)
             if not isinstance(error, OutcomeUnknown) or attempt == ATTEMPTS_MAX:
                 raise
 

@@ -15,6 +15,7 @@ from raftkv.client.results import (
     txn_result,
 )
 from raftkv.client.sansio import own_entries, requests, tracing
+from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.client.sansio.requests import PAGE_KEYS, Bytes, LeaseId, Pager, as_bytes, as_lease_id
 from raftkv.client.sansio.retry import LEADER_READ, READ, STALE_READ
 from raftkv.common.units import Revision
@@ -264,24 +265,27 @@ class Writes:
         start, end = as_bytes(key), as_bytes(range_end)
         deleted, prev_kvs, more = 0, list[KeyValue](), bool(batch_keys and end)
         kept = self._entries_to_keep(start, end, timeout)
-        while True:
-            batch_end = end
-            if more:
-                # A delete has no limit of its own, so read the keys first to find where this batch ends.
-                command = requests.range_(start, end, limit=batch_keys, keys_only=True, counted=False)
-                page = range_result(self._read(command, False, timeout))
-                more = page.more
-                batch_end = page.kvs[-1].key + b"\0" if more else end
-            if kept:
-                answer = self._write(own_entries.delete_around(start, batch_end, kept, prev_kv), timeout)
-            else:
-                answer = self._write(requests.delete(start, batch_end, prev_kv), timeout)
-            for result in map(delete_result, view(TxnAnswer, answer).responses if kept else [answer]):
-                deleted += result.deleted
-                prev_kvs += result.prev_kvs
-            if not more:
-                return DeleteResult(view(Header, answer).revision, deleted, prev_kvs)
-            start = batch_end
+        with CallOutcome() as outcome:
+            while True:
+                batch_end = end
+                if more:
+                    # A delete has no limit of its own, so read the keys first to find where this batch ends.
+                    command = requests.range_(start, end, limit=batch_keys, keys_only=True, counted=False)
+                    page = range_result(self._read(command, False, timeout))
+                    more = page.more
+                    batch_end = page.kvs[-1].key + b"\0" if more else end
+                if kept:
+                    answer = self._write(own_entries.delete_around(start, batch_end, kept, prev_kv), timeout)
+                else:
+                    answer = self._write(requests.delete(start, batch_end, prev_kv), timeout)
+                for result in map(delete_result, view(TxnAnswer, answer).responses if kept else [answer]):
+                    deleted += result.deleted
+                    prev_kvs += result.prev_kvs
+                if not more:
+                    return DeleteResult(view(Header, answer).revision, deleted, prev_kvs)
+                if deleted:
+                    outcome.on_changed(f"{deleted} of the keys were deleted")
+                start = batch_end
 
     def _entries_to_keep(self, start: bytes, end: bytes, timeout: float | None) -> set[bytes]:
         """The keys that a delete of this range has to leave out (own_entries.py). Usually there are none."""

@@ -25,6 +25,7 @@ from raftkv.client.recipes.base.paging import ranges_of, read
 from raftkv.client.recipes.base.reports import is_interrupt, is_success
 from raftkv.client.recipes.base.waiting import Deadline, own_timeout, wait_keys
 from raftkv.client.results import KeyValue
+from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.client.sansio.requests import Bytes, LeaseId, as_bytes, as_integer
 from raftkv.client.sansio.txn import Compare, Delete, Get, ModRevision, Put, Range, exists, missing
 from raftkv.common.units import Revision
@@ -247,7 +248,9 @@ class AsyncDoubleBarrier(AsyncParticipant):
     async def _leave_together(self, participant: object, place: OwnerPlace, deadline: Deadline) -> None:
         await self._leave(participant, place, waits=deadline.timeout_s is None)
         what = f"the others to leave barrier {self._name!r}"
-        await through_outages(self._kv, deadline, what, partial(self._wait_until_empty, deadline))
+        with CallOutcome("do not leave it again") as outcome:
+            outcome.on_changed("this participant has left the barrier")
+            await through_outages(self._kv, deadline, what, partial(self._wait_until_empty, deadline))
 
     async def _wait_until_empty(self, deadline: Deadline) -> None:
         """Wait for the round to finish, or finish it if no participant is left. Raises NotAcquired at the deadline."""

@@ -21,6 +21,7 @@ from raftkv.client.recipes.base.owners import process_name
 from raftkv.client.recipes.base.paging import ranges_of, read
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys
 from raftkv.client.results import KeyValue, RangeResult
+from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.client.sansio.requests import Bytes, as_integer
 from raftkv.client.sansio.txn import CreateRevision, Delete, Get, ModRevision, Put, Value, exists, missing
 from raftkv.common.units import Revision
@@ -195,8 +196,10 @@ class AsyncSemaphore(AsyncAcquirable):
         done = await self._kv.txn().if_(exists(key), Value(bell) == b"").then(put, Delete(bell)).commit()
         # The key is written twice, because a version above 1 tells `_check_capacity` that it was resized.
         if not done.succeeded:
-            await self._kv.put_if_absent(key, str(capacity))
-            await self._kv.put(key, str(capacity))
+            with CallOutcome() as outcome:
+                if await self._kv.put_if_absent(key, str(capacity)):
+                    outcome.on_changed("the capacity was stored")
+                await self._kv.put(key, str(capacity))
         self._capacity = capacity
 
     async def status(self) -> SemaphoreStatus:

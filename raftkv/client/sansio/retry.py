@@ -21,6 +21,7 @@ from typing import Callable, Final, Mapping, NamedTuple, TypeAlias
 
 from raftkv.client.sansio.debug_log import debug
 from raftkv.client.sansio.endpoints import PATIENCE_S_MAX, ClusterView, Handshake, hint_of
+from raftkv.client.sansio.outcome import mark_uncertain
 from raftkv.client.sansio.session import ENDS_SESSION, ClientSession
 from raftkv.client.sansio.tracing import RetryListener
 from raftkv.common.shedding import ADVICE
@@ -172,7 +173,7 @@ def with_outcome(error: RaftKVError, *, is_write: bool, uncertain: bool) -> Raft
     if not is_write:
         error.may_have_happened = False
     elif uncertain and not isinstance(error, _CERTAIN):
-        error.may_have_happened = True
+        mark_uncertain(error)
     elif error.code == "session_expired":
         error.may_have_happened = False  # the only attempt ever sent was refused
     return error
@@ -199,7 +200,9 @@ def timeout_error(
         within += " (a timeout of 0 leaves no time for an answer: leave it out, or give seconds such as timeout=1)"
     if uncertain:
         text = f"no answer {within}, the write may have happened{said}"
-        return DeadlineExceeded(text, details=details, may_have_happened=True)
+        unanswered = DeadlineExceeded(text, details=details)
+        mark_uncertain(unanswered)  # A member may have refused a later attempt.
+        return unanswered
     if not reached and mismatches:
         return ClusterMismatch(f"no member of the cluster answered {within}{said}", details=details)
     if not reached:

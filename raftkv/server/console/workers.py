@@ -16,6 +16,7 @@ from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.recipes.jobs.worker.drain import DrainedMachine, drain, end_drain, read_drained
 from raftkv.client.recipes.jobs.worker.failing_machines import FailureTable
 from raftkv.client.recipes.jobs.worker.registry import Worker, WorkerTable
+from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.errors import InvalidRequest, KeyNotFound
 from raftkv.server.console.call import Json, RouteCall, from_id, may_read, page, readable, to_id
 from raftkv.server.console.catalog import JOBS
@@ -181,11 +182,16 @@ async def change(call: RouteCall, machine_id: str) -> Json:
     if action not in ACTIONS or not isinstance(reason, str):
         raise InvalidRequest(f"action must be one of {', '.join(ACTIONS)}, and reason must be text")
     machine = await _find(call, machine_id)
-    for queue in machine.queues:
-        table = JobTable(call.kv, queue + b"/")
-        if action == "reinstate":
-            await end_drain(table, machine.name)
-            await FailureTable(table).reinstate(machine.name)
-        elif queue not in machine.drains:
-            await drain(table, machine.name, reason, "console")
+    with CallOutcome() as outcome:
+        for queue in machine.queues:
+            table = JobTable(call.kv, queue + b"/")
+            done = f"{action} has changed the queues up to {readable(queue)}"
+            if action == "reinstate":
+                if await end_drain(table, machine.name):
+                    outcome.on_changed(done)
+                await FailureTable(table).reinstate(machine.name)
+                outcome.on_changed(done)
+            elif queue not in machine.drains:
+                await drain(table, machine.name, reason, "console")
+                outcome.on_changed(done)
     return {"queues": [*map(readable, machine.queues)], "other_queues": [*map(readable, machine.other_queues)]}

@@ -15,6 +15,7 @@ from raftkv.client.options import LanTimeout
 from raftkv.client.recipes.base.adapter import runtime_of
 from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.waiting import Deadline, OutageLog
+from raftkv.client.sansio.outcome import mark_uncertain
 from raftkv.client.sansio.retry import REPLACED
 from raftkv.errors import (
     ClientClosed,
@@ -122,7 +123,9 @@ def as_one_write(attempt: Callable[[], Awaitable[T]]) -> Callable[[], Awaitable[
         except RaftKVError as error:
             # Any other error is the cluster's answer, and the attempt has looked for its earlier writes.
             if is_temporary(error) or isinstance(error, ClientClosed):
-                is_uncertain = error.may_have_happened = is_uncertain or error.may_have_happened
+                is_uncertain |= error.may_have_happened
+                if is_uncertain:
+                    mark_uncertain(error)
             raise
 
     return wrapped

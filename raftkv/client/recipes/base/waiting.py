@@ -14,6 +14,7 @@ from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.operations import ClientOperations, Watching
 from raftkv.client.results import WaitResult
 from raftkv.client.sansio.debug_log import warn
+from raftkv.client.sansio.outcome import about_one_request
 from raftkv.client.sansio.requests import SHORT_WAIT_S, Bytes, Until, as_timeout, check_number, has_run_out
 from raftkv.common.units import Revision
 from raftkv.errors import DeadlineExceeded, InvalidRequest, RaftKVError, Unreachable
@@ -72,7 +73,7 @@ class OutageLog:
 
     def on_failure(self, error: RaftKVError) -> None:
         if monotonic() - self._failed_at > SAME_OUTAGE_S:
-            warn("%s: %s: %s", self._text, error.code, error.message)
+            warn("%s: %s: %s", self._text, error.code, about_one_request(error.message))
         self._failed_at = monotonic()
 
 

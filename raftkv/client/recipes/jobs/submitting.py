@@ -49,6 +49,7 @@ from raftkv.client.recipes.jobs.storage.kinds import QueuedKinds
 from raftkv.client.recipes.jobs.storage.search import hints_for_any, search
 from raftkv.client.recipes.jobs.storage.table import Change, JobTable, batches
 from raftkv.client.results import TxnResult
+from raftkv.client.sansio.outcome import mark_partial
 from raftkv.client.sansio.txn import Compare, Operation, Put, Value, exists, missing, nested
 from raftkv.common.limits import DEFAULT_LIMITS, KIB
 from raftkv.errors import (
@@ -61,6 +62,7 @@ from raftkv.errors import (
 )
 
 ROOT_ROLE: Final = "root"
+HOW_TO_FINISH: Final = 'to double none, submit only the others, each with its job_id from details["unconfirmed"]'
 ID_BYTES: Final = 8
 QUEUED_JOBS_MAX: Final = 236
 """The most jobs in one transaction.
@@ -125,6 +127,7 @@ class Submitter:
             held.update(job.id for job in jobs if not job.is_on_hold)
             awaited = await self._awaited_by_label(jobs)
         _begin_histories(jobs, held, who, self._table.kv._user_name, self.account)
+        existing_count = len(stored)
         try:
             start = 0
             for place, by_entry in awaited.items():
@@ -135,6 +138,13 @@ class Submitter:
             await self._write(jobs[start:], call)
         except RaftKVError as error:
             _add_ids_to_error(error, [job.id for job in made], stored)
+            if len(stored) > existing_count:
+                count = len(error.details["submitted"])
+                if count < len(made):
+                    mark_partial(error, f"{count} of {len(made)} jobs are submitted", HOW_TO_FINISH)
+                else:
+                    done = f"job {made[0].id} is" if count == 1 else f"all {count} jobs are"
+                    mark_partial(error, f"{done} submitted", "do not submit again")
             raise
         return [stored[job.id] for job in made]
 

@@ -23,6 +23,7 @@ from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.operations import ClientOperations, WriteOperations
 from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.base.waiting import check_seconds
+from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.client.sansio.txn import Compare, CreateRevision, Get, Operation, Put, missing
 from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, LeaseNotFound, LockLost, PermissionDenied, RaftKVError
@@ -213,11 +214,13 @@ async def close_round(kv: ClientOperations, prefix: bytes, reason: str) -> bool:
     # The reason is written before the lease is revoked, so that a participant that notices the loss can read it.
     if not await record_close(kv, closed_key(prefix, token), reason.encode(), unchanged):
         return await close_round(kv, prefix, reason)  # the round expired meanwhile, and may have begun again
-    with suppress(PermissionDenied):
-        value = b"%d %s" % (token, reason.encode())
-        await record_close(kv, _old_closed_key(prefix), value, unchanged, ttl_s=CLOSED_TTL_S)
-    with suppress(LeaseNotFound):  # it has expired meanwhile
-        await kv.lease_revoke(life.lease)
+    with CallOutcome() as outcome:
+        outcome.on_changed("the reason for closing the round was recorded")
+        with suppress(PermissionDenied):
+            value = b"%d %s" % (token, reason.encode())
+            await record_close(kv, _old_closed_key(prefix), value, unchanged, ttl_s=CLOSED_TTL_S)
+        with suppress(LeaseNotFound):  # it has expired meanwhile
+            await kv.lease_revoke(life.lease)
     return True
 
 

@@ -62,6 +62,7 @@ from raftkv.client.recipes.rendezvous.torchft_quorum import (
 from raftkv.client.recipes.rendezvous.torchrun.records import RUNNING, STATE_PREFIX, WORKERS_STORE, RunKeys, unpack_run
 from raftkv.client.recipes.rendezvous.torchrun.view import close_torchrun, read_torchrun
 from raftkv.client.results import KeyValue
+from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.client.sansio.txn import Range
 from raftkv.errors import InvalidRequest, PermissionDenied, Unsupported
 from raftkv.wire.commands import prefix_range_end
@@ -116,21 +117,28 @@ async def close_run(kv: ClientOperations, run: str, reason: str) -> bool:
     generation = Generation(kv, run)
     closed = has_generation = "/" not in run and await generation.find()
     had_old_lighthouse = any(found.kind == TORCHFT for found in runs) and await _has_old_lighthouse(kv, run)
-    for found in runs:
-        if found.kind == TORCHRUN:
-            closed |= await close_torchrun(kv, run, reason)
-        for prefix in found.rounds:
-            closed |= await close_round(kv, prefix, reason)
-    if has_generation:
-        await generation.close(reason)
-    if had_old_lighthouse:
+    with CallOutcome() as outcome:
+        for found in runs:
+            if found.kind == TORCHRUN and await close_torchrun(kv, run, reason):
+                closed = True
+                outcome.on_changed("a part of the run was closed")
+            for prefix in found.rounds:
+                if await close_round(kv, prefix, reason):
+                    closed = True
+                    outcome.on_changed("a part of the run was closed")
+        if has_generation:
+            await generation.close(reason)
+            outcome.on_changed("the job was closed")
+        if not had_old_lighthouse:
+            return closed
         await runtime_of(kv).sleep(_OLD_REJOIN_S)
-        if await _has_old_lighthouse(kv, run):
-            raise Unsupported(
-                f"job {run!r} goes on: a lighthouse of version 0.3.2 or older has started it again. It stops only if "
-                f"its user may read, and this user may write, {CLOSED_PREFIX.decode()}{run}{SUFFIX}/0. "
-                "Grant that and close the job again, or stop it on its hosts"
-            )
+        is_started_again = await _has_old_lighthouse(kv, run)
+    if is_started_again:
+        raise Unsupported(
+            f"job {run!r} goes on: a lighthouse of version 0.3.2 or older has started it again. It stops only if "
+            f"its user may read, and this user may write, {CLOSED_PREFIX.decode()}{run}{SUFFIX}/0. "
+            "Grant that and close the job again, or stop it on its hosts"
+        )
     return closed
 
 

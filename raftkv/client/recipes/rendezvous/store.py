@@ -18,9 +18,9 @@ The keys below the prefix:
 
 import json
 import re
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Awaitable, Callable, Final, Iterator, Sequence, TypeVar
+from typing import TYPE_CHECKING, Any, Awaitable, Callable, Final, Sequence, TypeVar
 
 from raftkv.client.process.pickling import PickledByArguments
 from raftkv.client.recipes.base.adapter import runtime_of
@@ -32,6 +32,7 @@ from raftkv.client.recipes.base.waiting import Deadline, check_seconds, repeat_w
 from raftkv.client.recipes.rendezvous.round import RANKS, RANKS_BYTES_MAX, REPORTS_RANKS, Round, RoundIncarnation
 from raftkv.client.results import TxnResult, WaitResult
 from raftkv.client.sansio.debug_log import warn
+from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.client.sansio.requests import Bytes, as_bytes, as_timeout, check_list, wait_values
 from raftkv.client.sansio.txn import Compare, Delete, Get, Operation, Put, Range, Value, exists, missing
 from raftkv.common.units import Revision
@@ -74,14 +75,11 @@ Its second argument says whether a repetition is safe even if the first attempt 
 """
 
 
-@contextmanager
-def _after_a_write() -> Iterator[None]:
-    """Marks errors after a completed write as `may_have_happened`. Otherwise the caller would repeat that write."""
-    try:
-        yield
-    except RaftKVError as error:
-        error.may_have_happened = True
-        raise
+def _after_arrival() -> CallOutcome:
+    """The outcome of a call that has counted its rank at a barrier."""
+    outcome = CallOutcome("a repetition would count it twice")
+    outcome.on_changed("this rank has been counted")
+    return outcome
 
 
 class AsyncStore(PickledByArguments):
@@ -429,9 +427,12 @@ class AsyncStore(PickledByArguments):
                 batches.append([])
                 size = len(name) + len(value)
             batches[-1].append(Put(name, value, lease=self._lease_id))
-        for number, puts in enumerate(batches):
-            with _after_a_write() if number else nullcontext():
+        written = 0
+        with CallOutcome() as outcome:
+            for puts in batches:
                 await self._commit([], *puts)
+                written += len(puts)
+                outcome.on_changed(f"{written} of {len(pairs)} keys were set")
 
     async def delete_key(self, key: Bytes) -> bool:
         """Delete a key. A queue of the same name is not affected.
@@ -559,18 +560,19 @@ class AsyncStore(PickledByArguments):
         """
         deadline = self._deadline(timeout)
         arrived = await self._arrive(key, world_size)
-        if arrived < world_size and not await self._wait_until_open(key, deadline):
-            raise DeadlineExceeded(
-                f"timeout: timed out at barrier {as_bytes(key)!r}: this rank was number {arrived} of {world_size} to "
-                "arrive, and the others did not arrive in time"
-            )
+        with _after_arrival():
+            if arrived < world_size and not await self._wait_until_open(key, deadline):
+                raise DeadlineExceeded(
+                    f"timeout: timed out at barrier {as_bytes(key)!r}: this rank was number {arrived} of {world_size} "
+                    "to arrive, and the others did not arrive in time"
+                )
 
     async def _arrive(self, key: Bytes, world_size: int) -> int:
         """Count this rank at a barrier, and open the barrier if it is the last. Returns its position, from 1."""
         name, lease, timeout = self._barrier_key(key), self._lease_id, self._write_timeout
         arrived = await self._write(lambda kv: kv.increment(name + b"/n", lease=lease, timeout=timeout))
         if arrived >= world_size:
-            with _after_a_write():
+            with _after_arrival():
                 opened = await self._write(
                     lambda kv: kv.put(name + b"/open", "", lease=lease, prev_kv=True, timeout=timeout)
                 )

@@ -21,6 +21,7 @@ from raftkv.client.recipes.base.paging import ranges_of, read
 from raftkv.client.recipes.rendezvous.round import PREFIX, REASON, RECORD_TTL_S, closed_key, record_close
 from raftkv.client.recipes.rendezvous.torchft_quorum import LEAD, QUORUM, SUFFIX, job_prefix
 from raftkv.client.results import KeyValue
+from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.client.sansio.requests import draw_lease_id
 from raftkv.client.sansio.txn import Compare, CreateRevision, Delete, Get, Put, Range, Version, exists, missing
 from raftkv.common.units import Revision
@@ -151,7 +152,9 @@ class Generation:
         key, deletes = closed_key(self.prefix, self.number), [Delete(self.key), Delete(self.finished_key)]
         required = [self.goes_on, *conditions]
         if await record_close(self._kv, key, reason.encode(), required, deletes, copies=[self.closed_key]):
-            await self._revoke(self._lease_id)
+            with CallOutcome("its remaining keys expire") as outcome:
+                outcome.on_changed("the job was closed")
+                await self._revoke(self._lease_id)
 
     def _is_in(self, found: list[KeyValue]) -> bool:
         return bool(found) and found[0].create_revision == self.number

@@ -15,6 +15,7 @@ from raftkv.client.recipes.jobs.storage.runs import recurring_id, retry_change
 from raftkv.client.recipes.jobs.storage.sweep_failures import counted_prefix, sweep_name
 from raftkv.client.recipes.jobs.storage.table import BATCH_JOBS_MAX, Change, JobTable, batches
 from raftkv.client.results import TxnResult
+from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.client.sansio.txn import Compare
 from raftkv.errors import JobNotFound, JobState, RequestTooLarge, TooManyOperations
 
@@ -61,6 +62,8 @@ class BulkChange:
         self._batch_jobs = BATCH_JOBS_MAX
         self._changed: dict[str, int] = {}
         """The jobs changed so far: for each id, its number in the order of submission."""
+        self.outcome = CallOutcome()
+        """A public call encloses `apply` in it. The upkeep does not, because it is a part of other calls."""
 
     async def apply(self, scan: Callable[[], AsyncIterator[Job]], *, spares_running: bool = False) -> list[str]:
         """Change the jobs from `scan()` to which the action applies, and return their ids in the order of submission.
@@ -71,7 +74,8 @@ class BulkChange:
         # Reset the failure counts before the retry. Otherwise the next failure would cancel the retried jobs again.
         prefixes = [counted_prefix(self._table.prefix, sweep) for sweep in sorted(sweeps)]
         for prefix in prefixes:
-            await self._table.kv.delete_prefix(prefix)
+            if await self._table.kv.delete_prefix(prefix):
+                self.outcome.on_changed("the count for max_failures was reset")
         # Until that reset, `max_failures` may have cancelled further jobs that the first scan did not select.
         if prefixes:
             places, _ = await self._choose(scan())
@@ -141,7 +145,7 @@ class BulkChange:
             if is_in_doubt and not (await self._table.kv.txn().if_(*self._conditions).commit()).succeeded:
                 raise ConditionFailed
             written = [job for job in done.jobs if job is not None]
-            self._changed.update((job.id, job.order) for job in written)
+            self._on_changed(written)
             await recheck_dependencies(self._table, written)
             if len(written) < len(batch):
                 break
@@ -181,11 +185,19 @@ class BulkChange:
             .then(*table.removal(job), page(table.need_prefix(job.id), limit=1, keys_only=True))
             for job in batch
         ]
+        needed = []
         for job, result in zip(batch, (await table.kv.txn().then(*parts).commit()).responses, strict=True):
             assert isinstance(result, TxnResult), "each part is a transaction"
             if result.succeeded:
-                self._changed[job.id] = job.order
-                # Other jobs still wait for the removed job, and have to be queued or failed.
+                self._on_changed([job])
                 if ranges_of(result)[-1].kvs:
-                    await table.notify_dependents(job.id, SUCCEEDED if job.state == SUCCEEDED else None)
+                    needed.append(job)
+        # Other jobs still wait for these removed jobs, and have to be queued or failed.
+        for job in needed:
+            await table.notify_dependents(job.id, SUCCEEDED if job.state == SUCCEEDED else None)
         return jobs
+
+    def _on_changed(self, jobs: Sequence[Job]) -> None:
+        self._changed.update((job.id, job.order) for job in jobs)
+        if jobs:
+            self.outcome.on_changed(f"{self._action} was applied to {len(self._changed)} of the jobs")

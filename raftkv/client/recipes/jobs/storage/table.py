@@ -163,6 +163,8 @@ class JobTable(JobReader):
     def __init__(self, kv: ClientOperations, prefix: bytes) -> None:
         super().__init__(kv, prefix)
         self.expiry_leases = ExpiryLeases(kv, prefix)
+        self.written_batches = 0
+        """How many calls of `write_batch` have changed a job."""
         self.on_failure: Callable[[Job], Awaitable[None]] | None = None
         """Called after a job with `max_failures` has failed. Without it, the next upkeep checks the count."""
 
@@ -271,6 +273,7 @@ class JobTable(JobReader):
                     raise  # the missing lease may be that of the claims, and then no retry could succeed
         results = done.responses[: len(plans)] if is_nested and done.succeeded else [done] * len(plans)
         jobs = await self._finish(plans, results, done.revision)
+        self.written_batches += any(jobs)
         if shared.folds_usage and any(jobs):
             await usage.fold(self.kv, self.prefix)
         answers = done.responses[len(done.responses) - len(also) :] if done.succeeded else done.responses

@@ -86,14 +86,15 @@ async def drain(table: JobTable, machine: str, reason: str, who: str) -> None:
     await reserve.commit(table.kv, txn, ends_work=True)
 
 
-async def end_drain(table: JobTable, machine: str) -> None:
-    """Let a machine start jobs again."""
+async def end_drain(table: JobTable, machine: str) -> bool:
+    """Let a machine start jobs again. Returns whether it was drained."""
     key = table.drained_key(machine)
     try:
-        await table.kv.txn().if_(exists(key)).then(Delete(key), wake_workers(table.prefix)).commit()
+        done = await table.kv.txn().if_(exists(key)).then(Delete(key), wake_workers(table.prefix)).commit()
+        return done.succeeded
     except NoSpace:
         # A full cluster refuses to write the wake-up key. The machine's workers also wait for this deletion.
-        await table.kv.delete(key)
+        return bool(await table.kv.delete(key))
 
 
 async def undrained_among(kv: ClientOperations, machine: str, prefixes: Iterable[bytes]) -> list[bytes]:

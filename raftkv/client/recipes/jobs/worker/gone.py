@@ -4,7 +4,8 @@ Nothing is stored about the machine, so one that comes back finds its leases rev
 """
 
 from contextlib import suppress
-from typing import Collection, Final, Mapping, Sequence
+from functools import partial
+from typing import Callable, Collection, Final, Mapping, Sequence
 
 from raftkv.client.recipes.base.paging import pages
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys
@@ -18,6 +19,7 @@ from raftkv.client.recipes.jobs.upkeep.settling import Upkeep
 from raftkv.client.recipes.jobs.worker.registry import WorkerTable
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.lease_schedule import AT_RISK_BEFORE_END
+from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.errors import JobState, LeaseNotFound, NoSpace, PermissionDenied, TooManyLeases
 
 ANSWER_S: Final = 2.0
@@ -34,7 +36,9 @@ async def declare_gone(tables: Sequence[JobTable], machine: str) -> dict[bytes, 
         raise JobState(f"{machine} still answers, so nothing was freed: wait until its worker has stopped its jobs")
     # Check all queues again before the first change, because the machine may have come back during the request.
     leases = [await _leases_if_silent(table, machine) for table in own]
-    return {table.prefix: await _free(table, each) for table, each in zip(own, leases, strict=True)}
+    with CallOutcome() as outcome:
+        on_freed = partial(outcome.on_changed, f"a part of what {machine} held was freed")
+        return {table.prefix: await _free(table, each, on_freed) for table, each in zip(own, leases, strict=True)}
 
 
 async def _leases_if_silent(table: JobTable, machine: str) -> list[int]:
@@ -81,8 +85,11 @@ async def _answers_request(table: JobTable, machine: str) -> bool:
         ) from error
 
 
-async def _free(table: JobTable, leases: Collection[int]) -> list[str]:
-    """Terminate the attempts of the workers with these leases, and release their grants. Returns the jobs' ids."""
+async def _free(table: JobTable, leases: Collection[int], on_freed: Callable[[], None]) -> list[str]:
+    """Terminate the attempts of the workers with these leases, and release their grants. Returns the jobs' ids.
+
+    It calls `on_freed` after each change.
+    """
     kv, keys = table.kv, FleetKeys(table.prefix)
     grants = await _grants_of(table, leases)
 
@@ -92,15 +99,18 @@ async def _free(table: JobTable, leases: Collection[int]) -> list[str]:
     ids = sorted({_job_in(table, entry.key) for entry in (*claims, *at_work)} - {""})
     for claim in claims:
         await kv.delete(claim.key)
+        on_freed()
     upkeep = Upkeep(table)
     for job_id in ids:
-        await upkeep.settle(job_id)
+        if await upkeep.settle(job_id) is not None:
+            on_freed()
     for entry in at_work:
         await table.delete_at_work(entry.key)
+        on_freed()
 
     # The workers stay registered until their grants are released, so that a call that fails here can be repeated.
     try:
-        shared = await _release(table, grants, leases)
+        shared = await _release(table, grants, leases, on_freed)
         await withdraw_unused_requests(kv, keys)
     except PermissionDenied:
         raise PermissionDenied(
@@ -108,8 +118,9 @@ async def _free(table: JobTable, leases: Collection[int]) -> list[str]:
         ) from None
     for lease in leases:
         await revoke(kv, lease)
+        on_freed()
     # Another machine of a job may have left meanwhile. It has seen this machine's rank, and has kept the grant for it.
-    await _release(table, shared, leases)
+    await _release(table, shared, leases, on_freed)
     return ids
 
 
@@ -128,7 +139,9 @@ async def _grants_of(table: JobTable, leases: Collection[int]) -> dict[int, str]
     return found
 
 
-async def _release(table: JobTable, grants: Mapping[int, str], leases: Collection[int]) -> dict[int, str]:
+async def _release(
+    table: JobTable, grants: Mapping[int, str], leases: Collection[int], on_freed: Callable[[], None]
+) -> dict[int, str]:
     """Release the grants that no other machine uses. Returns the rest, which the last of their machines releases."""
     shared = {}
     for grant, job_id in grants.items():
@@ -138,6 +151,7 @@ async def _release(table: JobTable, grants: Mapping[int, str], leases: Collectio
             shared[grant] = job_id
         else:
             await revoke(table.kv, grant)
+            on_freed()
     return shared
 
 
