@@ -41,6 +41,7 @@ class WritePace:
         self._writes_max = FIRST_WRITES_MAX
         self._measured_ms: Milliseconds = 0
         self._applied_ms: Milliseconds = 0
+        self._applied_writes = 0
         self._commit_ms: Milliseconds = 0
         self._lone_commit_ms: Milliseconds | None = None
         self._applying_since_ms: Milliseconds | None = None
@@ -61,9 +62,14 @@ class WritePace:
             self._lone_commit_ms = commit_ms
         self._commit_ms = min(self._commit_ms, commit_ms)
 
-    def is_delayed_by_backlog(self, took_ms: Milliseconds) -> bool:
-        """On slow disks, a write that has missed one entry takes hardly longer than any other."""
-        return self.is_backlogged and took_ms >= COMMITS_WITHOUT_BACKLOG * self._commit_ms
+    def is_delayed_by_backlog(self, took_ms: Milliseconds, queued: int) -> bool:
+        """Whether the client of a write that was just applied should slow down. `queued` writes still wait.
+
+        On slow disks, a write that has missed one entry takes hardly longer than any other. And a backlog is over if
+        its rest fits into one more entry.
+        """
+        is_delayed = took_ms >= COMMITS_WITHOUT_BACKLOG * self._commit_ms
+        return self.is_backlogged and is_delayed and queued > self._applied_writes
 
     def write_ms(self) -> float:
         """The time per write during the present backlog, or 0 while it is not known."""
@@ -86,6 +92,7 @@ class WritePace:
         self._applying_since_ms = None
         operations = [command[0] for group in groups for command in group.commands]
         writes = len(operations)
+        self._applied_writes = writes
         if self.is_backlogged:
             self._entries.append((took_ms, writes))
         elif self._entries:

@@ -19,6 +19,11 @@ PLANS = {
         capacity=1000,
         sync_ms=800,
     ),
+    "large and then small writes on slow disks": Plan(
+        (Load("burst", (Writes(1475, 5000), Writes(82, 50_000), Writes(2018, 1, "transactions"))),),
+        capacity=5000,
+        sync_ms=800,
+    ),
     "a burst of mixed sizes": Plan((Load("burst", (Writes(3400, 2000), Writes(6000))),), bytes_per_s=1e6),
 }
 
