@@ -13,7 +13,7 @@ from raftkv.client.blocking.jobs import Jobs
 from raftkv.client.recipes.jobs import tooling
 from raftkv.client.recipes.jobs.model.job import Job
 from raftkv.client.recipes.jobs.model.options import SIGTERM_CHOICES
-from raftkv.client.recipes.jobs.submitting import HOW_TO_FINISH, QUEUED_JOBS_MAX
+from raftkv.client.recipes.jobs.submitting import HOW_TO_FINISH, Unfinished
 from raftkv.client.sansio.outcome import is_partial, request_may_have_happened
 from raftkv.errors import InvalidRequest, RaftKVError
 from raftkv_cli.call import Call
@@ -28,6 +28,7 @@ from raftkv_cli.jobs.options import (
     labels,
     labels_in,
     own_name,
+    queue_of,
     resources,
     run_again,
     short_name,
@@ -181,39 +182,40 @@ def submit_or_explain(call: Call, jobs: Jobs, new: Sequence[NewJob]) -> Sequence
     """Submits the jobs. If that fails, says which of them exist and how to go on, and raises RaftKVError."""
     try:
         return jobs.submit_all(new)
-    except RaftKVError as error:
+    except BaseException as error:
+        ids = tooling.unfinished_submit(jobs)
+        if not isinstance(error, RaftKVError):
+            if ids.unconfirmed and (ids.submitted or ids.unanswered):
+                done = f"{len(ids.submitted)} of {len(new)} jobs are submitted"
+                write_message("job", f"interrupted; at least {done}; {how_to_finish(call, ids)}")
+            raise
         if call.output != "json":  # a script has to know which lines need not be submitted again
-            for submitted in error.details.get("submitted", ()):
+            for submitted in ids.submitted:
                 write_line(submitted)
         if "differing" in error.details and not is_partial(error):
             existing = jobs.show(error.details["existing"])
             raise InvalidRequest(
                 why_refused(call, existing, error.details["differing"]), details=error.details
             ) from None
-        if error.may_have_happened and error.details.get("unconfirmed"):
-            error.args = (f"{error.message.removesuffix(f'; {HOW_TO_FINISH}')}; {how_to_finish(call, error)}",)
+        if error.may_have_happened and ids.unconfirmed:
+            advice = how_to_finish(call, ids if request_may_have_happened(error) else ids._replace(unanswered=[]))
+            error.args = (f"{error.message.removesuffix(f'; {HOW_TO_FINISH}')}; {advice}",)
         raise
 
 
-def how_to_finish(call: Call, error: RaftKVError) -> str:
-    """Says how to submit the jobs that `error` leaves unconfirmed, so that none is doubled."""
+def how_to_finish(call: Call, ids: Unfinished) -> str:
+    """Says how to submit the unconfirmed jobs, so that none is doubled."""
     if call.text("--id") or call.text("--sweep"):
-        return "repeat the same command, which doubles no job"
-    submitted_count, unconfirmed = len(error.details["submitted"]), error.details["unconfirmed"]
+        is_kept = "--keep" in call.options or "--keep-failed" in call.options
+        return "repeat the same command, which doubles no job" + (" that is still kept" if is_kept else "")
     if not call.flag("--lines"):
-        return f"repeat the command with --id {unconfirmed[0]}, which does not double the job"
-    # The jobs are written in order and one batch at a time, so only the next batch can exist or still arrive.
-    in_doubt = unconfirmed[:QUEUED_JOBS_MAX] if request_may_have_happened(error) else []
-    rest = submitted_count + len(in_doubt) + 1
-    steps = []
-    if in_doubt:
-        steps.append(
-            f"submit each of the lines {submitted_count + 1} to {rest - 1}, which may exist, without --lines and with "
-            f"its --id from the list [{' '.join(in_doubt)}]"
-        )
-    if len(in_doubt) < len(unconfirmed):
-        steps.append(f"repeat the command with the lines from {rest} on, which `grep '\\S' | tail -n +{rest}` selects")
-    return f"to double no job, {', and then '.join(steps)} (blank lines do not count)"
+        return f"repeat the command with --id {ids.unconfirmed[0]}, which does not double the job"
+    rest = len(ids.submitted) + 1
+    advice = f"to double no job, repeat the command with the lines that `grep '\\S' | tail -n +{rest}` selects"
+    if not ids.unanswered:
+        return advice
+    show = shlex.join(["raftkv", "job", "show", ids.unanswered[-1], "--queue", os.fsdecode(queue_of(call))])
+    return f"{advice}, or with +{rest + len(ids.unanswered)} if `{show}` finds that job"
 
 
 def why_refused(call: Call, existing: Job, differing: Sequence[str]) -> str:

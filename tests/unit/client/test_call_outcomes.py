@@ -5,6 +5,7 @@ the call has changed anything.
 """
 
 import asyncio
+import json
 import re
 import threading
 from contextlib import suppress
@@ -25,7 +26,6 @@ from raftkv.testing import cluster as in_memory
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM, CLIENT_WRITES
 from raftkv_cli.commands import delete as delete_command
-from raftkv_cli.jobs import submit as submit_command
 from tests.support.recording_cluster import Cluster
 
 REFUSED, LOST, FULL = "refused", "lost", "full"
@@ -44,7 +44,6 @@ REQUESTS_MAX = 200
 @pytest.fixture(autouse=True)
 def small_batches(monkeypatch):
     monkeypatch.setattr(submitting, "QUEUED_JOBS_MAX", BATCH_JOBS)
-    monkeypatch.setattr(submit_command, "QUEUED_JOBS_MAX", BATCH_JOBS)
     monkeypatch.setattr(bulk, "BATCH_JOBS_MAX", BATCH_JOBS)
     monkeypatch.setattr(delete_command, "BATCH_KEYS", 4)
 
@@ -381,11 +380,11 @@ def follow_advice(cli, words, stdin, result):
     elif "to double no job" not in said:
         assert "repeat the same command" in said or result.code == 4 or "no_space" in said
         assert cli(*words, stdin=stdin).code == 0
-    if each := re.search(r"each of the lines (\d+) to (\d+).*\[(.*)\]", said):
-        for line, job_id in zip(lines[int(each[1]) - 1 : int(each[2])], each[3].split(), strict=True):
-            assert cli(*(word for word in words if word != "--lines"), "--id", job_id, line).code == 0
     if rest := re.search(r"tail -n \+(\d+)", said):
-        assert cli(*words, stdin="\n".join(lines[int(rest[1]) - 1 :]).encode()).code == 0
+        if (later := re.search(r"with \+(\d+) if `raftkv (.*)` finds", said)) and not cli(*later[2].split()).code:
+            rest = later
+        if left := lines[int(rest[1]) - 1 :]:
+            assert cli(*words, stdin="\n".join(left).encode()).code == 0
 
 
 @pytest.mark.slow
@@ -404,6 +403,24 @@ def test_a_partial_job_submit_is_finished_as_its_error_says(cli, fault, options)
             assert result.code == 1 if fault == FULL else result.code in (4, 5)
             follow_advice(cli, words, stdin, result)
         assert [job.payload for job in jobs.list()][1:] == payloads
+
+
+@pytest.mark.parametrize("is_applied", [False, True])
+def test_an_interrupted_job_submit_is_finished_as_it_says(cli, recording_cluster, monkeypatch, is_applied):
+    commit, words = submitting.Submitter._commit, ["job", "submit", "--lines"]
+
+    async def interrupt_the_second(submitter, batch, call):
+        written = await commit(submitter, batch, call) if is_applied or not call.stored else []
+        if call.stored:
+            raise KeyboardInterrupt
+        return written
+
+    with monkeypatch.context() as patched:
+        patched.setattr(submitting.Submitter, "_commit", interrupt_the_second)
+        result = cli(*words, stdin=LINES)
+    assert result.code == 130 and "3 of 8 jobs" in result.stderr
+    follow_advice(cli, words, LINES, result)
+    assert [job["payload"] for job in json.loads(cli("job", "list", "-o", "json").stdout)] == PAYLOADS
 
 
 def test_a_retry_that_is_shed_does_not_deny_an_attempt_without_an_answer():

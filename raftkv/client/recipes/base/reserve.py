@@ -16,10 +16,10 @@ from raftkv.errors import InvalidRequest, NoSpace, RaftKVError, TooManyLeases, U
 from raftkv.wire.commands import RESERVED, Answer, Command
 
 
-async def commit(kv: ClientOperations, txn: Txn[Any], *, ends_work: bool) -> TxnResult:
+async def commit(kv: ClientOperations, txn: Txn[Any], *, ends_work: bool, timeout: float | None = None) -> TxnResult:
     """Commit a transaction. With `ends_work`, it may use the reserve, and must then be safe to repeat."""
     try:
-        result: TxnResult = await txn.commit()
+        result: TxnResult = await txn.commit(timeout=timeout)
     except NoSpace as refusal:
         if not ends_work:
             raise

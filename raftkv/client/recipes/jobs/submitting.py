@@ -96,6 +96,17 @@ class _Call(NamedTuple):
     """Whether none of its jobs has an option or an id."""
     stored: dict[str, Job]
     """Its jobs by id, each as soon as it is known to exist."""
+    sent: list[Job]
+    """The jobs of its latest transaction."""
+
+
+class Unfinished(NamedTuple):
+    """The ids of a call of `submit` that has failed or was interrupted, in order."""
+
+    submitted: list[str]
+    unconfirmed: list[str]
+    unanswered: list[str]
+    """The first unconfirmed jobs, if a blocking client has sent their transaction. All of them exist, or none."""
 
 
 class Submitter:
@@ -109,6 +120,8 @@ class Submitter:
         """The value of the counter `n` after this submitter's last submit. None before the first submit."""
         self._is_alone = False
         """Whether the next submit can expect to find the counter unchanged."""
+        self.unfinished = Unfinished([], [], [])
+        """The latest call that has raised after its validation. The command line says how to finish it."""
         self.account = ""
         """The local account that new jobs name as their submitter if the client has no login."""
 
@@ -119,7 +132,7 @@ class Submitter:
         # Convert each payload to text immediately, because an iterator may change an object that it has yielded.
         items = list(map(text_if_plain, given))
         made, named, held = _build_jobs(items)
-        call = _Call(all(isinstance(each, str) for each in items), {})
+        call = _Call(all(isinstance(each, str) for each in items), {}, [])
         jobs, awaited, stored = made, {}, call.stored
         # All validation happens before the first write. Jobs without options need none, and wait for nothing.
         if not call.is_plain:
@@ -136,15 +149,10 @@ class Submitter:
                 await self._write_waiting(jobs[place], by_entry, call)
                 start = place + 1
             await self._write(jobs[start:], call)
-        except RaftKVError as error:
-            _add_ids_to_error(error, [job.id for job in made], stored)
-            if len(stored) > existing_count:
-                count = len(error.details["submitted"])
-                if count < len(made):
-                    mark_partial(error, f"{count} of {len(made)} jobs are submitted", HOW_TO_FINISH)
-                else:
-                    done = f"job {made[0].id} is" if count == 1 else f"all {count} jobs are"
-                    mark_partial(error, f"{done} submitted", "do not submit again")
+        except BaseException as error:
+            self.unfinished = ids = _unfinished(made, call)
+            if isinstance(error, RaftKVError):
+                _explain(error, ids, has_written=len(stored) > existing_count)
             raise
         return [stored[job.id] for job in made]
 
@@ -271,6 +279,7 @@ class Submitter:
         if job.state == QUEUED:
             written = await self._commit(next(self._queued_batches([job], call)), call, [is_unchanged], [advance])
         else:
+            call.sent[:] = [job]
             written = [one] if (one := await self._table.write(None, job, is_unchanged, also=[advance])) else []
         if written:
             self._counter, self._is_alone = order, True
@@ -354,6 +363,7 @@ class Submitter:
         Returns the written jobs.
         """
         table = self._table
+        call.sent[:] = _jobs_of(batch)
         if call.is_plain and not advance:
             # Without the counter, guard against a duplicate request by the last job, which is claimed last. The first
             # job may already be done and removed when the duplicate arrives.
@@ -376,6 +386,7 @@ class Submitter:
 
     async def _write_changes(self, changes: Sequence[Change], call: _Call) -> None:
         written: list[Job] = []
+        call.sent[:] = [change.new for change in changes]
         with suppress(RequestTooLarge, TooManyOperations):
             written += filter(None, (await self._table.write_batch(changes)).jobs)
         await self._finish([change.new for change in changes], written, call)
@@ -388,6 +399,7 @@ class Submitter:
     async def _write_each(self, jobs: Sequence[Job], call: _Call) -> None:
         """Write the jobs one by one. A job that another submitter has written meanwhile is only compared."""
         for job in jobs:
+            call.sent[:] = [job]
             while (written := await self._table.write(None, job)) is None:
                 if (written := await self._table.find(job.id)) is not None:
                     _check_same(written, job)
@@ -405,10 +417,21 @@ def _jobs_of(batch: Iterable[_Group]) -> list[Job]:
     return [job for group in batch for job in group.jobs]
 
 
-def _add_ids_to_error(error: RaftKVError, ids: Sequence[str], stored: dict[str, Job]) -> None:
-    """Add two lists of ids to the details of a write's error: the jobs that exist, and those to submit again."""
-    submitted, unconfirmed = [each for each in ids if each in stored], [each for each in ids if each not in stored]
-    error.details = {**error.details, "submitted": submitted, "unconfirmed": unconfirmed}
+def _unfinished(made: Sequence[Job], call: _Call) -> Unfinished:
+    submitted = [job.id for job in made if job.id in call.stored]
+    unconfirmed = [job.id for job in made if job.id not in call.stored]
+    return Unfinished(submitted, unconfirmed, [job.id for job in call.sent if job.id not in call.stored])
+
+
+def _explain(error: RaftKVError, ids: Unfinished, *, has_written: bool) -> None:
+    """Add the jobs that exist, and those to submit again, to the error of a write."""
+    error.details = {**error.details, "submitted": ids.submitted, "unconfirmed": ids.unconfirmed}
+    count = len(ids.submitted)
+    if has_written and ids.unconfirmed:
+        mark_partial(error, f"{count} of {count + len(ids.unconfirmed)} jobs are submitted", HOW_TO_FINISH)
+    elif has_written:
+        done = f"job {ids.submitted[0]} is" if count == 1 else f"all {count} jobs are"
+        mark_partial(error, f"{done} submitted", "do not submit again")
 
 
 @lru_cache(maxsize=16)

@@ -13,6 +13,7 @@ from raftkv.client.recipes.jobs.queries import explain
 from raftkv.client.recipes.jobs.storage.bulk import Action
 from raftkv.client.recipes.jobs.storage.keys import AT_WORK_TABLE
 from raftkv.client.recipes.jobs.storage.selection import before_all_jobs
+from raftkv.client.recipes.jobs.submitting import Unfinished
 from raftkv.client.recipes.jobs.worker.claim import AsyncJobClaim
 from raftkv.common.units import Revision
 
@@ -35,6 +36,11 @@ def set_account(jobs: BlockingJobs, account: str) -> None:
     That tells people apart in a cluster without users.
     """
     jobs._async._submitter.account = account
+
+
+def unfinished_submit(jobs: BlockingJobs) -> Unfinished:
+    """What the latest submit that has failed or was interrupted has written."""
+    return jobs._async._submitter.unfinished
 
 
 def scan_by_id_prefix(jobs: BlockingJobs, id_prefix: str) -> Iterator[Job]:

@@ -240,6 +240,7 @@ class JobTable(JobReader):
         *conditions: Compare,
         also: Sequence[Operation] = (),
         otherwise: Sequence[Operation] = (),
+        timeout: float | None = None,
     ) -> Written:
         """Write changes of different jobs in one transaction, each under its own conditions.
 
@@ -263,7 +264,7 @@ class JobTable(JobReader):
             if is_nested and otherwise:
                 txn.else_(*otherwise)
             try:
-                done = await reserve.commit(self.kv, txn, ends_work=shared.ends_work)
+                done = await reserve.commit(self.kv, txn, ends_work=shared.ends_work, timeout=timeout)
                 break
             except (LeaseNotFound, TooManyKeys):
                 # A lease of the plans has expired or has too many keys. Drop all of them, and plan again with new ones.

@@ -89,7 +89,7 @@ class Reporter:
     def progress(
         self, job_id: str, token: Revision, progress: object, link: object, timeout: float | None = None
     ) -> Report:
-        """`timeout` limits the first request, which is the one that meets an outage."""
+        """`timeout` is that of each request."""
         return lambda: self._write_progress(job_id, token, as_text(progress), as_text(link), timeout)
 
     def success(
@@ -157,7 +157,7 @@ class Reporter:
                 leases += [timer.lease for timer in attempt.timers if timer.key == table.progress_key(job_id)]
             try:
                 for lease in leases:
-                    await table.kv.lease_keep_alive_once(lease)
+                    await table.kv.lease_keep_alive_once(lease, timeout=timeout)
             except LeaseNotFound:
                 continue  # the claim is lost, which the next read reports
             if not progress and not link:
@@ -169,7 +169,8 @@ class Reporter:
                 link=shortened(link, text_max) or job.link,
             )
             try:
-                written = await table.write(job, changed, is_claim(attempt.claim))
+                change = Change(job, changed, [is_claim(attempt.claim)])
+                (written,) = (await table.write_batch([change], timeout=timeout)).jobs
             except NoSpace as error:
                 # Do not wait for space. Leases are still renewed in a full cluster, so that wait could block the work
                 # forever.

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raftkv.errors import FencingTokenStale, RaftKVError
-from tests.support.outages import outage
+from tests.support.outages import intercept, outage
 
 OUTAGE_S = 140
 
@@ -44,11 +44,20 @@ async def test_texts_return_at_once_and_the_latest_is_stored(memory_cluster, kv,
     assert (await claim.heartbeat("step 100")).progress == "step 100"
 
 
-async def test_a_long_timeout_of_the_client_does_not_halt_the_work(memory_cluster):
+@pytest.mark.parametrize("answered", range(3))
+async def test_a_long_timeout_of_the_client_does_not_halt_the_work(memory_cluster, answered):
     kv = memory_cluster.connect(timeout=600)
     claim, began_s = await claim_of(kv), memory_cluster.now_s
-    memory_cluster.disconnect(kv)
-    await claim.heartbeat("step 1")
+    sent = []
+
+    def disconnect_later(command, send):
+        if len(sent) == answered:
+            memory_cluster.disconnect(kv)
+        sent.append(command)
+        return send()
+
+    intercept(kv, disconnect_later)
+    assert (await claim.heartbeat("step 1")).progress == "begun"
     assert memory_cluster.now_s - began_s < 10
     await kv.close()
 
