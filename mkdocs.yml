@@ -51,7 +51,7 @@ nav:
       - quick-start.md
   - How-to:
       - Jobs: [jobs.md, job-state.md, workers.md, sweeps.md]
-      - PyTorch: [torch.md, spot-machines.md, frameworks.md, torchft.md, torch-store.md]
+      - PyTorch: [torch.md, preemption.md, torchft.md, torch-store.md]
       - Locks: [merges.md, stopping.md, recipes.md]
       - Programs: [programs.md, client.md, http.md, testing.md]
       - Sharing: [pools.md, teams.md, usage.md]

@@ -40,7 +40,7 @@ $(TORCHFT)/.installed: | venv
 	$(INTO_TORCHFT)/opentelemetry opentelemetry-sdk==1.39.1 opentelemetry-exporter-otlp-proto-http==1.39.1
 	@touch $@
 
-# These are the versions that docs/frameworks.md names.
+# These are the versions that docs/preemption.md names.
 FRAMEWORKS := $(VENV)/frameworks
 $(FRAMEWORKS)/.installed: | venv
 	nice $(BIN)/pip install $(PIP_OPTIONS) --no-compile --no-warn-conflicts --target $(FRAMEWORKS) \

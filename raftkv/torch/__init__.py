@@ -1,8 +1,8 @@
 """PyTorch on raftkv: a Store, the `raftkv://` init method, the torchrun backend, and a lighthouse for torchft.
 
 `import raftkv.torch` registers the init method. torchrun finds its backend through an entry point, without an import.
-`RaftKVStore` and `rendezvous` need torch. `Proxy`, which speaks TCPStore's wire protocol, and `Lighthouse` work without
-it.
+`RaftKVStore`, `rendezvous` and `stoppable` need torch. `Proxy`, which speaks TCPStore's wire protocol, and `Lighthouse`
+work without it.
 """
 
 from typing import Any
@@ -10,6 +10,7 @@ from typing import Any
 _HOME = {
     "RaftKVStore": "raftkv.torch.store",
     "rendezvous": "raftkv.torch.init_method",
+    "stoppable": "raftkv.torch.stopping",
     "Proxy": "raftkv.torch.proxy",
     "Lighthouse": "raftkv.torch.lighthouse",
 }
@@ -40,4 +41,4 @@ def _register() -> None:
 
 _register()
 
-__all__ = ["Lighthouse", "Proxy", "RaftKVStore", "rendezvous"]
+__all__ = ["Lighthouse", "Proxy", "RaftKVStore", "rendezvous", "stoppable"]

@@ -29,8 +29,8 @@ from torch.distributed.elastic.rendezvous.api import RendezvousStateError
 
 from raftkv.client.process.private_names import lacking
 from raftkv.client.recipes.rendezvous.torchrun.records import STOP_S_MIN
-from raftkv.torch import rank_signals
-from raftkv.torch.handler import NAME, RaftKVRendezvousHandler, without_traceback
+from raftkv.torch import agent_exit, rank_signals
+from raftkv.torch.handler import NAME, RaftKVRendezvousHandler
 from raftkv.torch.program import program_of
 
 TORCH_VERSIONS: Final = "2.13 and 2.14"
@@ -48,13 +48,14 @@ def _run(handler: RaftKVRendezvousHandler, agent: Any, run: Callable[[], Any]) -
     handler.stop_s = max(STOP_S_MIN, agent._shutdown_timeout)
     _make_log_folder(agent, handler.get_run_id())
     agent._start_workers = partial(_start_workers, handler, agent)  # only subclasses have its code
+    agent_exit.handle_sigusr1()
     try:
         with _signals_raise():
             result = run()
         if result is not None and result.is_failed():
             handler.give_up()
     except SignalException as error:
-        without_traceback(error)
+        agent_exit.without_traceback(error)
         raise  # the node was told to leave, and has not failed
     except Exception:
         handler.give_up()
@@ -153,7 +154,7 @@ def _exit_barrier(handler: RaftKVRendezvousHandler, agent: Any, _: Callable[[], 
         if not handler.finish(agent._exit_barrier_timeout):
             raise _JoinAgain
     except SignalException as error:
-        if error.sigval != signal.SIGTERM or not handler.finish_preempted():
+        if error.sigval.name not in ("SIGTERM", "SIGUSR1") or not handler.finish_preempted():
             raise
     finally:
         agent._in_exit_barrier = False
@@ -186,6 +187,7 @@ def install() -> None:
             f"{', '.join(absent)}. Install one of those versions, or use the init method raftkv://"
         )
     rank_signals.install()
+    agent_exit.install()
     for name, hook in _HOOKS.items():
         method = getattr(SimpleElasticAgent, name)
         if not hasattr(method, _MARK):

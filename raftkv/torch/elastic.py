@@ -18,7 +18,8 @@ from raftkv.client.threads_client import Client
 from raftkv.common.printable import printable
 from raftkv.errors import ConfigError, RaftKVError
 from raftkv.torch import agent_hooks, launcher
-from raftkv.torch.handler import NAME, RaftKVRendezvousHandler, log, without_traceback
+from raftkv.torch.agent_exit import without_traceback
+from raftkv.torch.handler import NAME, RaftKVRendezvousHandler, log
 from raftkv.torch.rdzv_conf import WHERE, known_options, read_conf
 
 NO_RUN_ID: Final = "none"  # torchrun's default

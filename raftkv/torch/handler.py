@@ -8,7 +8,6 @@ loopback interface.
 
 import atexit
 import os
-import sys
 import threading
 import time
 from contextlib import contextmanager
@@ -42,6 +41,7 @@ from raftkv.client.recipes.rendezvous.torchrun.records import STOP_S_MIN, RunKey
 from raftkv.client.recipes.rendezvous.torchrun.view import close_torchrun
 from raftkv.client.threads_client import Client
 from raftkv.errors import LockLost, PermissionDenied, RaftKVError
+from raftkv.torch.agent_exit import without_traceback
 from raftkv.torch.listener import LOOPBACK, Listener, bind_address, why_unreachable
 from raftkv.torch.rdzv_conf import Conf
 from raftkv.torch.store import RaftKVStore, translated
@@ -54,27 +54,12 @@ _SHARED_ON_KEY: Final = "raftkv/listener-shared-on/"
 _ADDRESS_KEY: Final = "raftkv/listener"
 
 T = TypeVar("T")
-Error = TypeVar("Error", bound=Exception)
 
 logger = get_logger(f"torch.distributed.elastic.{NAME}")  # a child of torch's logger, to share its handler and format
 
 
 def log(line: str) -> None:
     logger.warning("%s", line)  # torchrun shows no other level, unless LOGLEVEL is set
-
-
-def without_traceback(error: Error) -> Error:
-    """Return the error. If nothing catches it, only its message is printed: its traceback helps no user."""
-    before = sys.excepthook
-
-    def print_message(kind: type[BaseException], uncaught: BaseException, trace: Any) -> None:
-        if uncaught is error:
-            print(f"{kind.__name__}: {error}", file=sys.stderr)
-        else:
-            before(kind, uncaught, trace)
-
-    sys.excepthook = print_message
-    return error
 
 
 class RaftKVRendezvousHandler(RendezvousHandler):

@@ -9,10 +9,11 @@ from raftkv.common.input_text import without_login, without_password
 def prepare() -> None:
     """Keep the password out of torch's log, and give the ranks of a job their time to save."""
     logging.getLogger("torch.distributed.launcher.api").addFilter(_hide_password)
-    if "RAFTKV_JOB_ID" in os.environ:  # `job work` promises a checkpoint its time with any backend
-        from raftkv.torch import rank_signals
+    if "RAFTKV_JOB_ID" in os.environ:  # A job gets its time, and keeps its attempt, with any backend.
+        from raftkv.torch import agent_exit, rank_signals
 
         rank_signals.install()
+        agent_exit.install()
 
 
 def _hide_password(record: logging.LogRecord) -> bool:

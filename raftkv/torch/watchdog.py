@@ -48,7 +48,7 @@ def _start_time(pid: int) -> bytes:
 
 
 def main() -> None:
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)  # systemd and Slurm send them to all processes at once
     ranks: dict[int, bytes] = {}
     for line in sys.stdin:

@@ -1,4 +1,4 @@
-"""A rank that uses the page's resume.py and has children of several kinds. It fails or hangs if one misbehaves."""
+"""A rank in a `stoppable` block that has children of several kinds. It fails or hangs if one misbehaves."""
 
 import multiprocessing
 import os
@@ -7,8 +7,9 @@ import subprocess
 import sys
 import time
 
-import resume
 from torch.utils.data import DataLoader
+
+import raftkv.torch
 
 FOREVER_S = 3600
 
@@ -43,7 +44,6 @@ def check_that_a_loader_and_a_pool_survive():
         signal_from_outside(*(child.pid for child in multiprocessing.active_children()), os.getpid())
         assert [*map(int, batches)] == [*range(1, 20)]
         assert pool.apply(os.getpid) == worker
-    assert resume.signals == [signal.SIGTERM]
 
 
 def check_that_a_busy_pool_is_terminated():
@@ -78,9 +78,8 @@ def check_that_a_program_is_terminated():
     assert program.wait() == -signal.SIGTERM
 
 
-def check_that_a_child_can_give_up_the_protection():
+def check_that_a_child_can_have_its_own_handler():
     def handle():
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
         check_that_a_program_is_terminated()
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
         started.release()
@@ -109,12 +108,12 @@ def check_that_anyone_stops_an_orphan():
 if __name__ == "__main__":
     multiprocessing.set_start_method("fork")
     started = multiprocessing.Semaphore(0)
-    resume.catch_sigterm()
-    check_that_a_loader_and_a_pool_survive()
-    check_that_a_busy_pool_is_terminated()
-    check_that_a_child_is_terminated_as_it_starts()
-    check_that_a_loader_stops_a_hanging_worker()
-    check_that_a_program_is_terminated()
-    check_that_a_child_can_give_up_the_protection()
-    check_that_anyone_stops_an_orphan()
-    left_for_the_exit = hanging_loader()
+    with raftkv.torch.stoppable(save=lambda: None):
+        check_that_a_loader_and_a_pool_survive()
+        check_that_a_busy_pool_is_terminated()
+        check_that_a_child_is_terminated_as_it_starts()
+        check_that_a_loader_stops_a_hanging_worker()
+        check_that_a_program_is_terminated()
+        check_that_a_child_can_have_its_own_handler()
+        check_that_anyone_stops_an_orphan()
+        left_for_the_exit = hanging_loader()

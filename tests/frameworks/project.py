@@ -1,4 +1,4 @@
-"""The user's module in the examples of docs/frameworks.md: a tiny model, and its data.
+"""The user's module in the examples of docs/preemption.md: a tiny model, and its data.
 
 The model counts its steps in a buffer and prints them, so the output shows which state a rank has loaded. After the
 first periodic checkpoint, steps are slow until the file `hurry` exists.

@@ -1,4 +1,4 @@
-"""The commands and scripts of docs/frameworks.md, with the real packages, on two nodes that fail.
+"""The commands and scripts of docs/preemption.md, with the real packages, on two nodes that fail.
 
 `make test-frameworks` installs the packages, and names their folder in FRAMEWORKS. Only the nodes import them.
 """
@@ -19,7 +19,7 @@ from raftkv_jepsen.machines.process import raftkv_environment
 from tests.support.waiting import wait_until
 
 HERE = Path(__file__).parent
-PAGE = HERE.parents[1] / "docs" / "frameworks.md"
+PAGE = HERE.parents[1] / "docs" / "preemption.md"
 PACKAGES = Path(os.environ.get("FRAMEWORKS", HERE.parents[1] / ".venv" / "frameworks")).absolute()
 HOSTS = ("127.0.0.2", "127.0.0.3")  # The lower address gets rank 0.
 FIRST_CHECKPOINT, LAST_STEP = 100, 300
@@ -103,12 +103,15 @@ class Job:
 
 @pytest.fixture(params=["transformers", "lightning", "accelerate"])
 def job(request, healthy, tmp_path):
-    script = block("python", request.param).replace("save_steps=100", "save_steps=100, use_cpu=True")
+    script = block("python", f"{request.param} import" if request.param != "lightning" else "lightning").replace(
+        "save_steps=100", "save_steps=100, use_cpu=True"
+    )
     (tmp_path / "train.py").write_text(script)
-    (tmp_path / "resume.py").write_text(block("python", "# resume.py"))
+    (tmp_path / "checkpoints.py").write_text(block("python", "# checkpoints.py"))
     shutil.copy(HERE / "project.py", tmp_path)
     launcher = "accelerate launch" if request.param == "accelerate" else "torchrun"
-    command = block("sh", launcher).replace(launcher, f"exec {launcher}")
+    command = block("sh", launcher).replace("accelerate launch", "exec accelerate launch")
+    command = command.replace("preemptible.py", "train.py")
     with closing(PortReservations()) as ports:
         # accelerate refuses to start if another program listens on its default port.
         command = command.replace("--same_network", f"--same_network --main_process_port={ports.take()}")
@@ -116,9 +119,8 @@ def job(request, healthy, tmp_path):
             yield made
 
 
-def test_children_survive_a_signal_to_every_process_and_can_still_be_stopped(tmp_path):
-    (tmp_path / "resume.py").write_text(block("python", "# resume.py"))
-    environment = os.environ | {"PYTHONPATH": f"{tmp_path}:{PACKAGES}"}
+def test_children_survive_a_signal_to_every_process_and_can_still_be_stopped():
+    environment = os.environ | {"PYTHONPATH": str(PACKAGES)}
     command = [sys.executable, HERE / "children.py"]
     with subprocess.Popen(command, env=environment, stderr=subprocess.PIPE, text=True, start_new_session=True) as rank:
         try:
@@ -126,11 +128,11 @@ def test_children_survive_a_signal_to_every_process_and_can_still_be_stopped(tmp
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(rank.pid, signal.SIGKILL)
-    assert rank.returncode == 0 and "Traceback" not in errors, errors
+    assert rank.returncode == 75 and "Traceback" not in errors, errors
 
 
 def test_a_job_survives_a_killed_leader_a_lost_node_a_preemption_and_a_requeue(job, healthy):
-    code_after_sigterm = 1 if "torchrun" in job.command else 143
+    code_after_sigterm = 75 if "torchrun" in job.command else 143
     job.start(0)
     job.start(1)
     job.wait_for(rounds=1, step=FIRST_CHECKPOINT + 1)
@@ -155,13 +157,13 @@ def test_a_job_survives_a_killed_leader_a_lost_node_a_preemption_and_a_requeue(j
     job.start(1)
     job.wait_for(rounds=3, step=job.rounds(0)[1][-1] + 2)
 
-    # Slurm requeues the job: it signals every process of both nodes.
+    # Slurm warns of a requeue: it signals every process of both nodes.
     processes = family(job.nodes[0].pid) | family(job.nodes[1].pid)
     assert [*processes.values()].count("pt_data_worker") == 4, processes
     for pid in processes:
-        os.kill(pid, signal.SIGTERM)
+        os.kill(pid, signal.SIGUSR1)
     for node in job.nodes.values():
-        assert node.wait(DEADLINE_S) == code_after_sigterm, job.tails()
+        assert node.wait(DEADLINE_S) == (75 if "torchrun" in job.command else 128 + signal.SIGUSR1), job.tails()
     assert (incomplete.with_name(f"checkpoint-{job.rounds(0)[2][-1]}") / "complete").exists(), job.tails()
     (job.folder / "hurry").touch()
     job.start(0)

@@ -15,8 +15,8 @@ from tests.support.waiting import wait_until
 from .programs import finish, output_of, torch_environment
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
-PAGES = [DOCS / f"{name}.md" for name in ("quick-start", "torch", "spot-machines", "torchft", "torch-store")]
-ENDPOINTS = ("127.0.0.1:2379", "a:2379,b:2379,c:2379", "raftkv:2379")
+PAGES = [DOCS / f"{name}.md" for name in ("quick-start", "torch", "preemption", "torchft", "torch-store")]
+ENDPOINTS = ("127.0.0.1:2379", "a:2379,b:2379,c:2379")
 PROXY_PORT = "29500"
 PHASE_S_MAX = 1200  # twenty preemptions save for 500 s, and start torch 22 times
 TORCHRUN = f'#!/bin/sh\nexec {sys.executable} -m torch.distributed.run "$@"\n'
@@ -24,7 +24,7 @@ SRUN = """#!/bin/sh
 for task in $(seq $SLURM_JOB_NUM_NODES); do "$@" & tasks="$tasks $!"; done
 for task in $tasks; do wait $task || exit 1; done
 """
-COPIES = {"An elastic job": 3, "Spot machines and Kubernetes": 2, "On an etcd cluster": 2}
+COPIES = {"An elastic job": 3, "Save and resume at a preemption": 2, "On an etcd cluster": 2}
 """In how many terminals or pods a command runs."""
 QUICK = {"A lock", "A worker and a sweep", "Training with torchrun"}
 
@@ -32,7 +32,9 @@ QUICK = {"A lock", "A worker and a sweep", "Training with torchrun"}
 def blocks(language, pages=PAGES):
     """(heading, text) of each block in that language."""
     heading = ""
-    text = "\n".join(page.read_text() for page in pages)
+    text = "\n".join(
+        page.read_text().partition("\n## accelerate")[0] for page in pages
+    )  # tests/frameworks has the rest
     for part in re.split(r"^(##? [^\n]*|```\w+\n.*?^```)$", text, flags=re.MULTILINE | re.DOTALL):
         if part.startswith(("# ", "## ")):
             heading = part.partition(" ")[2]
@@ -80,7 +82,6 @@ def environment(folder, shared_cluster):
         "SLURM_JOB_NUM_NODES": "2",
         "SLURM_GPUS_ON_NODE": "1",
         "JOB_NAME": "pods",
-        "POD_IP": "127.0.0.1",
         "HOST_IP": "127.0.0.1",
         "GPUS": "1",
         "ACCELERATE_USE_CPU": "1",
@@ -109,15 +110,19 @@ torch.save = save
 """
 
 
-@pytest.mark.parametrize(("preemptions", "save_s"), [(1, 1), pytest.param(20, 25, marks=pytest.mark.long)])
-def test_preemptions_lose_no_saved_step(start, folder, environment, shared_cluster, preemptions, save_s):
+@pytest.mark.parametrize(
+    ("preemptions", "save_s", "is_of_0_8"),
+    [(1, 1, False), *(pytest.param(*case, marks=pytest.mark.long) for case in [(1, 1, True), (20, 25, False)])],
+)
+def test_preemptions_lose_no_saved_step(start, folder, environment, preemptions, save_s, is_of_0_8):
     """Each replacement starts at once. It is no spare, so that nothing but the state of the old node lets it wait."""
     (text,) = (text for _, text in blocks("sh") if "preemptible.py" in text)
-    text = text.replace("raftkv:2379", shared_cluster.endpoints).replace("--rdzv-conf=spares=1", "")
+    text = text.replace("--rdzv-conf=spares=1", "")
     script = folder / "preemptible.py"
-    training = script.read_text().replace("# train here", "; time.sleep(0.05)")
+    copied = Path(__file__).with_name("preemptible_0_8.txt") if is_of_0_8 else script
+    training = copied.read_text().replace("# train here", "; time.sleep(0.05)")
     script.write_text(SLOW_SAVE.format(save_s) + training)
-    environment |= {"STEPS": "1000000", "JOB_NAME": f"preempted-{preemptions}"}
+    environment |= {"STEPS": "1000000", "JOB_NAME": f"preempted-{preemptions}-{is_of_0_8}"}
     pods = [start("sh", "-ec", f"cd {folder}\n{text}", **environment) for _ in range(2)]
 
     def steps(what):
@@ -137,7 +142,7 @@ def test_preemptions_lose_no_saved_step(start, folder, environment, shared_clust
         running.append(pods[-1])
     wait_for_group(preemptions + 1)
     assert steps("from")[::2] == steps("from")[1::2] == [0, *steps("saving")]
-    assert len(list(folder.glob("step-*.pt"))) == preemptions
+    assert len(list(folder.glob("step-*.pt" if is_of_0_8 else "checkpoints/*/complete"))) == preemptions
 
 
 def test_the_example_keeps_an_intact_checkpoint(tmp_path, monkeypatch):

@@ -164,7 +164,7 @@ def test_workers_of_a_data_loader(site, method, fault):
 
 @pytest.mark.long
 def test_a_script_of_accelerate_on_hosts_that_run_a_member(site):
-    """As docs/frameworks.md says: under torchrun, with accelerate's settings in the environment."""
+    """As docs/preemption.md says: under torchrun, with accelerate's settings in the environment."""
     script, settings = SCRIPTS / "accelerated.py", {"ACCELERATE_MIXED_PRECISION": "bf16"}
     nodes = [agent(site, host, "accelerated", nodes="2", script=script, **settings) for host in MEMBERS[:2]]
     said = "".join(map(finish, nodes))

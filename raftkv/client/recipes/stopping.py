@@ -58,14 +58,14 @@ def _needed(hold: Any) -> _Needed:
     return _Needed(what, lambda: not watch.is_over and watch.valid_for <= 0)
 
 
-def _takes_no_argument(function: Any) -> bool:
+def check_save(save: Any) -> None:
+    """Raise TypeError now, and not at the first stop, unless `save` is a function without arguments."""
     try:
-        inspect.signature(function, follow_wrapped=False).bind()
+        inspect.signature(save, follow_wrapped=False).bind()
     except ValueError:  # Some built-in functions have no signature.
-        return True
+        pass
     except TypeError:
-        return False
-    return True
+        raise TypeError(f"`save` must be a function without arguments, not {save!r}") from None
 
 
 class stoppable:
@@ -103,8 +103,8 @@ class stoppable:
     """
 
     def __init__(self, *holds: object, save: Callable[[], object] | None = None) -> None:
-        if save is not None and not _takes_no_argument(save):
-            raise TypeError(f"`save` must be a function without arguments, not {save!r}")
+        if save is not None:
+            check_save(save)
         self._holds = [getattr(hold, "_async", hold) for hold in holds]
         self._save = save
         self._block: _Block | None = None

@@ -4,6 +4,7 @@ import threading
 from contextvars import ContextVar
 from typing import Final, Protocol
 
+from raftkv.client.recipes.base.reports import StopCode
 from raftkv.client.recipes.base.waiting import Deadline
 
 POLL_S: Final = 1.0
@@ -14,11 +15,7 @@ class Stopped(BaseException):
     """Leaves a `stoppable` block. It is no SystemExit, which in a task would stop the event loop before the save."""
 
 
-class _StopCode(int):
-    """Marks the SystemExit of a stop. A subclass of SystemExit would make a thread print a traceback."""
-
-
-EXIT_CODE: Final = _StopCode(75)
+EXIT_CODE: Final = StopCode(75)
 """EX_TEMPFAIL, which tells `job claim` and other executors that the work is to run again."""
 
 
@@ -26,7 +23,7 @@ def is_stop(error: BaseException | None) -> bool:
     """Whether the error comes from a stop, or is a task group's collection of nothing else."""
     if isinstance(error, BaseExceptionGroup):
         return all(map(is_stop, error.exceptions))
-    return isinstance(error, Stopped) or (isinstance(error, SystemExit) and error.code is EXIT_CODE)
+    return isinstance(error, Stopped) or (isinstance(error, SystemExit) and isinstance(error.code, StopCode))
 
 
 class OpenBlock(Protocol):

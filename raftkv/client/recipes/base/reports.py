@@ -10,6 +10,10 @@ INTERRUPTS: Final = frozenset({"KeyboardInterrupt", "CancelledError", "GreenletE
 ENDING_SIGNALS: Final = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT")
 
 
+class StopCode(int):
+    """Marks the SystemExit of a stop, which is no success. A subclass of it would make a thread print a traceback."""
+
+
 def as_text(value: object) -> str:
     """Convert a report, a name or a label to text.
 
@@ -39,7 +43,7 @@ def _safe_str(value: object) -> str:
 
 def is_success(error: BaseException | None) -> bool:
     """Whether the work has succeeded: it raised nothing, or called `sys.exit()` with 0 or None, as click does."""
-    if isinstance(error, SystemExit) and not is_interrupt(error):
+    if isinstance(error, SystemExit) and not (is_interrupt(error) or isinstance(error.code, StopCode)):
         return error.code is None or (isinstance(error.code, int) and error.code == 0)
     return error is None
 

@@ -1,0 +1,177 @@
+"""`raftkv.torch.stoppable`: all ranks save the same step, even if only one of them has got a signal.
+
+Unlike `raftkv.stoppable`, it saves inside `check()`. A framework that owns the loop may dismantle its model and its
+optimizer when an exception leaves that loop.
+"""
+
+import atexit
+import inspect
+import logging
+import os
+import signal
+import threading
+from contextlib import ExitStack, suppress
+from datetime import timedelta
+from typing import Any, Callable, NamedTuple
+
+import torch
+import torch.distributed as dist
+
+from raftkv.client.process import stop_signals
+from raftkv.client.process.fork import inherited_error
+from raftkv.client.process.protected_children import protecting
+from raftkv.client.recipes.base.open_block import EXIT_CODE
+from raftkv.client.recipes.base.reports import StopCode, as_text, is_success
+from raftkv.client.recipes.stopping import check_save
+
+_log = logging.getLogger(__name__)
+
+
+class _Ranks(NamedTuple):
+    """How many ranks are in each state."""
+
+    signalled: int
+    working: int
+
+
+class stoppable:
+    """A `with` block for the training loop of each rank. It gives a function `check`, which is a collective.
+
+    Call `check()` on all ranks after each step of the optimizer. Once any rank has got SIGTERM or SIGUSR1, it calls
+    `save()` on all ranks, waits until all have saved, and exits. A rank that has got a signal exits with 75, and so
+    does its torchrun. The others exit with 0, and their torchrun waits for a replacement.
+
+    The end of the block checks too, so neither `break` nor `except` hides a stop. The workers of a DataLoader that are
+    forked inside the block survive a signal to all processes. The program's own handlers still get the signals, apart
+    from Lightning's.
+
+    The first check makes a process group of gloo, with the timeout of the default group. So the block may begin before
+    `init_process_group`. Without a default group, the process decides alone.
+
+    Args:
+        save: A function without arguments that all ranks call. It may use collectives. It is not called after an error.
+
+    Raises:
+        SystemExit: The training was stopped. If `save` fails, the code is 1.
+        RuntimeError: The block is not in the main thread, or another rank has failed.
+
+    Examples:
+        ```python
+        with raftkv.torch.stoppable(save=save) as check:
+            for batch in loader:
+                train(batch)
+                check()
+        ```
+    """
+
+    def __init__(self, *, save: Callable[[], object]) -> None:
+        check_save(save)
+        if inspect.iscoroutinefunction(save):
+            raise TypeError("`save` must be a plain function, not an `async def`")
+        self._save = save
+        self._undo = ExitStack()
+        self._process_id = 0
+        """That of the process in which the block is open, or 0."""
+        self._group: Any = None
+        self._world: Any = None
+        """The default group that `_group` belongs to."""
+        self._was_signalled = False
+        self._is_saving = False
+        self._exit: SystemExit | None = None
+
+    def __enter__(self) -> Callable[[], None]:
+        if threading.current_thread() is not threading.main_thread():
+            raise RuntimeError("only the main thread gets signals: begin `raftkv.torch.stoppable` there")
+        if self._process_id:
+            raise RuntimeError("this block is open already: call `raftkv.torch.stoppable` for each `with`")
+        self._process_id = os.getpid()
+        self._undo.enter_context(stop_signals.caught(self._on_signal, reports_later=True))
+        self._undo.enter_context(protecting(stop_signals.SIGNALS))
+        self._undo.callback(self._close)
+        return self._check
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if os.getpid() != self._process_id:  # A forked child leaves the outcome to its parent.
+            return
+        with self._undo:
+            # A rank with fewer batches takes part in the remaining checks of the others.
+            while self._exit is None and is_success(error) and self._agree(is_working=False).working:
+                pass
+        if self._exit is not None and error is not self._exit:
+            raise self._exit
+
+    def _on_signal(self) -> None:
+        self._was_signalled = True
+
+    def _check(self) -> None:
+        if self._process_id not in (0, os.getpid()):
+            raise inherited_error("this `stoppable` block")
+        if self._exit is None and self._process_id and not self._is_saving:
+            self._agree(is_working=True)
+        if self._exit is not None:
+            raise self._exit
+
+    def _agree(self, *, is_working: bool) -> _Ranks:
+        """Count the ranks, and save if one has got a signal."""
+        _bypass_lightning()
+        stop_signals.keep_catching()
+        ranks = _Ranks(*self._sum(self._was_signalled, is_working))
+        if ranks.signalled:
+            self._exit = self._save_together()
+            atexit.register(_prepare_exit)
+        return ranks
+
+    def _save_together(self) -> SystemExit:
+        self._is_saving = True
+        try:
+            self._save()
+            self._sum(0)  # No rank exits with a code that means "saved" before all have saved.
+        except Exception as failure:
+            _log.exception("the training was stopped, and its save has failed")
+            return SystemExit(f"the training was stopped without a complete save: {as_text(failure)}")
+        finally:
+            self._is_saving = False
+        stop_signals.keep_catching()
+        # With any other code, the agent of an unaffected node would use up one of its restarts.
+        return SystemExit(EXIT_CODE if self._was_signalled else StopCode(0))
+
+    def _sum(self, *numbers: int) -> list[int]:
+        """Add up the numbers of all ranks. A group of gloo does that without waiting for a GPU."""
+        if not dist.is_initialized() or dist.get_world_size() == 1:
+            return list(numbers)
+        if self._world is not dist.group.WORLD:
+            self._group = dist.new_group(backend="gloo", timeout=_timeout_of(dist.group.WORLD))
+            self._world = dist.group.WORLD
+        sums = torch.tensor(numbers, dtype=torch.int64, device="cpu")
+        dist.all_reduce(sums, group=self._group)
+        return list(sums.tolist())
+
+    def _close(self) -> None:
+        if self._group is not None and self._world is dist.group.WORLD:
+            dist.destroy_process_group(self._group)
+        self._group = None
+        self._world = None
+        self._process_id = 0
+
+
+def _timeout_of(group: Any) -> timedelta | None:
+    """A rank waits in a check as long as in the program's own collectives. torch has no public way to ask for that."""
+    with suppress(AttributeError, RuntimeError, ValueError):
+        timeouts: list[timedelta] = [group._get_backend(device).options._timeout for device in group._device_types]
+        return max(timeouts)
+    return None
+
+
+def _bypass_lightning() -> None:
+    """Lightning's handler of SIGTERM starts a collective on its rank alone, and then calls the handler before it."""
+    handler: Any = signal.getsignal(signal.SIGTERM)
+    if type(handler).__name__ == "_HandlersCompose":
+        signal.signal(signal.SIGTERM, handler.signal_handlers[-1])
+
+
+def _prepare_exit() -> None:
+    """Keep the exit code. The interpreter resets its handlers long before it exits, and gloo can abort at the exit."""
+    for number in stop_signals.SIGNALS:
+        signal.signal(number, signal.SIG_IGN)
+    if dist.is_initialized():
+        dist.destroy_process_group()

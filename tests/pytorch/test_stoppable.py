@@ -1,0 +1,151 @@
+"""`raftkv.torch.stoppable`: who gets which signal, what the ranks save, and what torchrun and a job make of it."""
+
+import os
+import re
+import signal
+import sys
+from contextlib import suppress
+
+import pytest
+
+import raftkv
+from raftkv_jepsen.machines.process import RAFTKV
+from tests.frameworks.test_page import family
+from tests.support.waiting import wait_until
+
+from .agents import wait_for
+from .programs import SCRIPTS, finish, output_of
+
+TERM, USR1 = signal.SIGTERM, getattr(signal, "SIGUSR1", 0)
+TORCHRUN = (sys.executable, "-m", "torch.distributed.run")
+SAVING_SHELL = ("--no-python", "sh", "-c", "trap 'exit $CODE' TERM USR1; echo training; sleep 600 & wait")
+
+
+def long(*values):
+    return pytest.param(*values, marks=pytest.mark.long)
+
+
+@pytest.fixture
+def torchrun(start, shared_cluster, tmp_path):
+    """Starts a node in the test's folder. `before` are words in front of torchrun."""
+
+    def run(*words, before=(), is_standalone=False, **environment):
+        place = ("--rdzv-backend=raftkv", f"--rdzv-id={tmp_path.name}", "--local-addr=127.0.0.1")
+        if is_standalone:
+            place = ("--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1")
+        command = ("env", "-C", str(tmp_path), *before, *TORCHRUN, *place, *words)
+        return start(*command, RAFTKV_ENDPOINTS=shared_cluster.endpoints, **environment)
+
+    (tmp_path / "hold").touch()
+    return run
+
+
+def send(node, number, target):
+    rank = int(re.search(r"holds, pid (\d+);", output_of(node))[1])
+    for pid in {"agent": [node.pid], "rank": [rank], "all": family(node.pid)}[target]:
+        with suppress(ProcessLookupError):
+            os.kill(pid, number)
+
+
+def saved_steps(*nodes):
+    return [step for node in nodes for step in re.findall(r"has saved step (\d+);", output_of(node))]
+
+
+@pytest.mark.parametrize(("number", "target"), [(USR1, "all"), long(TERM, "agent"), long(TERM, "rank")])
+def test_two_nodes_save_one_step_and_continue_with_a_replacement(torchrun, tmp_path, number, target):
+    words = (
+        "--nnodes=2",
+        "--rdzv-conf=spares=1",
+        f"--max-restarts={int(target == 'rank')}",
+        str(SCRIPTS / "preempted.py"),
+    )
+    nodes = [torchrun(*words) for _ in range(2)]
+    for node in nodes:
+        wait_for(node, "holds")
+    (tmp_path / "hold").unlink()
+    send(nodes[0], number, target)
+    if target != "rank":  # The agent of a single stopped rank restarts it.
+        assert nodes[0].wait(120) == 75, output_of(nodes[0])
+        nodes.append(torchrun(*words))
+    said = finish(nodes[1]) + finish(nodes[0 if target == "rank" else 2])
+    assert saved_steps(*nodes) == ["3", "3"] and said.count("after step 12;") == 2
+    assert ("own handler;" in output_of(nodes[0])) == (number == USR1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("number", "target", "crash", "is_standalone", "code", "state"),
+    [
+        (TERM, "rank", "", False, 75, "queued"),
+        (USR1, "agent", "", True, 75, "queued"),
+        (TERM, "all", "", True, 75, "queued"),
+        (TERM, "rank", "save", False, 1, "failed"),
+        (0, "rank", "step", True, 1, "failed"),
+    ],
+)
+def test_only_a_complete_save_keeps_the_attempt(
+    torchrun, shared_cluster, tmp_path, number, target, crash, is_standalone, code, state
+):
+    claim = (*RAFTKV, "job", "claim", "--queue", tmp_path.name, "--requeue-exit-code", "75", "--")
+    shell = ("sh", "-c", 'trap : TERM USR1; "$@"; code=$?; echo "torchrun: $code;"; exit $code', "sh")
+    with raftkv.Client(shared_cluster.endpoints) as kv:
+        jobs = kv.jobs(tmp_path.name)
+        job = jobs.submit("train", attempts=1)
+        words = ("--nproc-per-node=2", str(SCRIPTS / "preempted.py"))
+        node = torchrun(*words, before=(*claim, *shell), is_standalone=is_standalone)
+        wait_until(lambda: output_of(node).count("holds") == 2, "both ranks", deadline_s=120)
+        (tmp_path / "crash").write_text(crash)
+        send(node, number, target)
+        node.wait(120)
+        assert (f"torchrun: {code};" in output_of(node), jobs.show(job.id).state) == (True, state), output_of(node)
+    assert crash or saved_steps(node) == ["3", "3"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("number", "rank_code", "options", "code"),
+    [
+        (TERM, 1, (), 1),
+        (TERM, 0, (), 1),
+        (USR1, 1, (), 128 + USR1),
+        (USR1, 75, ("--signals-to-handle=SIGTERM,SIGINT,SIGHUP,SIGQUIT",), -USR1),
+        (USR1, 1, ("--signals-to-handle=SIGTERM,SIGUSR1",), 1),
+    ],
+)
+def test_the_exit_codes_of_other_programs_stay(torchrun, number, rank_code, options, code):
+    node = torchrun(*options, *SAVING_SHELL, CODE=str(rank_code))
+    wait_for(node, "training\n")
+    node.send_signal(number)
+    assert node.wait(120) == code, output_of(node)
+
+
+def test_a_handler_of_the_agent_is_kept(monkeypatch):
+    from raftkv.torch.agent_exit import handle_sigusr1
+
+    monkeypatch.setenv("TORCHELASTIC_SIGNALS_TO_HANDLE", "SIGTERM,SIGINT,SIGHUP,SIGQUIT")
+    former = signal.signal(USR1, print)
+    try:
+        handle_sigusr1()
+    finally:
+        signal.signal(USR1, former)
+    assert "SIGUSR1" not in os.environ["TORCHELASTIC_SIGNALS_TO_HANDLE"]
+
+
+@pytest.mark.parametrize("leave", ["break", "except", "exit"])
+def test_a_stop_is_no_success(raftkv_cluster, monkeypatch, leave):
+    """Another rank has got the signal, so this one exits with 0, but must not complete its job."""
+    from raftkv.torch import stoppable
+
+    monkeypatch.setattr("atexit.register", lambda _: None)
+    monkeypatch.setattr(stoppable, "_sum", lambda _, *numbers: [1] * len(numbers))
+    saves = []
+    with raftkv.Client() as kv:
+        kv.jobs("x").submit("train", job_id="a", attempts=1)
+        with pytest.raises(SystemExit, match="0"), kv.jobs("x").claim():  # noqa: PT012, SIM117
+            with stoppable(save=lambda: saves.append(check())) as check:
+                if leave == "exit":
+                    sys.exit(0)
+                if leave == "except":
+                    with suppress(BaseException):
+                        check()
+        assert (kv.jobs("x").show("a").state, len(saves)) == ("queued", 1)
