@@ -99,10 +99,11 @@ def test_a_hanging_start_names_the_ranks_that_are_still_missing(monkeypatch, cap
         (wait_for(b"/default_pg/0//3//cpu//0/1"), "missing: rank 1 of process group 3"),
         (wait_for(b"/default_pg/0//cuda//0:1"), "0:1'"),
         (wait_for(b"/shard/0/1"), "for key '/shard/0/1'"),
+        (wait_for(b"/default_pg/0//progress//3/1"), "3/1'"),
         (wait_for(b"\xff\n"), "\\n'"),
         (request(proxy.BARRIER, b"/start", 2), "for barrier '/start'"),
     ],
-    ids=["nccl", "subgroup", "send", "own key", "binary", "barrier"],
+    ids=["nccl", "subgroup", "send", "own key", "own prefix", "binary", "barrier"],
 )
 def test_a_rank_is_named_only_if_the_key_shows_it(monkeypatch, sent, ending):
     async def scenario(world, other, a):

@@ -11,13 +11,13 @@ from typing import Final, Iterable, NamedTuple, Sequence
 
 from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import pages, read
-from raftkv.client.recipes.rendezvous.store import NAMES_MAX, OPERATIONS_PER_TXN
+from raftkv.client.recipes.rendezvous.store import BACKEND_PREFIX, NAMES_MAX, OPERATIONS_PER_TXN
 from raftkv.client.sansio.txn import Range
 
 NOTES: Final = b"awaited/"
 LONG_WAIT_S: Final = 10.0
 AWAITED_MAX: Final = 32  # in one note
-_GLOO_ADDRESS: Final = re.compile(rb"(?:.*/)?(\w+)//[a-z]+//\d+/(?:rank_)?(\d{1,9})")
+_GLOO_ADDRESS: Final = re.compile(rb"(?:.*/)?(\w+)" + BACKEND_PREFIX + rb"\d+/(?:rank_)?(\d{1,9})")
 _NCCL_ID: Final = re.compile(rb"(?:.*/)?(\w+)//cuda//\d+")
 _DEFAULT_GROUP: Final = "0"
 

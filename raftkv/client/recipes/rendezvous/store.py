@@ -61,7 +61,12 @@ TXN_BYTES: Final = 1024 * 1024  # of keys and values; raftkv and etcd accept req
 FOREVER_S: Final = 1e6
 NAMES_MAX: Final = 10  # the most keys that an error message names
 MISSING_S: Final = 2.0  # for finding out which keys are missing, after the caller's timeout
-_ADDRESS_KEY: Final = re.compile(rb"(.*//[a-z]+//)\d+(/(?:rank_)?\d+)?", re.DOTALL)
+BACKEND_PREFIX: Final = rb"//(?:cpu|cuda|xpu|mps|hpu|mtia|xla|ipu|maia|npu|mlu|musa|privateuseone)//"
+"""The pattern that ends the prefix of a process group's backend: torch puts the type of the device there.
+
+A program's own `PrefixStore("progress/", ...)` makes keys of the same form, so only these names are reserved.
+"""
+_ADDRESS_KEY: Final = re.compile(rb"(.*" + BACKEND_PREFIX + rb")\d+(/(?:rank_)?\d+)?", re.DOTALL)
 """The key in which a rank of gloo writes its address, or, without the last part, rank 0 of NCCL the id of a group.
 
 Group 1 is the prefix of the process group.

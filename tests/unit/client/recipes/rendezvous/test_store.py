@@ -111,6 +111,25 @@ async def test_a_second_start_finds_no_old_address_of_gloo(kv, caplog, order):
     assert "round 0 of run 'again' had the addresses" in message and "--round" in message
 
 
+@pytest.mark.parametrize("name", ["progress", "meta", "cpus", "mycuda"])
+@pytest.mark.parametrize("key", ["3/0", "3/rank_0", "3"])
+async def test_a_second_set_of_an_own_key_deletes_nothing(kv, caplog, name, key):
+    store = kv.rendezvous("own").prefixed(f"default_pg/0//{name}/")
+    await store.multi_set(["best", "3/1"], ["epoch-2.pt", "begun"])
+    for value in ("begun", "done"):
+        await store.set(key, value)
+    assert await store.multi_get(["best", "3/1", key], timeout=0) == [b"epoch-2.pt", b"begun", b"done"]
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize("device", ["cpu", "cuda", "xpu", "mps", "hpu", "npu"])
+async def test_a_second_group_gets_new_addresses_on_any_device(kv, device):
+    store = kv.rendezvous("again").prefixed(f"default_pg/0//{device}/")
+    for key in ("0/0", "0/1", "0/0"):
+        await store.set(key, "address")
+    assert await store.list_keys() == [b"0/0"]
+
+
 async def test_a_second_start_is_told_of_the_old_id_of_nccl_and_of_an_open_barrier(kv, caplog):
     for starts in (0, 2):
         store = kv.rendezvous("again")
