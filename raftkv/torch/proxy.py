@@ -23,6 +23,7 @@ import struct
 from collections import deque
 from contextlib import suppress
 from typing import Any, Awaitable, Callable, Coroutine, Final, NamedTuple, Sequence, TypeVar
+from weakref import WeakValueDictionary
 
 from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary
 from raftkv.client.recipes.base.waiting import Deadline
@@ -200,6 +201,7 @@ class Proxy:
         self._key_lists: deque[_KeyList] = deque(maxlen=KEY_LISTS_MAX)
         self._signals = Signals(lambda: self._start(self._signals.read(lambda: self._store)))
         self._pending = PendingWrites(self._store)
+        self._pop_turns: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()  # by queue
         self._long_waits = LongWaits(store, self._start)
         self._timed_out: deque[int] = deque(maxlen=KEY_LISTS_MAX)  # hashes of the key lists whose timeout was logged
         # What a connection has read is out of date when these counts have changed.
@@ -701,7 +703,9 @@ class _ProxyConnection:
 
         async def pop() -> bytes:
             try:
-                return _I64.pack(1) + _encoded([await self._store.queue_pop(key, block=False)])
+                # Of simultaneous pops only one succeeds and all others try again, which would take quadratic time.
+                async with self._proxy._pop_turns.setdefault(key, asyncio.Lock()):
+                    return _I64.pack(1) + _encoded([await self._store.queue_pop(key, block=False)])
             except QueueEmpty:
                 return _I64.pack(0)
 

@@ -675,7 +675,10 @@ class AsyncStore(PickledByArguments):
         """Return the lock that lets one client at a time wait for an item of this queue and then pop it."""
         from raftkv.client.recipes.lock import AsyncLock
 
-        return AsyncLock(self._kv, self._round.prefix + b"w/" + self._prefix + as_bytes(key))
+        lock = AsyncLock(self._kv, self._round.prefix + b"w/" + self._prefix + as_bytes(key))
+        # The hold belongs to a client of the proxy, and outlasts the task that has acquired it.
+        lock._lock_queue.warns_of_own_hold = False
+        return lock
 
     def _key(self, key: Bytes) -> bytes:
         return self._round.prefix + b"k/" + self._prefix + as_bytes(key)
