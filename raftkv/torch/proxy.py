@@ -34,6 +34,7 @@ from raftkv.errors import LockLost, QueueEmpty, RaftKVError
 from raftkv.torch.nccl import SIGNAL_KEY, Signals
 from raftkv.torch.proxy_order import Change, PendingWrites, Write
 from raftkv.torch.proxy_retries import SLOW_S, ProxyRetries
+from raftkv.torch.proxy_sockets import Acceptor
 from raftkv.torch.proxy_waits import LongWaits
 from raftkv.torch.url import explained
 
@@ -175,6 +176,9 @@ class Proxy:
     timeout. If a request fails for good, the proxy closes that connection and logs the cause. A read sees
     every write that this proxy has received before it, on any connection.
 
+    Each connection needs a file. When they approach the process's soft limit of open files, it is raised until the end
+    of the block. Connections beyond the hard limit are closed, and one error is logged.
+
     Args:
         store: The store to serve, from `kv.rendezvous` of an asyncio client.
         host: The address to listen on. The protocol has no login, so anyone who reaches the port can change the store.
@@ -195,7 +199,7 @@ class Proxy:
         self._store = store._patient(ProxyRetries(slow_s))
         self._host = host
         self.port = port
-        self._server: asyncio.Server | None = None
+        self._acceptor = Acceptor(lambda connection: self._start(self._serve(connection)))
         self._connections = 0
         self._tasks: set[asyncio.Task[None]] = set()
         self._key_lists: deque[_KeyList] = deque(maxlen=KEY_LISTS_MAX)
@@ -209,21 +213,13 @@ class Proxy:
 
     async def __aenter__(self) -> "Proxy":
         """Listen. Raises OSError."""
-        # All ranks connect at once. A connection that does not fit into the backlog is retried only after a second.
-        self._server = await asyncio.start_server(self._serve, self._host, self.port, backlog=socket.SOMAXCONN)
-        self.port = self._server.sockets[0].getsockname()[1]
+        self.port = await self._acceptor.open(self._host, self.port)
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
-        assert self._server is not None, "it was entered"
-        # asyncio leaks a connection that it accepts right before the server closes (cpython#109564). So stop accepting
-        # first.
-        for listener in self._server.sockets:
-            asyncio.get_running_loop().remove_reader(listener.fileno())
-        for _ in range(3):  # an accepted connection needs this many loop iterations to reach `_serve`
-            await asyncio.sleep(0)
-        self._server.close()
+        self._acceptor.stop_listening()
         try:
+            await asyncio.sleep(0)  # a task that is cancelled before its start would not close its connection
             with suppress(TimeoutError):
                 async with asyncio.timeout(FLUSH_S):
                     while earlier := self._pending.earlier(None):
@@ -233,7 +229,10 @@ class Proxy:
                 logger.warning("the ranks' store stops before the cluster has confirmed %d of their writes", count)
             for task in tuple(self._tasks):
                 task.cancel()
-            await asyncio.gather(*self._tasks, return_exceptions=True)
+            try:
+                await asyncio.gather(*self._tasks, return_exceptions=True)
+            finally:
+                self._acceptor.close()
         await self._long_waits.close()
 
     def _start(self, work: Coroutine[Any, Any, None]) -> None:
@@ -241,19 +240,18 @@ class Proxy:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        task = asyncio.current_task()
-        assert task is not None, "a server makes a task of each connection"
-        self._tasks.add(task)
+    async def _serve(self, connection: socket.socket) -> None:
         self._connections += 1
         try:
-            await _ProxyConnection(self, reader, writer).run()
-        except asyncio.CancelledError:
-            pass
+            reader, writer = await asyncio.open_connection(sock=connection)
+            try:
+                await _ProxyConnection(self, reader, writer).run()
+            finally:
+                writer.transport.abort()
+        except OSError:
+            connection.close()  # the client has already disconnected
         finally:
             self._connections -= 1
-            self._tasks.discard(task)
-            writer.transport.abort()
 
 
 class _ProxyConnection:
