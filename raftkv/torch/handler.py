@@ -43,6 +43,7 @@ from raftkv.client.threads_client import Client
 from raftkv.errors import LockLost, PermissionDenied, RaftKVError
 from raftkv.torch.agent_exit import without_traceback
 from raftkv.torch.listener import LOOPBACK, Listener, bind_address, why_unreachable
+from raftkv.torch.proxy_exposure import Exposure
 from raftkv.torch.rdzv_conf import Conf
 from raftkv.torch.store import RaftKVStore, translated
 from raftkv.torch.url import ROUND_VARIABLE, explained
@@ -52,6 +53,9 @@ NAME: Final = "raftkv"
 _SHARED_ON_KEY: Final = "raftkv/listener-shared-on/"
 """Followed by a host name. The nodes on that host share a listener at 127.0.0.1, unlike with `master=loopback`."""
 _ADDRESS_KEY: Final = "raftkv/listener"
+_SHARE_LISTENER: Final = (
+    ", or set --rdzv-conf=master=rank0, which opens the store to the network without TLS or a login"
+)
 
 T = TypeVar("T")
 
@@ -84,6 +88,9 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         self._shared_listener: Listener | None = None
         """The same listener, if the workers of other nodes were given its address."""
         self._agent.is_listener_used = self._is_listener_used
+        self._exposure = Exposure(
+            lambda text: log(f"run {self.get_run_id()!r}: {text}"), "" if conf.shares_address else _SHARE_LISTENER
+        )
         self._store: RaftKVStore | None = None
         self._watchdog: Watchdog | None = None
         self._has_workers = False
@@ -152,7 +159,7 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         if rank == 0:
             is_shared = self._conf.shares_address and size > 1
             address = self._conf.settings.address if is_shared else LOOPBACK
-            port = self._listen(bind_address(address))
+            port = self._listen(bind_address(address), has_others=size > 1 and not is_shared)
             self._shared_listener = self._listener if is_shared else None
             if is_shared and address == LOOPBACK:
                 store.set(_SHARED_ON_KEY + gethostname(), "")
@@ -171,12 +178,14 @@ class RaftKVRendezvousHandler(RendezvousHandler):
                 f"the listener of rank 0 at {address} port {port} cannot be reached ({error}): workers of this node "
                 f"get MASTER_ADDR={LOOPBACK}; --local-addr on the host of rank 0 sets another address"
             )
-        return LOOPBACK, self._listen(LOOPBACK)
+        return LOOPBACK, self._listen(LOOPBACK, has_others=True)
 
-    def _listen(self, host: str) -> int:
-        """Open this agent's listener. Returns its port."""
+    def _listen(self, host: str, *, has_others: bool) -> int:
+        """Open this agent's listener, and return its port. `has_others` says whether the job has further listeners."""
+        self._exposure.begin_round()
+        exposure = self._exposure if has_others else None
         try:
-            self._listener = translated(lambda: Listener(self._client, self._agent.workers_store, host))
+            self._listener = translated(lambda: Listener(self._client, self._agent.workers_store, host, exposure))
         except OSError as error:
             raise RendezvousConnectionError(f"cannot start the listener for the workers: {error}") from error
         return self._listener.port

@@ -11,6 +11,7 @@ from raftkv.client.client import AsyncClient
 from raftkv.client.recipes.rendezvous.store import AsyncStore
 from raftkv.client.threads_client import Client
 from raftkv.torch.proxy import Proxy
+from raftkv.torch.proxy_exposure import Exposure
 
 LOOPBACK: Final = "127.0.0.1"
 CONNECT_TIMEOUT_S: Final = 5.0
@@ -20,16 +21,19 @@ CLOSE_TIMEOUT_S: Final = 10.0
 class Listener:
     """Runs a proxy in the client's background thread, because torch's agent blocks while its workers run.
 
-    The constructor raises RaftKVError or OSError if the proxy cannot start.
+    `exposure` is None if it is the job's only listener. The constructor raises RaftKVError or OSError if the proxy cannot start.
     """
 
-    def __init__(self, client: Client, open_store: Callable[[], AsyncStore], host: str) -> None:
+    def __init__(
+        self, client: Client, open_store: Callable[[], AsyncStore], host: str, exposure: Exposure | None
+    ) -> None:
         listening: Future[int] = Future()
         self._stop: Future[None] = Future()
 
         async def serve(kv: AsyncClient) -> None:
             async with open_store() as store, Proxy(store, host) as proxy:
                 self._proxy = proxy
+                proxy._exposure = exposure
                 listening.set_result(proxy.port)
                 await asyncio.wrap_future(self._stop)
 

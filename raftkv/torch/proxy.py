@@ -32,6 +32,7 @@ from raftkv.client.recipes.rendezvous.store import FOREVER_S, MANY_KEYS, AsyncSt
 from raftkv.client.sansio.requests import SHORT_WAIT_S
 from raftkv.errors import LockLost, QueueEmpty, RaftKVError
 from raftkv.torch.nccl import SIGNAL_KEY, Signals
+from raftkv.torch.proxy_exposure import Exposure
 from raftkv.torch.proxy_order import Change, PendingWrites, Write
 from raftkv.torch.proxy_retries import SLOW_S, ProxyRetries
 from raftkv.torch.proxy_sockets import Acceptor
@@ -206,6 +207,7 @@ class Proxy:
         self._signals = Signals(lambda: self._start(self._signals.read(lambda: self._store)))
         self._pending = PendingWrites(self._store)
         self._pop_turns: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()  # by queue
+        self._exposure: Exposure | None = None  # an agent sets it if the job has other proxies
         self._long_waits = LongWaits(store, self._start)
         self._timed_out: deque[int] = deque(maxlen=KEY_LISTS_MAX)  # hashes of the key lists whose timeout was logged
         # What a connection has read is out of date when these counts have changed.
@@ -428,6 +430,14 @@ class _ProxyConnection:
         """torch awaits each answer before its next request. Other clients must get their answers in order."""
         return any(request.will_answer for request in self._backlog)
 
+    def _note_set(self, key: bytes, value: bytes) -> None:
+        if self._proxy._exposure is not None:
+            self._proxy._exposure.note_set(key, value)
+
+    def _note_exposed(self, action: str, key: bytes | None = None) -> None:
+        if self._proxy._exposure is not None:
+            self._proxy._exposure.note(action, key)
+
     def _end_reservation(self) -> None:
         reservation, self._reservation = self._reservation, None
         if reservation is not None:
@@ -539,6 +549,7 @@ class _ProxyConnection:
 
     async def _set(self) -> None:
         key, value = await self._key_to_write(), await self._value()
+        self._note_set(key, value)
         self._add_change(key, Change(value, is_append=False))
 
     async def _compare_set(self) -> None:
@@ -561,10 +572,16 @@ class _ProxyConnection:
 
     async def _check(self) -> None:
         keys = (await self._key_list()).keys
+
+        def encode(exist: bool) -> bytes:
+            if not exist:
+                self._note_exposed("checks for", keys[0])
+            return _READY if exist else _NOT_READY
+
         if len(keys) == 1 and await self._is_absent_signal(keys[0]):
             await self._answer_now(_NOT_READY)
         else:
-            self._answer(keys, lambda: self._store.check(keys), lambda exist: _READY if exist else _NOT_READY)
+            self._answer(keys, lambda: self._store.check(keys), encode)
 
     async def _is_absent_signal(self, key: bytes) -> bool:
         """Whether a check of this key is a poll of NCCL that can be answered with "no" ahead of the backlog."""
@@ -663,6 +680,7 @@ class _ProxyConnection:
             logger.warning("a rank's wait has ended: %s", (await self._store._timeout_error(keys)).message)
 
     async def _num_keys(self) -> None:
+        self._note_exposed("counts the keys")
         self._answer(None, self._store.num_keys, _I64.pack)
 
     async def _delete_key(self) -> None:
@@ -677,6 +695,7 @@ class _ProxyConnection:
 
     async def _append(self) -> None:
         key, value = await self._key_to_write(), await self._value()
+        self._note_exposed("appends to", key)
         self._add_change(key, Change(value, is_append=True))
 
     async def _multi_get(self) -> None:
@@ -690,6 +709,8 @@ class _ProxyConnection:
     async def _multi_set(self) -> None:
         pairs = [(await self._key_to_write(), await self._value()) for _ in range(await self._key_count())]
         keys, values = [key for key, _ in pairs], [value for _, value in pairs]
+        for key, value in pairs:
+            self._note_set(key, value)
         self._add_write(keys, lambda: self._store.multi_set(keys, values))
 
     async def _queue_push(self) -> None:
@@ -705,15 +726,18 @@ class _ProxyConnection:
                 async with self._proxy._pop_turns.setdefault(key, asyncio.Lock()):
                     return _I64.pack(1) + _encoded([await self._store.queue_pop(key, block=False)])
             except QueueEmpty:
+                self._note_exposed("pops from the empty queue", key)
                 return _I64.pack(0)
 
         self._add_request(_Request(pop, [key]))
 
     async def _queue_len(self) -> None:
         key = await self._key()
+        self._note_exposed("reads the length of the queue", key)
         self._answer([key], lambda: self._store.queue_len(key), _I64.pack)
 
     async def _list_keys(self) -> None:
+        self._note_exposed("lists the keys")
         self._answer(None, self._store.list_keys, lambda keys: _I64.pack(len(keys)) + _encoded(keys))
 
     async def _barrier(self) -> None:
