@@ -185,7 +185,9 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         self._exposure.begin_round()
         exposure = self._exposure if has_others else None
         try:
-            self._listener = translated(lambda: Listener(self._client, self._agent.workers_store, host, exposure))
+            self._listener = translated(
+                lambda: Listener(self._client, self._agent.workers_store, host, exposure, self._agent.hosts)
+            )
         except OSError as error:
             raise RendezvousConnectionError(f"cannot start the listener for the workers: {error}") from error
         return self._listener.port

@@ -5,7 +5,7 @@ import socket
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import suppress
 from ipaddress import ip_address
-from typing import Any, Callable, Final
+from typing import Any, Awaitable, Callable, Final
 
 from raftkv.client.client import AsyncClient
 from raftkv.client.recipes.rendezvous.store import AsyncStore
@@ -21,11 +21,17 @@ CLOSE_TIMEOUT_S: Final = 10.0
 class Listener:
     """Runs a proxy in the client's background thread, because torch's agent blocks while its workers run.
 
-    `exposure` is None if it is the job's only listener. The constructor raises RaftKVError or OSError if the proxy cannot start.
+    `exposure` is None if it is the job's only listener. `read_hosts` returns the hosts by their ranks.
+    The constructor raises RaftKVError or OSError if the proxy cannot start.
     """
 
     def __init__(
-        self, client: Client, open_store: Callable[[], AsyncStore], host: str, exposure: Exposure | None
+        self,
+        client: Client,
+        open_store: Callable[[], AsyncStore],
+        host: str,
+        exposure: Exposure | None,
+        read_hosts: Callable[[], Awaitable[dict[range, str]]],
     ) -> None:
         listening: Future[int] = Future()
         self._stop: Future[None] = Future()
@@ -34,6 +40,7 @@ class Listener:
             async with open_store() as store, Proxy(store, host) as proxy:
                 self._proxy = proxy
                 proxy._exposure = exposure
+                proxy._long_waits.read_hosts = read_hosts
                 listening.set_result(proxy.port)
                 await asyncio.wrap_future(self._stop)
 

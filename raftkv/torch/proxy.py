@@ -36,7 +36,7 @@ from raftkv.torch.proxy_exposure import Exposure
 from raftkv.torch.proxy_order import Change, PendingWrites, Write
 from raftkv.torch.proxy_retries import SLOW_S, ProxyRetries
 from raftkv.torch.proxy_sockets import Acceptor
-from raftkv.torch.proxy_waits import LongWaits
+from raftkv.torch.proxy_waits import LongWaits, Slices
 from raftkv.torch.url import explained
 
 logger = logging.getLogger(__name__)
@@ -278,6 +278,7 @@ class _ProxyConnection:
         self._has_ended = False  # no more requests come
         self._waiting: tuple[_Request, _KeyList | None] | None = None  # the last wait
         self._short_wait = Deadline(0)  # until when a cancellation of the last wait can overtake its first read
+        self._slices = Slices()
         self._found_value: _FoundValue | None = None
         self._found_late: _FoundLate | None = None
         self._reservation: _PopReservation | None = None
@@ -600,7 +601,7 @@ class _ProxyConnection:
 
         async def wait() -> bytes:
             # The client enforces the timeout, by cancelling its wait.
-            with self._proxy._long_waits.waiting(keys):
+            with self._proxy._long_waits.waiting(keys, slices=self._slices):
                 if len(keys) != 1:
                     await asked.wait.run(lambda: self._store.wait(keys, FOREVER_S))
                 elif (value := await self._store._wait_for_value_or_item(keys[0], FOREVER_S)) is None:

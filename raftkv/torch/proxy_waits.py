@@ -1,15 +1,14 @@
 """Reports what the clients of a proxy have long been waiting for: in the log, and for `raftkv rendezvous show`.
 
-A job may wait for a key on purpose, again and again. So a proxy logs one notice about the job's own keys, and one about
-the keys that a process group needs to start. Its note in the cluster (rendezvous/awaited.py) stays up to date.
+A job may wait for a key on purpose, again and again. So a proxy logs one notice about the job's own keys, and one for
+each process group that is slow to start. Its note in the cluster (rendezvous/awaited.py) stays up to date.
 """
 
 import asyncio
 import logging
 import os
 from contextlib import contextmanager, suppress
-from itertools import takewhile
-from typing import Any, Callable, Coroutine, Final, Iterator, NamedTuple, Sequence
+from typing import Any, Awaitable, Callable, Coroutine, Final, Iterator, NamedTuple, Sequence
 
 from raftkv.client.recipes.rendezvous.awaited import (
     AWAITED_MAX,
@@ -28,12 +27,40 @@ logger = logging.getLogger(__name__)
 
 TICK_S: Final = 1.0
 CLOSE_S: Final = 1.0
+NOTICES_MAX: Final = 10  # about process groups
 
 
 class _Wait(NamedTuple):
     began_at: float
     keys: Sequence[bytes]
     is_barrier: bool
+
+
+class Slices:
+    """Joins the waits of one client that waits in slices, as torch's start barrier does with 10 s each.
+
+    A wait continues the previous one if that had the same keys, lasted for a tick, and has just timed out. A client
+    that polls between the steps of its work does not count as waiting.
+    """
+
+    def __init__(self) -> None:
+        self._keys: Sequence[bytes] = ()
+        self._first_began_at = 0.0
+        self._last_began_at = 0.0
+        self._continues_until: float | None = None
+
+    def begin(self, keys: Sequence[bytes], now: float) -> float:
+        """Note a wait. Returns when its first slice began."""
+        if self._continues_until is None or now > self._continues_until or keys != self._keys:
+            self._first_began_at = now
+        self._keys = keys
+        self._last_began_at = now
+        self._continues_until = None
+        return self._first_began_at
+
+    def cancel(self, now: float) -> None:
+        if now - self._last_began_at >= TICK_S:
+            self._continues_until = now + TICK_S
 
 
 class LongWaits:
@@ -43,21 +70,30 @@ class LongWaits:
         self._store = store
         self._start = start
         self._id = os.urandom(8).hex().encode()
-        self._waits: dict[object, _Wait] = {}  # the oldest first
+        self._waits: dict[object, _Wait] = {}
         self._noted: list[Awaited] | None = []  # None while the outcome of a write is unknown
-        self._logged: set[bool] = set()  # for each notice, whether it has named ranks
+        self._logged: set[str | None] = set()  # the process group of each notice; None for the job's own keys
         self._is_running = False
+        self.read_hosts: Callable[[], Awaitable[dict[range, str]]] | None = None
+        """Returns the hosts by their ranks. Only an agent of torchrun knows them."""
 
     @contextmanager
-    def waiting(self, keys: Sequence[bytes], *, is_barrier: bool = False) -> Iterator[None]:
-        """Count the block as a wait of a client."""
+    def waiting(
+        self, keys: Sequence[bytes], *, is_barrier: bool = False, slices: Slices | None = None
+    ) -> Iterator[None]:
+        """Count the block as a wait of a client. `slices` belongs to that client."""
         handle = object()
-        self._waits[handle] = _Wait(asyncio.get_running_loop().time(), keys, is_barrier)
+        now = asyncio.get_running_loop().time()
+        self._waits[handle] = _Wait(now if slices is None else slices.begin(keys, now), keys, is_barrier)
         if not self._is_running:
             self._is_running = True
             self._start(self._run())
         try:
             yield
+        except asyncio.CancelledError:
+            if slices is not None:
+                slices.cancel(asyncio.get_running_loop().time())
+            raise
         finally:
             del self._waits[handle]
 
@@ -82,7 +118,7 @@ class LongWaits:
 
     def _long_waits(self) -> list[_Wait]:
         latest = asyncio.get_running_loop().time() - LONG_WAIT_S
-        return list(takewhile(lambda wait: wait.began_at <= latest, self._waits.values()))
+        return [wait for wait in self._waits.values() if wait.began_at <= latest]
 
     async def _report(self, waits: list[_Wait]) -> bool:
         """Log and note what these waits lack. Returns whether the note has all of it. Raises RaftKVError."""
@@ -90,11 +126,18 @@ class LongWaits:
         distinct = {id(wait.keys): wait for wait in waits}.values()  # clients share their long lists of keys
         awaited = (Awaited(store._prefix + key, wait.is_barrier) for wait in distinct for key in wait.keys)
         missing = await still_missing(store._kv, store._round.prefix, awaited)
-        if missing and (names_ranks := missing[0].writer is not None) not in self._logged:
-            self._logged.add(names_ranks)
-            logger.warning("%s. `raftkv rendezvous show` has the current state", describe(missing))
+        if missing:
+            await self._log(missing)
         await self._note(missing)
         return len(missing) < AWAITED_MAX
+
+    async def _log(self, missing: list[Awaited]) -> None:
+        group = None if (writer := missing[0].writer) is None else writer[0]
+        if group in self._logged or (group is not None and len(self._logged - {None}) >= NOTICES_MAX):
+            return
+        hosts = {} if group is None or self.read_hosts is None else await self.read_hosts()
+        self._logged.add(group)
+        logger.warning("%s. `raftkv rendezvous show` has the current state", describe(missing, hosts))
 
     async def _note(self, missing: list[Awaited]) -> None:
         if missing != self._noted:

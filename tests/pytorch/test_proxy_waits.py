@@ -57,8 +57,10 @@ def test_a_hanging_start_names_the_missing_rank(shell, shared_cluster, tmp_path,
 
     (tmp_path / "late.py").write_text(LATE_RANK)
     agents = [shell("hangs", f"{sys.executable} late.py", "2") for _ in range(2)]
-    wait_until(lambda: any("missing: rank 1" in output_of(one) for one in agents), "the notice", deadline_s=120)
-    wait_until(lambda: "missing: rank 1" in shown(), "the note")
+    wait_until(
+        lambda: any("missing: rank 1 on 127.0.0.1" in output_of(one) for one in agents), "the notice", deadline_s=120
+    )
+    wait_until(lambda: "missing: rank 1 on 127.0.0.1" in shown(), "the note")
     end.touch()
     assert "".join(map(finish, agents)).count("ranks have waited") == 1
 

@@ -6,6 +6,7 @@ import pytest
 
 from raftkv.client.recipes.rendezvous.runs import show_run
 from raftkv.torch import proxy
+from raftkv.torch.proxy_waits import NOTICES_MAX
 from tests.unit.torch.proxy_ranks import CANCEL, NO, YES, Rank, with_ranks
 from tests.unit.torch.proxy_writes import number, request, wait_for
 
@@ -96,6 +97,8 @@ def test_a_hanging_start_names_the_ranks_that_are_still_missing(monkeypatch, cap
     ("sent", "ending"),
     [
         (wait_for(b"/default_pg/0//cuda//0"), "missing: rank 0"),
+        (wait_for(b"/default_pg/0//cuda//UniqueNCCLID:0"), "missing: rank 0"),
+        (wait_for(b"/default_pg/0//cuda//UniqueNCCLID:1"), "ID:1'"),
         (wait_for(b"/default_pg/0//3//cpu//0/1"), "missing: rank 1 of process group 3"),
         (wait_for(b"/default_pg/0//cuda//0:1"), "0:1'"),
         (wait_for(b"/shard/0/1"), "for key '/shard/0/1'"),
@@ -103,7 +106,7 @@ def test_a_hanging_start_names_the_ranks_that_are_still_missing(monkeypatch, cap
         (wait_for(b"\xff\n"), "\\n'"),
         (request(proxy.BARRIER, b"/start", 2), "for barrier '/start'"),
     ],
-    ids=["nccl", "subgroup", "send", "own key", "own prefix", "binary", "barrier"],
+    ids=["nccl", "first of several ids", "second id", "subgroup", "send", "own key", "own prefix", "binary", "barrier"],
 )
 def test_a_rank_is_named_only_if_the_key_shows_it(monkeypatch, sent, ending):
     async def scenario(world, other, a):
@@ -128,6 +131,29 @@ def test_waits_on_purpose_get_one_notice_and_hide_no_hanging_start(monkeypatch, 
             await waits(a, b"a", b"b", seconds=2)
         assert len(caplog.messages) == 3
         assert await other.num_keys() == 0
+
+    with_ranks(monkeypatch, 1, scenario)
+
+
+def test_a_slow_start_hides_no_later_group_that_hangs(monkeypatch, caplog):
+    async def scenario(world, other, a):
+        for group in (1, 1, *range(2, NOTICES_MAX + 3)):
+            await waits(a, b"/default_pg/0//%d//cpu//0/1" % group, seconds=12)
+        assert len(caplog.messages) == NOTICES_MAX and "rank 1 of process group 2" in caplog.messages[1]
+
+    with_ranks(monkeypatch, 1, scenario)
+
+
+@pytest.mark.parametrize(("slice_s", "work_s", "is_shown"), [(10, 0.1, True), (3, 2, False), (0.1, 0.1, False)])
+def test_a_wait_in_slices_is_shown_but_a_poll_is_not(monkeypatch, slice_s, work_s, is_shown):
+    async def scenario(world, other, a):
+        ends_at = world.now + 15
+        while world.now < ends_at:
+            await waits(a, b"last_worker", seconds=slice_s)
+            await asyncio.sleep(work_s)
+        await a.send(wait_for(b"last_worker"))
+        await asyncio.sleep(2)
+        assert ("last_worker" in await cause(world)) == is_shown
 
     with_ranks(monkeypatch, 1, scenario)
 

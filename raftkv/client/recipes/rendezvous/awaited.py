@@ -7,18 +7,19 @@ lease (torch/proxy_waits.py). A note can be out of date, so its reader checks wh
 import json
 import re
 from contextlib import suppress
-from typing import Final, Iterable, NamedTuple, Sequence
+from typing import Final, Iterable, Mapping, NamedTuple, Sequence
 
 from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import pages, read
 from raftkv.client.recipes.rendezvous.store import BACKEND_PREFIX, NAMES_MAX, OPERATIONS_PER_TXN
 from raftkv.client.sansio.txn import Range
+from raftkv.common.printable import printable
 
 NOTES: Final = b"awaited/"
 LONG_WAIT_S: Final = 10.0
 AWAITED_MAX: Final = 32  # in one note
 _GLOO_ADDRESS: Final = re.compile(rb"(?:.*/)?(\w+)" + BACKEND_PREFIX + rb"\d+/(?:rank_)?(\d{1,9})")
-_NCCL_ID: Final = re.compile(rb"(?:.*/)?(\w+)//cuda//\d+")
+_NCCL_ID: Final = re.compile(rb"(?:.*/)?(\w+)//cuda//(?:\d+|UniqueNCCLID:0)")  # other ranks write further ids
 _DEFAULT_GROUP: Final = "0"
 
 
@@ -74,11 +75,17 @@ async def read_awaited(kv: ClientOperations, prefix: bytes) -> list[Awaited]:
     return await still_missing(kv, prefix, noted)
 
 
-def describe(missing: Sequence[Awaited]) -> str:
-    """The line for a log, and for `raftkv rendezvous show`."""
+def describe(missing: Sequence[Awaited], hosts: Mapping[range, str]) -> str:
+    """The line for a log, and for `raftkv rendezvous show`. `hosts` has the known hosts by their ranks."""
+
+    def with_host(rank: int) -> str:
+        host = next((host for ranks, host in hosts.items() if rank in ranks), None)
+        return f"rank {rank}" if host is None else f"rank {rank} on {printable(host)}"
+
     names = [f"{'barrier' if one.is_barrier else 'key'} {one.name.decode(errors='replace')!r}" for one in missing]
     ranks = [
-        f"rank {rank}" if group == _DEFAULT_GROUP else f"rank {rank} of process group {group}"
+        # The store does not say which ranks of the job another group has.
+        with_host(rank) if group == _DEFAULT_GROUP else f"rank {rank} of process group {group}"
         for group, rank in sorted({one.writer for one in missing if one.writer is not None})
     ]
     text = f"ranks have waited for {LONG_WAIT_S:g} s or more for {_listed(names)}"

@@ -59,7 +59,15 @@ from raftkv.client.recipes.rendezvous.torchft_quorum import (
     next_quorum,
     read_member,
 )
-from raftkv.client.recipes.rendezvous.torchrun.records import RUNNING, STATE_PREFIX, WORKERS_STORE, RunKeys, unpack_run
+from raftkv.client.recipes.rendezvous.torchrun.hosts import read_hosts
+from raftkv.client.recipes.rendezvous.torchrun.records import (
+    RUNNING,
+    STATE_PREFIX,
+    WORKERS_STORE,
+    Run,
+    RunKeys,
+    unpack_run,
+)
 from raftkv.client.recipes.rendezvous.torchrun.view import close_torchrun, read_torchrun
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.outcome import CallOutcome
@@ -256,7 +264,7 @@ async def read_run(kv: ClientOperations, found: FoundRun) -> RendezvousRun:
     if found.kind == TORCHRUN:
         run = await read_torchrun(kv, found)
         if run.state == RUNNING and (key := await kv.get_kv(found.key.key)) and (record := unpack_run(key.value)):
-            return await _with_awaited(kv, run, round_prefix(RunKeys(found.run).stores(record), WORKERS_STORE))
+            return await _with_awaited(kv, run, round_prefix(RunKeys(found.run).stores(record), WORKERS_STORE), record)
         return run
     if found.kind == INIT_METHOD:
         with suppress(ValueError, TypeError, LookupError):  # keys of other programs may look like these
@@ -270,11 +278,17 @@ async def read_run(kv: ClientOperations, found: FoundRun) -> RendezvousRun:
     return run if state == GONE else await _with_awaited(kv, run, found.rounds[0])
 
 
-async def _with_awaited(kv: ClientOperations, run: RendezvousRun, prefix: bytes) -> RendezvousRun:
-    """Add to the run's cause what its ranks have long been waiting for in the store with this prefix."""
+async def _with_awaited(
+    kv: ClientOperations, run: RendezvousRun, prefix: bytes, record: Run | None = None
+) -> RendezvousRun:
+    """Add to the run's cause what its ranks have long been waiting for in the store with this prefix.
+
+    Only a run of torchrun has a `record`.
+    """
     with suppress(PermissionDenied):  # a user who may not read the store still sees the run
         if missing := await read_awaited(kv, prefix):
-            return run._replace(cause="; ".join(filter(None, (run.cause, describe(missing)))))
+            hosts = {} if record is None else await read_hosts(kv, run.run, record)
+            return run._replace(cause="; ".join(filter(None, (run.cause, describe(missing, hosts)))))
     return run
 
 

@@ -14,6 +14,7 @@ from raftkv.client.recipes.rendezvous.round import Round, round_ended
 from raftkv.client.recipes.rendezvous.store import AsyncStore
 from raftkv.client.recipes.rendezvous.torchrun.early_exit import NextCommand, find_replaced, is_needed, record_exit
 from raftkv.client.recipes.rendezvous.torchrun.finishing import FINAL, Facts, Finishing, Phase, Verdict
+from raftkv.client.recipes.rendezvous.torchrun.hosts import read_hosts
 from raftkv.client.recipes.rendezvous.torchrun.node import TRANSITIONS, UNKNOWN_PROGRAM, Node, Program, State
 from raftkv.client.recipes.rendezvous.torchrun.presence import Presence
 from raftkv.client.recipes.rendezvous.torchrun.record_copy import End, RecordCopy, Refused
@@ -381,6 +382,10 @@ class Agent:
         """
         self._serves_workers = True
         return self._store(WORKERS_STORE, self.settings.keep_s)
+
+    async def hosts(self) -> dict[range, str]:
+        """The addresses of this round's nodes by their workers' ranks, if they are known. Raises RaftKVError."""
+        return {} if self.round is None else await read_hosts(self._kv, self.settings.run_id, self.round)
 
     def _store(self, number: int, ttl_s: float) -> AsyncStore:
         assert self.round is not None, "it is in a round"
