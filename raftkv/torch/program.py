@@ -35,7 +35,7 @@ def program_of(entrypoint: object, args: Sequence[object]) -> Program:
 
 
 def _script(words: list[str]) -> str:
-    """Return the program of a command line, or what it runs if it is Python or a shell."""
+    """Return the program of a command line, or what it runs if it is Python, a shell, or a wrapper of Python."""
     name, rest = os.path.basename(words[0]), iter(words[1:])
     if _INTERPRETER.fullmatch(name):
         for word in rest:
@@ -45,6 +45,12 @@ def _script(words: list[str]) -> str:
                 next(rest, "")
             elif not word.startswith("-"):
                 return os.path.normpath(word)
+    else:
+        for place, word in enumerate(words):
+            # Only the name of a Python file is taken, because the words may be the program's own arguments.
+            if _INTERPRETER.fullmatch(os.path.basename(word)):
+                script = _script(words[place:])
+                return script if script.endswith(".py") else os.path.normpath(words[0])
     return os.path.normpath(words[0])
 
 

@@ -23,6 +23,8 @@ def train():
         ("python", "-X dev tune/main.py", "tune/main.py"),
         ("bash", "-euo pipefail train.sh", "train.sh"),
         ("./train", "data", "train"),
+        ("nice", "-n 5 /env/bin/python -u fit.py", "fit.py"),
+        ("./train", "--language python secret", "train"),
         (run_script_path, "train.py 1", "train.py"),
         (train, "1", "train()"),
     ],
