@@ -5,14 +5,15 @@ many waiters on one key.
 
 `make .venv/torch/.installed` installs torch there.
 
-`meet`: every rank draws its number, writes its address, reads the addresses of all in one request (which waits for
-them), and passes a barrier: N^2 values in all. `peers`: the same, address by address, as backends without that request
-do it. `wake`: so many wait for one key, which is then written; timed from before the write until the last one has its
+`meet`: every rank draws its number, writes its address, reads the addresses of all in lists (which waits for them),
+and passes a barrier. The addresses and lists have the sizes of gloo's, so 1,000 ranks read 8 GB in all. `peers`: the
+same, address by address, as backends without such lists do it.
+`wake`: so many wait for one key, which is then written; timed from before the write until the last one has its
 answer. `rpc` and `gloo`: real workers of torch call `init_rpc` or `init_process_group`, with `tcp://` or `raftkv://`
 (drivers/torch_workers.py).
 
 The sides take turns, each with fresh servers. TCPStore (libuv) is one process without anything else in it; raftkv is
-three members that write to disk; torch-proxy has one proxy per client process in front of them. Ranks are bare clients
+three members that write to disk; torch-proxy has one proxy in front of them, as torchrun has. Ranks are bare clients
 with a connection each (drivers/ranks.py), in a few processes on the same cores: their share of the time is told by its
 CPU. `raftkv-library` is raftkv's own client, one connection per process.
 """
@@ -92,11 +93,10 @@ class Side:
         self.pids, self.leader_pid = [member.pid for member in cluster.running()], leader.pid
         endpoints = ",".join(member.endpoint for member in cluster.running())
         if self.name == "torch-proxy":
-            for _ in range(self._clients):
-                words = ("torch-proxy", "--endpoints", endpoints, "--run-id", self.run, "--listen", "127.0.0.1:0")
-                line, pid = self._start(sys.executable, "-m", "raftkv_cli", *words, "--ttl=600", "--timeout=120")
-                self.endpoints.append("127.0.0.1:" + line.rpartition("=")[2])
-                self.pids.append(pid)
+            words = ("torch-proxy", "--endpoints", endpoints, "--run-id", self.run, "--listen", "127.0.0.1:0")
+            line, pid = self._start(sys.executable, "-m", "raftkv_cli", *words, "--ttl=600", "--timeout=120")
+            self.endpoints = ["127.0.0.1:" + line.rpartition("=")[2]] * self._clients
+            self.pids.append(pid)
         else:
             self.endpoints = [leader.endpoint if self.kind == "raw" else endpoints] * self._clients
         if self.kind == "raw":

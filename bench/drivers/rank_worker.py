@@ -24,11 +24,15 @@ from drivers.ranks import Rank, connect
 
 GO = b"go"
 GO_VALUE = b"now"
+# As gloo in torch 2.13: an address grows with the size of its group, and the addresses are read in lists.
+ADDRESS_BYTES = 154
+ADDRESS_BYTES_PER_RANK = 8
+ADDRESSES_PER_READ = 128
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """`what`: meet (all addresses in one request), peers (address by address) or wake.
+    """`what`: meet (the addresses in lists), peers (address by address) or wake.
 
     `count` ranks of `world` are in this process.
     """
@@ -41,8 +45,8 @@ class Job:
     world: int
 
 
-def address(rank: int) -> bytes:
-    return b"10.%03d.%03d.%03d:29500" % (rank >> 16, rank >> 8 & 255, rank & 255)
+def address(rank: int, world: int) -> bytes:
+    return (b"%d" % rank).ljust(ADDRESS_BYTES + ADDRESS_BYTES_PER_RANK * world)
 
 
 async def meet(rank: Rank, world: int, names: Sequence[bytes], values: Sequence[bytes], at_once: bool) -> None:
@@ -50,7 +54,9 @@ async def meet(rank: Rank, world: int, names: Sequence[bytes], values: Sequence[
     number = await rank.add(b"ranks", 1) - 1
     await rank.set(names[number], values[number])
     if at_once:
-        await rank.multi_get(names, values)
+        for start in range(0, world, ADDRESSES_PER_READ):
+            part = slice(start, start + ADDRESSES_PER_READ)
+            await rank.multi_get(names[part], values[part])
     else:
         for place in range(world):  # each begins with the one behind it, as those who connect to each other do
             peer = (number + 1 + place) % world
@@ -63,7 +69,7 @@ async def work(job: Job) -> None:
     waiting = [asyncio.ensure_future(rank.get(GO, GO_VALUE)) for rank in ranks] if job.what == "wake" else []
     await asyncio.sleep(0)  # the requests are on their way
     names = [b"address/%d" % rank for rank in range(job.world)]
-    values = [address(rank) for rank in range(job.world)]
+    values = [] if waiting else [address(rank, job.world) for rank in range(job.world)]
     sys.stdout.write("ready\n")
     sys.stdout.flush()
     go = asyncio.get_running_loop().run_in_executor(None, sys.stdin.readline)
