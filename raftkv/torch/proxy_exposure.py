@@ -1,7 +1,7 @@
 """Tells a job with several proxies, once, that it uses the store in a way in which a read can be stale.
 
-Only one proxy keeps the order of its clients' requests (proxy_order.py). A key that is set once and then awaited is safe
-with any number of proxies, and process groups do nothing else. A program is exposed if it changes a value, or if it
+Only one proxy keeps the order of its clients' requests (proxy_order.py). A key that is set once and then awaited is
+safe with any number of proxies, and process groups do nothing else. A program is exposed if it changes a value, or
 reads without waiting. The proxy cannot see a barrier, so it also warns a program that already reads its writes back.
 """
 

@@ -2,7 +2,7 @@
 
 Ranks inherit their agent's limit, and `select` fails above 1,024. So the limit is raised only when connections approach
 it, which is after the agent has started its ranks, and it is put back before the ranks of the next round start.
-asyncio's own server cannot do that: it accepts its whole backlog at once, and then logs a traceback for each place in it.
+asyncio's own server cannot do that: it accepts its whole backlog at once, and logs a traceback for each place in it.
 """
 
 import asyncio

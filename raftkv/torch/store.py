@@ -92,8 +92,8 @@ class RaftKVStore(dist.Store):
         self._clones: list[RaftKVStore] = []
         self._nccl_signals = nccl.Signals(self._start_reading_signals)
         _open_stores.add(self)
-        # With this variable, gloo reads the addresses in lists of 128 instead of with two requests per rank. The workers
-        # of torchrun inherit it.
+        # With this variable, gloo reads the addresses in lists of 128 instead of with two requests per rank. The
+        # workers of torchrun inherit it.
         os.environ.setdefault("GLOO_ENABLE_STORE_V2_API", "1")
 
     @property
