@@ -6,7 +6,14 @@ import pytest
 
 FOLDERS = ("raftkv", "cli", "jepsen-like", "tests", "bench", "deploy", "examples", "docs", "tools")
 PAGES = ("*.md", "docs/**/*.md", "bench/*.md", "tests/**/*.md")
-OF_USERS = {"docker-compose.override.yml", "raftkv.toml", "/etc/raftkv/raftkv.toml", "train.py", "best.py"}
+OF_USERS = {
+    "docker-compose.override.yml",
+    "raftkv.toml",
+    "/etc/raftkv/raftkv.toml",
+    "train.py",
+    "best.py",
+    "checkpoints.py",
+}
 """Files that exist on the machines of users only."""
 
 
