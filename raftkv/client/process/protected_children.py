@@ -15,32 +15,41 @@ from contextlib import contextmanager
 from typing import Any, Collection, Iterator
 
 from raftkv.client.process import fork
+from raftkv.client.process.stand_ins import run_in_child
 from raftkv.client.process.stop_signals import make_main_thread_wakeable, wake_main_thread
 
-_blocks: list[tuple[int, Collection[int]]] = []
-"""The process id and the signals of each open block of `protecting`, also of those that a fork has inherited."""
+_blocks: list[Collection[int]] = []
+"""The signals of each open block of `protecting`. A child inherits them, and so protects its own children."""
+_blocked: set[int] = set()
+"""The signals from which this process is protected."""
 
 
 @contextmanager
 def protecting(numbers: Collection[int]) -> Iterator[None]:
     """Protect the children that any thread forks during the block from these signals."""
-    block = os.getpid(), numbers
-    _blocks.append(block)
+    _blocks.append(numbers)
     try:
         yield
     finally:
-        _blocks.remove(block)
+        _blocks.remove(numbers)
 
 
 def _protect_child(_: object) -> None:
-    parent = os.getppid()
-    numbers = {number for process_id, signals in _blocks if process_id == parent for number in signals}
+    numbers = {number for signals in _blocks for number in signals}
     if numbers and hasattr(signal, "sigwaitinfo"):
+        _blocked.update(numbers)
         signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
         _unblock_for_subprocesses(numbers)
         make_main_thread_wakeable()
         inherited = {int(number): signal.getsignal(number) for number in numbers}
-        fork.new_thread("raftkv-signals", _filter_signals, parent, inherited).start()
+        fork.new_thread("raftkv-signals", _filter_signals, os.getppid(), inherited).start()
+
+
+def _unblock_in_child() -> None:
+    """A fork inherits the blocked signals, but not the thread that accepts them."""
+    if _blocked:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, _blocked)
+        _blocked.clear()
 
 
 def _unblock_for_subprocesses(numbers: Collection[int]) -> None:
@@ -75,4 +84,5 @@ def _filter_signals(parent: int, inherited: dict[int, Any]) -> None:
             signal.raise_signal(info.si_signo)
 
 
+run_in_child(_unblock_in_child)
 multiprocessing.util.register_after_fork(_protect_child, _protect_child)

@@ -21,6 +21,9 @@ def save():
     writer.join()
 
 def listen():
+    (grandchild := context.Process(target=time.sleep, args=[600])).start()
+    grandchild.terminate()
+    grandchild.join()
     signal.signal(int(sys.argv[2]), lambda *_: sys.exit(print("the child's own handler", flush=True)))
     ready.set()
     time.sleep(600)
