@@ -24,6 +24,11 @@ PLANS = {
         capacity=5000,
         sync_ms=800,
     ),
+    "transactions beside a loop of puts": Plan(
+        (*3 * [Load("steady", (Writes(73, 100, "transactions"),), 0.3)], Load("loop", (Writes(86, 5000),), 0.3)),
+        seconds=8,
+        capacity=300,
+    ),
     "a burst of mixed sizes": Plan((Load("burst", (Writes(3400, 2000), Writes(6000))),), bytes_per_s=1e6),
 }
 
