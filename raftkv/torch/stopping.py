@@ -7,11 +7,13 @@ optimizer when an exception leaves that loop.
 import atexit
 import inspect
 import logging
+import multiprocessing
 import os
 import signal
 import threading
 from contextlib import ExitStack, suppress
 from datetime import timedelta
+from functools import cache
 from typing import Any, Callable, NamedTuple
 
 import torch
@@ -45,8 +47,8 @@ class stoppable:
     forked inside the block survive a signal to all processes. The program's own handlers still get the signals, apart
     from Lightning's.
 
-    The first check makes a process group of gloo, with the timeout of the default group. So the block may begin before
-    `init_process_group`. Without a default group, the process decides alone.
+    All ranks enter the block. It makes a process group of gloo, with the timeout of the default group: at its start, or
+    in the first check after `init_process_group`. Without a default group, the process decides alone.
 
     Args:
         save: A function without arguments that all ranks call. It may use collectives. It is not called after an error.
@@ -84,6 +86,8 @@ class stoppable:
             raise RuntimeError("only the main thread gets signals: begin `raftkv.torch.stoppable` there")
         if self._process_id:
             raise RuntimeError("this block is open already: call `raftkv.torch.stoppable` for each `with`")
+        _warn_of_earlier_children()
+        self._sum(0)  # This makes the group. Unlike a collective, that would not notice a rank that fails meanwhile.
         self._process_id = os.getpid()
         self._undo.enter_context(stop_signals.caught(self._on_signal, reports_later=True))
         self._undo.enter_context(protecting(stop_signals.SIGNALS))
@@ -160,6 +164,16 @@ def _timeout_of(group: Any) -> timedelta | None:
         timeouts: list[timedelta] = [group._get_backend(device).options._timeout for device in group._device_types]
         return max(timeouts)
     return None
+
+
+@cache  # The children of an earlier block are protected.
+def _warn_of_earlier_children() -> None:
+    if names := ", ".join(child.name for child in multiprocessing.active_children()):
+        _log.warning(
+            "%s started before the `stoppable` block, so a signal to all processes would kill them, and the save could "
+            "fail: iterate a DataLoader with persistent workers only inside the block",
+            names,
+        )
 
 
 def _bypass_lightning() -> None:

@@ -1,5 +1,6 @@
 """`raftkv.torch.stoppable`: who gets which signal, what the ranks save, and what torchrun and a job make of it."""
 
+import multiprocessing
 import os
 import re
 import signal
@@ -86,7 +87,8 @@ def test_two_nodes_save_one_step_and_continue_with_a_replacement(torchrun, tmp_p
 def test_only_a_complete_save_keeps_the_attempt(
     torchrun, shared_cluster, tmp_path, number, target, crash, is_standalone, code, state
 ):
-    claim = (*RAFTKV, "job", "claim", "--queue", tmp_path.name, "--requeue-exit-code", "75", "--")
+    requeues = ("--requeue-exit-code", "75") if target == "rank" else ()  # `job claim` gets no signal then.
+    claim = (*RAFTKV, "job", "claim", "--queue", tmp_path.name, *requeues, "--")
     shell = ("sh", "-c", 'trap : TERM USR1; "$@"; code=$?; echo "torchrun: $code;"; exit $code', "sh")
     with raftkv.Client(shared_cluster.endpoints) as kv:
         jobs = kv.jobs(tmp_path.name)
@@ -149,3 +151,14 @@ def test_a_stop_is_no_success(raftkv_cluster, monkeypatch, leave):
                     with suppress(BaseException):
                         check()
         assert (kv.jobs("x").show("a").state, len(saves)) == ("queued", 1)
+
+
+def test_children_from_before_the_block_get_one_warning(monkeypatch, caplog):
+    from raftkv.torch import stopping
+
+    monkeypatch.setattr("multiprocessing.active_children", lambda: [multiprocessing.Process(name="loader")])
+    stopping._warn_of_earlier_children.cache_clear()
+    for _ in range(2):
+        with stopping.stoppable(save=print) as check:
+            check()
+    assert ["loader" in message for message in caplog.messages] == [True]

@@ -18,6 +18,10 @@ PRECAUTION_SHARE: Final = 0.01
 """Without a sign of a signal, the wait is this share of the run time, up to PRECAUTION_SECONDS."""
 
 
+SAVED: Final = 75
+"""EX_TEMPFAIL, with which `raftkv.stoppable` and torchrun exit after a save."""
+
+
 class Cause(Enum):
     UNDECIDED = auto()
     LOST = auto()
@@ -90,7 +94,7 @@ def cause_of(facts: Facts) -> Cause:
         return Cause.STOPPED
     # With any other exit code, the command has caught the signal, and may have finished its work after a checkpoint.
     warning = facts.warning_signal
-    if facts.work and warning and facts.code in (exit_codes.SIGNALLED + warning, facts.work.requeue_code):
+    if facts.work and warning and facts.code in (exit_codes.SIGNALLED + warning, SAVED, facts.work.requeue_code):
         return Cause.WARNED
     return Cause.UNDECIDED if facts.seconds_since_exit < patience_seconds(facts) else Cause.OWN_EXIT
 

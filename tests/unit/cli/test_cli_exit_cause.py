@@ -25,6 +25,7 @@ TABLE = {
     "stopped, exits with 1": (Facts(1, BY_ID, 60, stop_signal=SIGTERM), 0, Cause.STOPPED, (1, SIGTERM)),
     "dies of SIGUSR1": (Facts(USR1, NEXT, warning_signal=SIGUSR1), 0, Cause.WARNED, (USR1, SIGUSR1)),
     "dies of SIGUSR2": (Facts(USR2, NEXT, warning_signal=SIGUSR2), 0, Cause.WARNED, (USR2, SIGUSR2)),
+    "warned, has saved": (Facts(75, NEXT, warning_signal=SIGUSR1), 0, Cause.WARNED, (75, SIGUSR1)),
     "warned, asks for a rerun": (Facts(75, REQUEUES, warning_signal=SIGUSR1), 0, Cause.WARNED, (75, SIGUSR1)),
     "warned, goes on": (Facts(0, REQUEUES, warning_signal=SIGUSR1), 0, Cause.OWN_EXIT, (0, 0)),
     "warned, fails later": (Facts(1, REQUEUES, warning_signal=SIGUSR1), 0, Cause.OWN_EXIT, (1, 0)),

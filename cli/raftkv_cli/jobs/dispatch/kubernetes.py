@@ -22,7 +22,7 @@ from raftkv_cli.jobs.dispatch.executor import (
     output_of,
 )
 from raftkv_cli.jobs.dispatch.rule import Launch, State
-from raftkv_cli.jobs.dispatch.verdict import SAVED
+from raftkv_cli.supervision.exit_cause import SAVED
 
 LABEL: Final = "raftkv/dispatcher"
 ANNOTATION: Final = "raftkv/job"

@@ -1,13 +1,11 @@
 """What the exit of a launch's command means for its job. There is no I/O here."""
 
 import signal
-from typing import Final, Literal, NamedTuple, Sequence
+from typing import Literal, NamedTuple, Sequence
 
 from raftkv_cli import exit_codes
 from raftkv_cli.jobs.dispatch.squeue import LOST_NODE, OUT_OF_TIME
-from raftkv_cli.supervision.exit_cause import KilledByWarning, Outcome
-
-SAVED: Final = 75
+from raftkv_cli.supervision.exit_cause import SAVED, KilledByWarning, Outcome
 
 
 class Verdict(NamedTuple):
