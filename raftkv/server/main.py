@@ -37,16 +37,18 @@ from raftkv.server.host.time_slice import shorten_time_slice
 from raftkv.server.lost_directory import hold_data
 from raftkv.server.member.build import BUILD
 from raftkv.server.member.joining import NoMembership, forget_membership, found, join, prepare_membership
+from raftkv.server.member.second_cluster import StandbyReason, replaced_reason
 from raftkv.server.protocols.standby import Standby
 from raftkv.server.server import Server
 from raftkv.server.storage import audit_notes
 from raftkv.server.storage.data_directory import DataDirectory
 from raftkv.server.storage.foreign_content import check_no_foreign_content
-from raftkv.server.storage.member_file import Membership, load_membership
+from raftkv.server.storage.member_file import Mark, Membership, has_mark, load_membership
 from raftkv.server.storage.self_repair import repair, take_store_damage
 from raftkv.server.support import audit_log, system_calls
 from raftkv.server.support.logs import cycle_level, set_up_logging
 from raftkv.server.support.repairs import with_repair
+from raftkv.server.transport.tls import TlsContexts
 from raftkv.wire import causes
 from raftkv.wire.protocol import WAITS_TO_JOIN
 
@@ -165,6 +167,9 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> NoReturn:
             _close_and_exit(directory)
         if membership is NoMembership.HAS_TO_JOIN:
             membership = await _join(config, directory)
+        if has_mark(directory.path, Mark.REPLACED):
+            await _stand_by(config, client_tls(config), replaced_reason(directory.path), _on_stop_signals(loop))
+            _close_and_exit(directory)
         if config.found_without and membership.cluster_id:
             log.warning("the cluster exists: remove found_without, or lost disks could lead to a new, empty cluster")
         server = await _open(config, membership, directory)
@@ -196,11 +201,7 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> NoReturn:
             await hold_data(member, stopped)
             _exit(1)
         if member.second_cluster.done() and not stopped.done():
-            # Another cluster with the same name was found, so this member stays up without serving. If it exited, a
-            # supervisor would restart it, and it would start serving whenever the other cluster is down.
-            log.error("%s", member.second_cluster.result())
-            async with Standby(config, member.tls.get("client"), causes.SECOND_CLUSTER, member.second_cluster.result()):
-                await stopped
+            await _stand_by(config, member.tls.get("client"), member.second_cluster.result(), stopped)
         if stopped.done():
             _close_and_exit(directory)
         for number in STOP_SIGNALS:
@@ -210,6 +211,20 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> NoReturn:
         # it back while it was down, and `prepare_membership` checks for that.
         if member.rejected.done():
             forget_membership(directory, membership)
+
+
+async def _stand_by(
+    config: DaemonConfig, tls: TlsContexts | None, reason: StandbyReason, stopped: "asyncio.Future[None]"
+) -> None:
+    """Stay up without serving until a stop signal, because another cluster has the same name.
+
+    If the process exited, a supervisor would restart it again and again. A restored member would then start serving
+    whenever the other cluster is down.
+    """
+    log.error("%s", reason.message)
+    async with Standby(config, tls, reason.cause, reason.message):
+        notify(f"READY=1\nSTATUS={reason.message}")
+        await stopped
 
 
 def _close_and_exit(directory: DataDirectory) -> NoReturn:

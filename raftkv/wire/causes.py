@@ -64,6 +64,7 @@ MEMBERS_MAX_REACHED: Final = "members_max_reached"
 # A server process runs without its member (server/protocols/standby.py).
 WAITS_TO_JOIN: Final = "waits_to_join"
 SECOND_CLUSTER: Final = "second_cluster"
+CLUSTER_REPLACED: Final = "cluster_replaced"
 DIRECTORY_LOST: Final = "directory_lost"
 DIRECTORY_MOVED: Final = "directory_moved"
 DIRECTORY_NOT_SAVED: Final = "directory_not_saved"

@@ -189,8 +189,8 @@ def test_recover_asks_for_confirmation_and_creates_a_separate_cluster(real_clust
     old = [node for node in real_cluster.nodes if node is not survivor]
     for node in old:
         node.start()
-    real_cluster.leader(old)  # they are a majority of the old cluster, and go on being that one
-    survivor.daemon.wait_logged(SECOND_CLUSTER)  # two clusters would take writes
+    for node in old:
+        node.daemon.wait_logged("the cluster of this member was replaced")
     for node in real_cluster.nodes:
         node.kill()
     survivor.start()

@@ -427,6 +427,8 @@ def _standby(row: StatusRow, has_majority: bool) -> Finding | None:
         repair += f". If TLS fails: {JOIN_TLS}"
     elif cause == causes.SECOND_CLUSTER:
         repair = ONE_OF_TWO
+    elif cause == causes.CLUSTER_REPLACED:
+        repair = "unless you want its old data: stop it, move its data directory aside, and start it with --join"
     elif cause == causes.DIRECTORY_MOVED:
         repair = "move its directory back, and restart it: nothing is lost then"
     elif cause == causes.DIRECTORY_NOT_SAVED:

@@ -7,7 +7,7 @@ from typing import Any, Collection, NamedTuple, Sequence, cast
 import raftkv
 from raftkv.common.queued_output import dropped_lines
 from raftkv.common.units import NO_NODE, Index, NodeId, Revision, Term
-from raftkv.errors import NoSpace, RaftKVError
+from raftkv.errors import NoSpace, RaftKVError, Unreachable
 from raftkv.server.api.limit_conflicts import limit_conflicts
 from raftkv.server.api.limit_use import near_limits
 from raftkv.server.member.answer_waiter import ask
@@ -455,7 +455,10 @@ class MemberStatusView:
         return found
 
     def hello(self) -> Greeting:
-        """The reply to HELLO, the first request on a connection of the native protocol."""
+        """The reply to HELLO, the first request on a connection of the native protocol. Raises Unreachable."""
+        if not self._member.second_cluster_check.peers_allow_serving():
+            # A client stays with the first cluster that greets it.
+            raise Unreachable("this member is starting, and checks that its cluster was not replaced")
         limits = self._service.limits_in_force.native
         return {
             "protocol": PROTOCOL_VERSION,

@@ -20,7 +20,7 @@ from raftkv.server.member.divergence_report import DivergenceReporter
 from raftkv.server.member.founding import FoundingWait
 from raftkv.server.member.leadership import Leadership
 from raftkv.server.raft.effects import RoleChange
-from raftkv.server.raft.messages import AppendEntries, Heartbeat, Message, SnapshotMeta
+from raftkv.server.raft.messages import AppendEntries, Heartbeat, Message, RequestVote, SnapshotMeta
 from raftkv.server.raft.node import Raft
 from raftkv.server.replica.announcer import CommitAnnouncer
 from raftkv.server.replica.groups import Group
@@ -154,9 +154,9 @@ class ReplicaLoop:
         self.before_first_election: Callable[[], None] = lambda: None
         # This is set while the member waits for the other initial members. The core then gets no ticks or messages.
         self.founding: FoundingWait | None = None
-        # After a restore from a backup, this is False while the member checks that no other cluster has the same name.
-        # The Raft core then gets no ticks, so the member, which is the only voter, cannot elect itself.
-        self.may_elect = True
+        # This returns False while the member checks that no other cluster has the same name (second_cluster.py). The
+        # core then gets no ticks and no requests for votes, so this member helps to elect nobody.
+        self.may_elect: Callable[[], bool] = lambda: True
         self.failed: asyncio.Future[BaseException] = loop.create_future()
         loop.set_exception_handler(self._on_unhandled)
         service.on_leader_change = self._on_leader_change
@@ -209,7 +209,7 @@ class ReplicaLoop:
                     self._service.on_forward_answer(message.request_id, message.payload)
                 elif type(message) is Probe:
                     self.leadership.slowness.on_probe(message.source, message.payload, monotonic_ms())
-                else:
+                elif type(message) is not RequestVote or self.may_elect():
                     core.append(message)
             if core:
                 if self._journal.pending_bytes > self._journal_bytes_max:
@@ -391,7 +391,7 @@ class ReplicaLoop:
             if self._ticks % MEMORY_TICKS == 0 and self._memory.check():
                 self._check_resources()
             self._replica.compare_digests()
-            if self.founding is None and self.may_elect:
+            if self.founding is None and self.may_elect():
                 self._raft.tick()
             if self.leadership.measure(monotonic_ms(), time.process_time_ns() // 1_000_000):
                 self._check_resources()  # A starved member gets too few ticks to wait for its housekeeping.

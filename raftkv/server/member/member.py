@@ -26,7 +26,7 @@ from raftkv.server.member.peer_registry import PeerRegistry
 from raftkv.server.member.quorum_report import QuorumReporter
 from raftkv.server.member.raft_trace import log_decisions
 from raftkv.server.member.recent import RecentSamples
-from raftkv.server.member.second_cluster import find_second_cluster, known_addresses
+from raftkv.server.member.second_cluster import SecondClusterCheck, StandbyReason
 from raftkv.server.member.startup import open_state
 from raftkv.server.raft.config import RaftConfig, SavedState
 from raftkv.server.raft.node import Raft
@@ -44,7 +44,7 @@ from raftkv.server.storage.member_file import Membership, save_membership
 from raftkv.server.storage.self_repair import can_redo, free_space, on_whole, put_store_aside, report_log
 from raftkv.server.storage.storage import StoreDriver
 from raftkv.server.support.histograms import Counters
-from raftkv.server.transport.handshake import FOUNDED, UNKNOWN, Refused
+from raftkv.server.transport.handshake import FOUNDED, SAME_NAME, UNKNOWN, Refused
 from raftkv.server.transport.handshake import Identity as PeerIdentity
 from raftkv.server.transport.peer_tls import PeerTls
 from raftkv.server.transport.peers import PeerTransport
@@ -65,7 +65,7 @@ class Member:
     Three futures tell the server to stop this member:
     - `removed` is set when the member was removed from the cluster.
     - `rejected` is set when it has no data and was about to bootstrap a cluster that exists. It can join instead.
-    - `second_cluster` is set when another cluster with the same name is running. Its result is the error message.
+    - `second_cluster` is set when it must stand by, because another cluster has the same name.
     """
 
     def __init__(
@@ -84,7 +84,7 @@ class Member:
         self._loop = loop
         self.removed: asyncio.Future[None] = loop.create_future()
         self.rejected: asyncio.Future[None] = loop.create_future()
-        self.second_cluster: asyncio.Future[str] = loop.create_future()
+        self.second_cluster: asyncio.Future[StandbyReason] = loop.create_future()
         self._is_whole = False  # True once the member has been ready since this start.
         peer_port_tls, client_port_tls = peer_tls(config), client_tls(config)
         ports = {"client": client_port_tls, "peer": None if peer_port_tls is None else peer_port_tls.contexts}
@@ -95,6 +95,7 @@ class Member:
         wal, saved = self._open_data(store_damage)
         self._make_replica(wal, saved, draw_ticks)
         self._make_peers(peer_port_tls)
+        self._make_second_cluster_check()
         self._cluster_search: asyncio.Task[None] | None = None
         if config.join and not self._has_data:
             self._set_founding(FoundingWait(membership, config.found_without, self.peers.statistics, loop.time))
@@ -112,12 +113,12 @@ class Member:
         """Open the links to the other members. Call it when the peer port listens, before the replica loop starts."""
         self._network.transport = self.peers
         self.peer_registry.sync_links(self.peers)
+        self.second_cluster_check.on_links_opened()
         if self.founding is not None:
             self._cluster_search = self._loop.create_task(wait_for_cluster(self.config, self.founding.on_cluster_found))
             self._check_founding()  # This may be the only initial member, which need not wait.
-        elif self.membership.is_restored and self._is_only_voter():
-            self.replica_loop.may_elect = False
-            self._cluster_search = self._loop.create_task(self._search_second_cluster())
+        elif self.second_cluster_check.must_search:
+            self._cluster_search = self._loop.create_task(self.second_cluster_check.search())
 
     def stop_cluster_search(self) -> None:
         """Stop probing other addresses for an existing cluster.
@@ -141,6 +142,7 @@ class Member:
         # Until the member is ready, its store may lack the entry that has enabled authentication.
         if (has_users := self.storage.store.auth.enabled) or is_ready():
             self.exposures.log_new(has_users=has_users)
+        self.second_cluster_check.check_peers()
         self.peer_registry.sync_links(self.peers)
 
     def has_lost_files(self) -> bool:
@@ -305,6 +307,23 @@ class Member:
         self.peers.needed_message_bytes = lambda: self.storage.store.limits_in_force.peer_message_bytes
         self.peers.conflicts.explain_foreign = self.peer_registry.explain_foreign
 
+    def _make_second_cluster_check(self) -> None:
+        check = SecondClusterCheck(
+            self.config,
+            self.membership,
+            self.directory.path,
+            self.storage,
+            self.raft,
+            self.peers,
+            standby=self.second_cluster,
+            count_leaders=lambda: self.counters.leader_changes,
+            now=self._loop.time,
+        )
+        self.second_cluster_check = check
+        self.replica_loop.may_elect = check.may_elect
+        self.peers.identity.phase = check.phase
+        self.peers.conflicts.relation_to = check.relation_to
+
     # Event handlers, periodic checks, and their helpers.
 
     @property
@@ -314,21 +333,6 @@ class Member:
         return bool(
             self.storage.store.cluster_id or self.membership.cluster_id or raft.log.last_index or raft.lacks_before
         )
-
-    def _is_only_voter(self) -> bool:
-        return self.raft.configuration.voters == {self.membership.node_id}
-
-    async def _search_second_cluster(self) -> None:
-        def allow_election() -> None:
-            self.replica_loop.may_elect = True
-
-        addresses, cluster_id = known_addresses(self.config, self.directory.path), self.storage.store.cluster_id
-        if reason := await find_second_cluster(
-            self.config, addresses, cluster_id, on_none_found=allow_election, is_only_voter=self._is_only_voter
-        ):
-            self.second_cluster.set_result(reason)
-        else:
-            allow_election()
 
     def _set_founding(self, founding: FoundingWait | None) -> None:
         self.peer_registry.founding = self.replica_loop.founding = founding
@@ -357,6 +361,8 @@ class Member:
         The cluster either does not know this member, or knows it with another data directory (incarnation). A member
         without data can safely join as a new one: it has acknowledged nothing, and none of its votes was accepted.
         """
+        if refused.code == SAME_NAME and not self.second_cluster_check.peers_allow_serving():
+            return  # The majority may be a successor. The member then stands by, because an exit leads to a restart.
         if self._has_data or refused.code not in (UNKNOWN, FOUNDED) or not self.config.join:
             self.replica_loop.fail(ClusterMismatch(refused.message))
         elif not self.rejected.done():

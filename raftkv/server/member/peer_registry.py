@@ -194,7 +194,7 @@ class PeerRegistry:
                 f" {foreign[0].cluster_id:x} expect their member here, but this one belongs to id {store.cluster_id:x}"
                 + (", which began with a backup or a recovery" if self._is_restored else "")
             )
-        found += [f"second_cluster: {message}" for code, message in _refusals(peers) if code == SAME_NAME]
+        found += [f"second_cluster: {each.message}" for each in _refusals(peers) if each.code == SAME_NAME]
         if self._raft.leader == NO_NODE:
             missing = [f"{peer.address} ({peer.last_error})" for peer in peers.statistics().values() if peer.last_error]
             found += [f"no_connection: to {', '.join(missing)}"] if missing else []
@@ -223,7 +223,7 @@ class PeerRegistry:
         elif founded and not self._storage.store.cluster_id:
             self._on_refused(founded[0])
         elif len(refusals) > len(self._raft.configuration.voters or self._membership.peers()) // 2:
-            code, message = refusals[0]
+            code, message, _ = refusals[0]
             if code == SAME_NAME:
                 message += (
                     f". This member has its cluster's data up to revision {self._storage.store.revision}, "

@@ -1,6 +1,6 @@
-"""The ports of a process that runs no member: it waits to join a cluster, or it has lost its data directory.
+"""The ports of a process that runs no member: it waits to join, has found another cluster, or has lost its data.
 
-A restart would not help in either case, so /livez passes. Every other request is refused with the reason, which
+A restart would not help in any case, so /livez passes. Every other request is refused with the reason, which
 /readyz, `raftkv status` and `raftkv doctor` then show. Clients go on to the next member, as if this one were down.
 """
 

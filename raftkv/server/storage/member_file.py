@@ -4,8 +4,10 @@
 and the initial members, which apply until the log lists the members. `peers.json` has each peer's first incarnation.
 A peer that returns with another incarnation has lost its disk, and is refused: see server/member/joining.py.
 After a restore or a recovery, `store/former_members.json` has the client addresses of the old cluster's members.
+Further files in `store/` record what the member has learned about another cluster with its name (`Mark`).
 """
 
+import enum
 import hashlib
 import secrets
 from dataclasses import asdict, dataclass, field
@@ -97,6 +99,23 @@ def load_former_addresses(directory: Path) -> list[str]:
         return [str(address) for address in json_files.read(directory / _FORMER_MEMBERS)]
     except (OSError, ValueError, TypeError):
         return []
+
+
+class Mark(enum.Enum):
+    """A fact that outlasts a restart. Its file is in `store/`, so a restore or a recovery moves it aside."""
+
+    REPLACED = "replaced.json"  # This member has found the successor of its cluster.
+    OUTLIVED = "outlived.json"  # This member was restored or recovered, and has found another cluster with a leader.
+
+
+def save_mark(directory: Path, mark: Mark) -> None:
+    """Record the fact durably. Raises OSError."""
+    json_files.write(directory / "store" / mark.value, {})
+
+
+def has_mark(directory: Path, mark: Mark) -> bool:
+    """Whether the fact was recorded."""
+    return (directory / "store" / mark.value).exists()
 
 
 class Incarnations:

@@ -83,6 +83,8 @@ class Conflicts:
         # The member sets this callback. It returns details about a peer from a second cluster, which are appended to
         # the refusal.
         self.explain_foreign: Callable[[Hello], str] = lambda hello: ""
+        # The member also sets this one, which returns the `relation` of the refusal.
+        self.relation_to: Callable[[Hello], str] = lambda hello: ""
         self._foreign: dict[NodeId, tuple[float, Hello]] = {}
         self._peers: defaultdict[NodeId, _Peer] = defaultdict(_Peer)
 

@@ -24,6 +24,9 @@ from raftkv.server.support.checksums import crc32
 PROTOCOL_VERSION: Final = 1
 HELLO_FRAME_BYTES_MAX: Final = 4096
 PROCESS_MARK: Final = "+process."
+# What a member says of itself in a Hello (server/member/second_cluster.py). Releases up to 0.8 say neither.
+STARTING: Final = "+starting"  # It has had no leader since its start.
+SERVING: Final = "+serving"  # Its cluster has kept serving, so a peer that starts may go on with it.
 
 _HEADER: Final = struct.Struct(">II")
 FRAME_OVERHEAD_BYTES: Final = 5  # The maximum size of the msgpack array header that precedes a frame's messages.
@@ -44,7 +47,7 @@ class Hello:
     joined.
 
     `version` ends with PROCESS_MARK and a random id of the sender's process. The id has no field of its own, because
-    versions up to 0.6.0 reject a Hello with more fields.
+    versions up to 0.6.0 reject a Hello with more fields. For the same reason, `phase` stands before that mark.
     """
 
     protocol_version: int
@@ -60,6 +63,12 @@ class Hello:
     def process_id(self) -> str:
         """The id of the sender's process. It is empty if the sender has version 0.6.0 or older."""
         return self.version.partition(PROCESS_MARK)[2]
+
+    @property
+    def phase(self) -> str:
+        """STARTING, SERVING, or "" if the sender says neither."""
+        version = self.version.partition(PROCESS_MARK)[0]
+        return next((phase for phase in (STARTING, SERVING) if version.endswith(phase)), "")
 
 
 @dataclass(slots=True)

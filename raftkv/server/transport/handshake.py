@@ -20,6 +20,10 @@ FOUNDED: Final = "founded"  # Like UNKNOWN, but the peer is about to bootstrap t
 SAME_NAME: Final = "same_name"  # The peer belongs to another cluster with the same name.
 MISMATCH: Final = "mismatch"  # Any other reason, such as the protocol, the cluster's name or a certificate.
 
+# What the sender of SAME_NAME is to the cluster of the refused peer (server/member/succession.py).
+SUCCESSOR: Final = "successor"
+NEW_SUCCESSOR: Final = "new_successor"
+
 # Release 0.1.0 does not know the codes above. It recognizes a refusal by these phrases, so messages must keep them. The
 # phrases of REMOVED and FOUNDED must be at the end of the message.
 WORDS: Final = {
@@ -36,10 +40,15 @@ class Refused(NamedTuple):
 
     code: str
     message: str
+    relation: str = ""  # With SAME_NAME, it may be SUCCESSOR or NEW_SUCCESSOR.
 
     def frame(self) -> Refusal:
-        """Build the Refusal. The code is a prefix of the text, because release 0.1.0 rejects an additional field."""
-        return Refusal(f"{self.code}: {self.message}")
+        """Build the Refusal. The code is a prefix of the text, because release 0.1.0 rejects an additional field.
+
+        The relation is a second prefix, which releases up to 0.8 take for a part of the message.
+        """
+        prefix = f"{self.code}: {self.relation}" if self.relation else self.code
+        return Refusal(f"{prefix}: {self.message}")
 
 
 def read_refusal(frame: Refusal) -> Refused:
@@ -48,6 +57,9 @@ def read_refusal(frame: Refusal) -> Refused:
     if code.isidentifier():
         # A single word before the colon is a refusal code. Old peers send no code, but their messages never begin that
         # way.
+        relation, _, rest = message.partition(": ")
+        if code == SAME_NAME and relation in (SUCCESSOR, NEW_SUCCESSOR):
+            return Refused(code, rest, relation)
         return Refused(code, message)
     message = frame.reason
     for code in (REMOVED, FOUNDED):
@@ -108,6 +120,7 @@ class Identity:
     version: str
     address: str = ""  # The address at which this member listens for peers.
     process_id: str = field(default_factory=lambda: secrets.token_hex(8))
+    phase: Callable[[], str] = field(default=lambda: "", compare=False)  # It returns the current `Hello.phase`.
 
     def __post_init__(self) -> None:
         assert self.node_id != NO_NODE, "0 is not a member id"
@@ -121,7 +134,7 @@ class Identity:
             self.node_id,
             self.name,
             self.incarnation,
-            self.version + PROCESS_MARK + self.process_id,
+            self.version + self.phase() + PROCESS_MARK + self.process_id,
             self.address,
         )
 

@@ -19,6 +19,7 @@ from raftkv.server.transport.addresses import remote_host
 from raftkv.server.transport.conflicts import Conflicts, Origin
 from raftkv.server.transport.frames import (
     HELLO_FRAME_BYTES_MAX,
+    STARTING,
     FrameReader,
     Goodbye,
     Hello,
@@ -250,8 +251,11 @@ class IncomingConnection(asyncio.Protocol):
         if refused is not None:
             if refused.code == SAME_NAME:
                 conflicts = self._listener.conflicts
-                conflicts.note_foreign(hello)
-                refused = Refused(SAME_NAME, refused.message + conflicts.explain_foreign(hello))
+                relation = conflicts.relation_to(hello)
+                # A peer that is about to stand by is no conflict, and must not keep this member from being ready.
+                if not (relation and hello.phase == STARTING):
+                    conflicts.note_foreign(hello)
+                refused = Refused(SAME_NAME, refused.message + conflicts.explain_foreign(hello), relation)
             self._listener.log_refusal(hello.node_id, f"{refused.message} (from {self._remote_host()})")
             self._transport.write(encode_frame([refused.frame()]))
             self._transport.close()

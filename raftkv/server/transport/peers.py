@@ -30,6 +30,7 @@ from raftkv.server.transport.frames import (
     FRAME_OVERHEAD_BYTES,
     HELLO_FRAME_BYTES_MAX,
     PROBE_SINCE,
+    SERVING,
     Forward,
     FrameReader,
     Goodbye,
@@ -79,6 +80,7 @@ class PeerStatistics:
     round_trip_seconds: float | None = None
     last_error: str = ""
     refused: Refused | None = None  # The peer's refusal of the last connection attempt, if any.
+    is_serving: bool = False  # What the peer has said in its last accepted Hello.
 
 
 class Link:
@@ -176,7 +178,7 @@ class Link:
         self._wake.set()
 
     def reset_backoff(self) -> None:
-        """This member's Hello has changed, so the peer may accept it now: forget its last error and connect at once."""
+        """Unless the link is connected, forget its last error and connect at once."""
         if self._connection is None:
             self.statistics.last_error, self.statistics.refused = "", None
             self.wake()
@@ -349,7 +351,10 @@ class Link:
         ):
             return reason
         refused = find_refusal(self.identity, hello, self._owner.check_member)
-        return None if refused is None else refused.message
+        if refused is not None:
+            return refused.message
+        self.statistics.is_serving = hello.phase == SERVING
+        return None
 
     def on_writable(self) -> None:
         """The connection accepts data again: send the queue."""
@@ -584,9 +589,13 @@ class PeerTransport:
         assert cluster_id > 0, "a cluster id is positive"
         if cluster_id != self.identity.cluster_id:
             self.identity.cluster_id = cluster_id
-            for link in self._links.values():
-                link.reset_backoff()
+            self.retry_now()
             self._listener.close_refused()
+
+    def retry_now(self) -> None:
+        """Forget the errors of the links that are not connected, and let them connect at once."""
+        for link in self._links.values():
+            link.reset_backoff()
 
     def send(self, messages: Sequence[RoutedMessage], *, at_once: bool = False) -> bool:
         """Send messages at the end of this loop iteration, or now with `at_once`. Returns whether all were queued.
