@@ -11,7 +11,7 @@ its own client port already answers. So if two members start at the same time, a
 import asyncio
 import logging
 from pathlib import Path
-from typing import Callable, Collection, NamedTuple
+from typing import Callable, Collection, Final, NamedTuple
 
 from raftkv.common.units import NO_NODE, NodeId
 from raftkv.server.config.config import DaemonConfig
@@ -29,6 +29,10 @@ from raftkv.wire.commands import OK, Answer
 from raftkv.wire.protocol import SECOND_CLUSTER
 
 log = logging.getLogger("raftkv")
+
+# A cluster that is without a leader for this long has not kept serving. An election or a restart takes less, and an
+# operator's recovery takes more.
+OUTAGE_SECONDS: Final = 30.0
 
 
 class StandbyReason(NamedTuple):
@@ -82,7 +86,8 @@ class SecondClusterCheck:
         self._connected: set[NodeId] = set()
         self._has_serving_peer = False
         self._has_met_successor = False
-        self._leaders_before_successor = 0
+        self._leader_seen_at = now()
+        self._leaders_before_outage = 0
         self.must_search = membership.is_restored and self._is_only_voter()
         self._awaits_search = self.must_search
         # A restore leaves an empty log, and no member with a version. The first leader adds both.
@@ -126,8 +131,8 @@ class SecondClusterCheck:
         """The `phase` of this member's Hello."""
         if not self._has_had_leader():
             return STARTING
-        # A member that was cut off during a recovery has had a leader, too, but none since it has met the successor.
-        has_kept_serving = self._raft.leader != NO_NODE or self._count_leaders() > self._leaders_before_successor
+        # A member that was cut off during a recovery has had a leader, too. But it has met the successor in an outage.
+        has_kept_serving = self._raft.leader != NO_NODE or self._count_leaders() > self._leaders_before_outage
         return SERVING if has_kept_serving else ""
 
     def relation_to(self, foreign: Hello) -> str:
@@ -191,10 +196,12 @@ class SecondClusterCheck:
     def _note(self, links: Collection[PeerStatistics]) -> None:
         """Remember a serving peer and a successor, because either may be restarted while this member waits."""
         self._has_serving_peer |= any(link.is_serving for link in links)
+        if self._raft.leader != NO_NODE:
+            self._leader_seen_at = self._now()
         if not self._has_met_successor and SUCCESSOR in _relations(links):
             self._has_met_successor = True
-            if self._raft.leader == NO_NODE:
-                self._leaders_before_successor = self._count_leaders()
+            if self._now() - self._leader_seen_at >= OUTAGE_SECONDS:
+                self._leaders_before_outage = self._count_leaders()
 
     def _other(self, links: Collection[PeerStatistics]) -> Other:
         if self._has_met_successor:

@@ -167,17 +167,20 @@ def test_neither_a_restart_nor_a_failover_waits(path: Path, third: PeerStatistic
         assert not rig.standby.done()
 
 
-@pytest.mark.parametrize(("leader", "phase"), [(2, SERVING), (0, "")])
-def test_a_member_has_kept_serving_if_it_had_a_leader_beside_the_successor(path: Path, leader: int, phase: str) -> None:
+@pytest.mark.parametrize(("seconds", "phase"), [(0, SERVING), (29, SERVING), (30, "")])
+def test_a_member_has_kept_serving_unless_it_meets_the_successor_in_an_outage(path, seconds: int, phase: str) -> None:
+    """`seconds` is its time without a leader until then. Later outages do not count."""
     rig = Rig(path, DEAD, DEAD)
     assert rig.check.phase() == STARTING
+    rig.now = 1000
     rig.leaders = 1
-    assert rig.check.phase() == SERVING
-    rig.raft.leader = leader
-    rig.links[3] = refusing(SUCCESSOR)
+    rig.raft.leader = 2
     rig.check.check_peers()
     rig.raft.leader = 0
-    rig.check.check_peers()
+    rig.links[3] = refusing(SUCCESSOR)
+    for step in (seconds, 1000):
+        rig.now += step
+        rig.check.check_peers()
     assert rig.check.phase() == phase
     rig.leaders += 1
     assert rig.check.phase() == SERVING
