@@ -3,7 +3,7 @@
 from os import environ
 from typing import Any, Final, Iterable, Mapping, NamedTuple, Sequence
 
-from raftkv.client.sansio.endpoints import parse_endpoints
+from raftkv.client.sansio.endpoints import ClusterView, parse_endpoints
 from raftkv.client.sansio.protocol import ClientProtocol
 from raftkv.client.sansio.requests import as_seconds
 from raftkv.client.sansio.retry import default_attempt_timeout_s
@@ -85,15 +85,16 @@ class Options(NamedTuple):
         """Arguments for loop.create_connection beside host and port."""
         return {} if self.tls is None else self.tls.arguments(host)
 
-    def new_wire(self, session: ClientSession | None, cluster_id: int = 0) -> ClientProtocol:
-        """The protocol state of a new connection with this session. `cluster_id` is 0 until the client knows it."""
+    def new_wire(self, session: ClientSession | None, view: ClusterView | None = None) -> ClientProtocol:
+        """The protocol state of a new connection with this session. It tells `view` when the members change."""
         return ClientProtocol(
             cluster_name=self.cluster_name,
             session=session,
             client_name=self.client_name,
             login=self.login,
             greeted_by=self.greeted_by,
-            cluster_id=cluster_id,
+            cluster_id=0 if view is None else view.cluster_id,
+            on_members=None if view is None else view.on_members_notice,
         )
 
     def draw_lifetime_s(self, drawn: float) -> float:

@@ -11,7 +11,7 @@ Each row is a layer, and no layer knows those above it. If it needs something fr
 import asyncio
 import logging
 import time
-from typing import TYPE_CHECKING, Callable, Final
+from typing import TYPE_CHECKING, Any, Callable, Final, Mapping, Sequence
 
 from raftkv.common.limits import MIB
 from raftkv.errors import ShuttingDown
@@ -88,6 +88,7 @@ class Server:
         calls = None if etcd_server is None else etcd_server.calls
         self._metrics = Metrics(member, self.view, self._usage, self.client_port, calls, self._queue_gauges)
         self._compared_limits: LimitsInForce | None = None
+        self._announced_members: Sequence[Mapping[str, Any]] = []
         self._upkeep = JobUpkeep(self.api, self._is_leading)
         self._long_ranges = LongRanges(self.api, self._reports.long_ranges_of_others)
         self._trimmer = MemoryTrimmer(time.monotonic, find_trim(), member.storage.chunk_thread)
@@ -142,6 +143,7 @@ class Server:
         self._reports.comparison.stop()
         await self._usage.close()
         await self._reports.close()
+        self._announce_members()  # A removed member may stop before the next housekeeping.
         await self.client_port.close()
         await self._health_port.close()
         await member.peers.close()
@@ -215,11 +217,21 @@ class Server:
         self._upkeep.tick()
         self._long_ranges.tick()
         self._log_limit_conflicts()
+        self._announce_members()
         self._trimmer.tick(
             self.client_port.connections_open,
             member.storage.store.overlay_bytes,
             is_short=member.memory.shortage is not None,
         )
+
+    def _announce_members(self) -> None:
+        """Tell native clients if the members have changed, so that even an idle one can follow a move."""
+        notice = self.view.members_notice()
+        if notice["members"] and notice["members"] != self._announced_members:
+            self._announced_members = notice["members"]
+            for handler in self.client_port.handlers():
+                if isinstance(handler, NativeConnection):
+                    handler.send_members(notice)
 
     def _log_limit_conflicts(self) -> None:
         """Log conflicts between limits, at startup and after each change.

@@ -29,7 +29,7 @@ PROTOCOL_VERSION: Final = 1
 IMPORT_CLIENT: Final = "raftkv-import"
 
 # The answer is a map: protocol, version, cluster_id, cluster_name, member_id, member_name, incarnation, limits, leader
-# (a MemberHint of rows.py, or None) and members (a list of those).
+# (a MemberHint of rows.py, or None), members (a list of those), and after 0.8.0 the applied_index of that list.
 HELLO: Final = 96
 ACK: Final = 97  # It is never answered.
 # The answer is the map of `status -o json` (docs/reference/cli.md). From 0.3.2 on it has `usage`, if asked for.
@@ -78,6 +78,11 @@ BACKLOG_ID: Final = -1
 # With the same option, a follower that is slow or far behind adds [SLOW_ID, [OK, leader]] to its answers and events,
 # about twice a second. It still serves every request, because the client may be unable to reach another member.
 SLOW_ID: Final = -2
+
+# With this option of HELLO, a member sends [MEMBERS_ID, [OK, MembersNotice]] whenever the members or their addresses
+# change, even on an idle connection. Members up to 0.8.0 ignore the option.
+WITH_MEMBERS: Final = "members"
+MEMBERS_ID: Final = -3
 
 SESSION_ID_BYTES: Final = 16
 

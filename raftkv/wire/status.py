@@ -20,6 +20,14 @@ class GreetingLimits(TypedDict, total=False):
     session_ttl_ms: int
 
 
+class MembersNotice(TypedDict):
+    """The members of a cluster at a log index (MEMBERS_ID in protocol.py)."""
+
+    cluster_id: int
+    applied_index: Index
+    members: Sequence[Mapping[str, Any]]
+
+
 class Greeting(TypedDict):
     """The answer to HELLO."""
 
@@ -32,6 +40,8 @@ class Greeting(TypedDict):
     incarnation: int
     leader: Mapping[str, Any] | None
     members: Sequence[Mapping[str, Any]]
+    applied_index: NotRequired[Index]
+    """The log index at which the cluster had these members."""
     limits: GreetingLimits
     forwards_control: NotRequired[bool]
     """FORWARD also accepts CHANGE_MEMBERS and MOVE_LEADER."""
@@ -150,6 +160,7 @@ class StatusRow(LogEnd, Resources, total=False):
     near_limits: list[tuple[str, str]]
     obstacles: list[tuple[str, str]]
     """What would make a restart or a join fail, as pairs of a cause and a description."""
+    client_ca_key_ids: list[str]
     peer_ca_key_ids: list[str]
     peer_chain_key_ids: list[str]
     """The key identifiers of the peer certificate and its issuers. Each other member must have one among its CAs."""

@@ -30,7 +30,7 @@ from raftkv.client.sansio.session import ClientSession
 from raftkv.client.sansio.tracing import RetryListener
 from raftkv.errors import RaftKVError
 from raftkv.wire.commands import OK, Answer, Command
-from raftkv.wire.protocol import BACKLOG_ID, SLOW_ID
+from raftkv.wire.protocol import BACKLOG_ID, MEMBERS_ID, SLOW_ID
 
 FAR_S: Final = 0.05
 """A longer round trip is subtracted from the time that the leader gets for a write."""
@@ -377,6 +377,8 @@ class Connection(MemberConnection):
                     served_in_backlog = served
                 elif request_id == SLOW_ID:
                     self._link.on_slow(self, answer)
+                elif request_id == MEMBERS_ID and wire.on_members is not None:
+                    wire.on_members(answer)
                 continue  # the answer to a ping, or to a call that has been sent to another member since
             if status == OK:
                 session = call.session

@@ -348,7 +348,7 @@ class AsyncNativeDispatcher:
     def new_wire(self) -> ClientProtocol:
         """Return the protocol state for a new connection, bound to the current session."""
         session = None if self._sessions is None else self._sessions.current
-        return self._options.new_wire(session, self.cluster_view.cluster_id)
+        return self._options.new_wire(session, self.cluster_view)
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Start a task. `close` cancels and awaits it; its errors go to the loop's exception handler."""

@@ -295,8 +295,8 @@ def _bytes_of(batch: WatchBatch) -> int:
 class _WatchConnection(MemberConnection):
     """The connection to one member that all watches of a client share."""
 
-    def __init__(self, owner: "AsyncWatches", options: Options, cluster_id: int) -> None:
-        super().__init__(options.new_wire(None, cluster_id), options)
+    def __init__(self, owner: "AsyncWatches", options: Options, cluster_view: ClusterView) -> None:
+        super().__init__(options.new_wire(None, cluster_view), options)
         self.watches: dict[int, Feed] = {}
         self._owner = owner
 
@@ -422,7 +422,7 @@ class AsyncWatches(Watches):
             if pause_s:
                 self._start_probes()
                 await asyncio.sleep(pause_s)
-            connection = _WatchConnection(self, self._options, self._cluster_view.cluster_id)
+            connection = _WatchConnection(self, self._options, self._cluster_view)
             try:
                 await connection.open(address, selector.connect_timeout_s(address))
                 self._cluster_view.on_handshake(address, connection.handshake, connection.route.round_trip_s)

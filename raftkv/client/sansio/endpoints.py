@@ -144,6 +144,8 @@ class Handshake(NamedTuple):
     """Whether the member forwards changes of the membership and of the leader. Members up to 0.5.0 do not."""
     is_slow: bool = False
     """Whether the member is a follower that is slow or far behind. Members up to 0.7.1 do not report that."""
+    applied_index: int = 0
+    """The log index at which the cluster had these `members`. 0 for members up to 0.8.0."""
 
 
 class Failure(Enum):
@@ -185,14 +187,34 @@ class Replacement:
         """An address has answered for another cluster, as after a restore, and the leases were not checked since."""
 
 
+class KnownMembers(NamedTuple):
+    """The members of a cluster at a log index, which is 0 if it is unknown. `peers` is never changed."""
+
+    peers: Mapping[NodeId, Peer]
+    cluster_id: int = 0
+    applied_index: int = 0
+
+
+class SharedMembers:
+    """Shared by all views of one client, so that they agree on the addresses. Any thread may assign its attributes."""
+
+    def __init__(self) -> None:
+        self.known = KnownMembers({})
+        self.shares_network = False
+        """Whether this client has had an endpoint that a member advertises."""
+
+
 class ClusterView:
-    """What one client knows of the cluster. It is changed only under the client's lock, or in its event loop."""
+    """What one client knows of the cluster. It is changed only under the client's lock, or in its event loop.
+
+    Renewals must not wait for that lock, so they have a view of their own. It shares the members, which need no lock.
+    """
 
     def __init__(self, endpoints: Sequence[str]) -> None:
         assert endpoints, "parse_endpoints gives one at least"
         self.endpoints: tuple[str, ...] = tuple(endpoints)
         self.leader_id: NodeId = NO_NODE
-        self.members: dict[NodeId, Peer] = {}
+        self._shared = SharedMembers()
         self.slow_ids: frozenset[NodeId] = frozenset()
         """The members that have reported being slow or far behind, until they lead or greet without that report."""
         self.was_reached = False
@@ -205,7 +227,6 @@ class ClusterView:
         self._cluster_name = ""
         self._routes: dict[str, Route] = {}
         self._in_use = _UNTRIED  # the route that has answered last
-        self._shares_network = False  # whether this client has an address in common with what the members advertise
         self._probes: list[str] = []
         self._sought_leader: NodeId = NO_NODE
         self._probe_pause_s = PROBE_PAUSE_S
@@ -214,16 +235,22 @@ class ClusterView:
         self._late_probes = 0
         self._recovery_probe_at = self._alternatives_probe_at = float("-inf")
 
+    @property
+    def members(self) -> Mapping[NodeId, Peer]:
+        """The members by id. A change replaces the mapping, so any thread may iterate over it."""
+        return self._shared.known.peers
+
     def learn_from(self, other: "ClusterView") -> None:
-        """Add what another view knows of the cluster and its members. Another thread may be changing `other`."""
+        """Share the members of another view from now on, and add its routes. Another thread may be changing `other`."""
         self.cluster_id = self.cluster_id or other.cluster_id
         self._cluster_name = self._cluster_name or other._cluster_name
-        self.members = other.members.copy() | self.members
-        self._shares_network |= other._shares_network
+        self._shared = other._shared
         for address, known in other._routes.copy().items():
             if address not in self._routes:
                 route = self._routes[address] = Route(known.member_id, known.round_trip_s)
                 route.last_failure = Failure.SLOW if known.last_failure is Failure.SLOW else None
+            elif self._routes[address].member_id == NO_NODE:
+                self._routes[address].member_id = known.member_id
         if other.was_reached and not self.was_reached:
             self.was_reached = True
             self._in_use = Route(round_trip_s=other._in_use.round_trip_s)
@@ -251,7 +278,7 @@ class ClusterView:
         # Replace the dict instead of changing it, because other threads may be iterating over it.
         self._versions = {**self._versions, handshake.member_id: handshake.version}
         route = self._in_use = self._on_met(address, handshake, round_trip_s)
-        self.on_hint(handshake.leader, handshake.members)
+        self._on_greeting(handshake)
         leader_name = "unknown" if handshake.leader is None else handshake.leader.name
         debug(
             "%s: connected to member %s %s of cluster %r, the leader is %s",
@@ -262,6 +289,10 @@ class ClusterView:
             leader_name,
         )
         return route
+
+    def _on_greeting(self, handshake: Handshake) -> None:
+        self._set_members(handshake.members, handshake.cluster_id, handshake.applied_index)
+        self.on_hint(handshake.leader, ())
 
     def _on_met(self, address: str, handshake: Handshake, round_trip_s: float) -> Route:
         member_id = handshake.member_id
@@ -286,7 +317,9 @@ class ClusterView:
         """Record the leader and the members that a member has named. `leader` is None during an election."""
         self.on_members(members)
         if leader is not None and leader.address:
-            self.members[leader.id] = leader
+            known = self._shared.known
+            if known.peers.get(leader.id) != leader:
+                self._shared.known = known._replace(peers={**known.peers, leader.id: leader})
         self.leader_id = NO_NODE if leader is None else leader.id
         self.slow_ids -= {self.leader_id}
 
@@ -298,10 +331,28 @@ class ClusterView:
             self.on_hint(peer_or_none(notice[1]) if len(notice) > 1 else None, ())
 
     def on_members(self, members: Sequence[Peer]) -> None:
-        """Record the members that a member has named, without changing the known leader."""
-        if members:
-            self.members = {peer.id: peer for peer in members}
-            self._shares_network |= not set(self.endpoints).isdisjoint(self._advertised())
+        """Record the members that a refusal has named, without changing the known leader."""
+        # A refusal has no index, and may come from a member that has missed its own removal. Members that give an index
+        # also send notices, so their refusals add nothing.
+        if not self._shared.known.applied_index:
+            self._set_members(members, self.cluster_id, 0)
+
+    def on_members_notice(self, notice: Sequence[Any]) -> None:
+        """A member has sent the notice that the members have changed (MEMBERS_ID in wire/protocol.py)."""
+        # Connections call this without the client's lock, so it may change only what is shared.
+        fields = notice[1] if len(notice) > 1 and isinstance(notice[1], Mapping) else {}
+        applied_index = fields.get("applied_index")
+        if type(applied_index) is int and fields.get("cluster_id") == self.cluster_id:
+            self._set_members(_peers_in(fields.get("members")), self.cluster_id, applied_index)
+
+    def _set_members(self, members: Sequence[Peer], cluster_id: int, applied_index: int) -> None:
+        shared = self._shared
+        if any(peer.address in self.endpoints for peer in members):
+            shared.shares_network = True
+        # A member may be behind, and a notice may have waited for hours in the socket of an idle connection.
+        is_outdated = cluster_id == shared.known.cluster_id and 0 < applied_index < shared.known.applied_index
+        if members and not is_outdated:
+            shared.known = KnownMembers({peer.id: peer for peer in members}, cluster_id, applied_index)
 
     def on_refusal(self, address: str, now: float) -> None:
         """The member answered that it cannot serve (no quorum, shutting down): try it last for a while."""
@@ -379,7 +430,7 @@ class ClusterView:
 
     def is_usable(self, address: str) -> bool:
         """Whether calls may go to this endpoint or advertised address."""
-        return self._shares_network or address in self.endpoints or self.member_at(address) != NO_NODE
+        return self._shared.shares_network or address in self.endpoints or self.member_at(address) != NO_NODE
 
     def ways_to_leader(self, now: float, attempt_timeout_s: float) -> list[str]:
         """The addresses at which the leader was met, and those at which it may be.
@@ -513,12 +564,14 @@ class ClusterView:
         if handshake.cluster_id == self.cluster_id != 0:
             self._on_met(address, handshake, round_trip_s)
             if handshake.leader is not None and not (handshake.is_slow and self._has_healthy_leader):
-                self.on_hint(handshake.leader, handshake.members)
+                self._on_greeting(handshake)
 
 
 def hint_of(error: RaftKVError) -> tuple[Peer | None, list[Peer]]:
     """The leader and the members that a member has named in an error. Malformed entries are ignored."""
-    members = error.details.get("members")
+    return peer_or_none(error.details.get("leader")), _peers_in(error.details.get("members"))
+
+
+def _peers_in(members: Any) -> list[Peer]:
     peers = [peer_or_none(member) for member in members] if isinstance(members, list) else []
-    leader: Any = error.details.get("leader")
-    return peer_or_none(leader), [peer for peer in peers if peer is not None]
+    return [peer for peer in peers if peer is not None]

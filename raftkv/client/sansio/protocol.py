@@ -6,7 +6,7 @@ the session's acknowledgement has changed, it is sent before the next writes. Da
 `broken`; the answers received before it remain valid.
 """
 
-from typing import Any, Final
+from typing import Any, Callable, Final
 
 import msgpack
 
@@ -20,9 +20,11 @@ from raftkv.wire.layouts import PutCommand
 from raftkv.wire.protocol import (
     ACK,
     FORWARD,
+    MEMBERS_ID,
     PING,
     PREFACE,
     PROTOCOL_VERSION,
+    WITH_MEMBERS,
     WITH_PROGRESS,
     hello_options,
     new_packer,
@@ -59,6 +61,7 @@ class ClientProtocol:
         "greeted_by",
         "handshake",
         "last_id",
+        "on_members",
         "pack",
         "request_bytes_max",
         "session",
@@ -73,7 +76,10 @@ class ClientProtocol:
         login: tuple[str, str] | None = None,
         greeted_by: set[str] | None = None,
         cluster_id: int = 0,
+        on_members: Callable[[Answer], None] | None = None,
     ) -> None:
+        self.on_members = on_members
+        """Gets each notice that the members have changed. Without it, the member is asked for none."""
         self.session = session
         self.greeted_by = set() if greeted_by is None else greeted_by
         """The endpoints that have completed a handshake on any connection of this client."""
@@ -101,9 +107,10 @@ class ClientProtocol:
         """The first bytes of a connection."""
         session_id = None if self.session is None else self.session.id
         options = hello_options(cluster_name=self._cluster_name, session=session_id, client=self.client_name)
-        return PREFACE + bytes(
-            self.pack((HELLO_ID, timeout_ms(timeout_s), builders.hello(options | {WITH_PROGRESS: True})))
-        )
+        options[WITH_PROGRESS] = True
+        if self.on_members is not None:
+            options[WITH_MEMBERS] = True
+        return PREFACE + bytes(self.pack((HELLO_ID, timeout_ms(timeout_s), builders.hello(options))))
 
     def request(self, command: Command, timeout_s: float) -> tuple[int, bytes]:
         """Number and encode a request. Raises KeyTooLarge, ValueTooLarge or RequestTooLarge before anything is sent.
@@ -165,9 +172,11 @@ class ClientProtocol:
                 self.refuse(message)
                 del messages[position:]
                 break
+            if message[0] == MEMBERS_ID and self.on_members is not None:
+                self.on_members(message[1])
         while self.handshake is None and messages:
-            if self._greeted is not None and messages[0][0] == HELLO_ID:
-                del messages[0]  # the member has received a part of the login
+            if self._greeted is not None and messages[0][0] in (HELLO_ID, MEMBERS_ID):
+                del messages[0]  # a notice can precede the answer to the login
                 continue
             opened = self._on_greeted if self._greeted is None else self._on_logged_in
             if not opened(*messages.pop(0)):
@@ -304,6 +313,7 @@ def parse_handshake(mapping: Greeting) -> Handshake:
         request_bytes_ceiling=int(limits.get("request_bytes_ceiling", 0)),
         forwards_control=mapping.get("forwards_control") is True,
         is_slow=mapping.get("slow") is True,
+        applied_index=int(mapping.get("applied_index") or 0),
     )
 
 

@@ -33,6 +33,8 @@ from raftkv.wire.commands import Answer, Command
 from raftkv.wire.protocol import SLOW_ID
 
 POLL_S: Final = 0.005
+IDLE_READS_MAX: Final = 256
+"""An idle connection on which more reads than this are waiting is replaced."""
 
 
 def open_socket(address: str, deadline: float, tls: TlsConnector | None = None) -> socket.socket:
@@ -247,22 +249,34 @@ class BlockingConnection:
             self._flush(deadline)
 
     def is_open(self) -> bool:
-        """Whether the connection is still open, as far as the socket knows.
+        """Whether the idle connection is still open, as far as the socket knows. Usually takes two system calls.
 
-        Takes two system calls and does not wait.
+        It reads the notices that have arrived meanwhile. A member that was removed has named its successors in them.
         """
+        # Peek at the plain socket, because TLS has no MSG_PEEK. eventlet replaces `socket.socket` with a class that its
+        # TLS sockets do not inherit from.
+        plain = _socket.socket if isinstance(self._socket, _socket.socket) else socket.socket
+        reads = 0
         try:
-            self._socket.settimeout(0.0)
-            # Peek at the plain socket, because TLS has no MSG_PEEK. TLS announces a close with data, so unexpected data
-            # means that it is closed. eventlet replaces `socket.socket` with a class that its TLS sockets do not
-            # inherit from.
-            plain = _socket.socket if isinstance(self._socket, _socket.socket) else socket.socket
-            seen = plain.recv(self._socket, 1, socket.MSG_PEEK)
-            return bool(seen) and not self._is_encrypted
+            while reads < IDLE_READS_MAX:
+                self._socket.settimeout(0.0)
+                if not plain.recv(self._socket, 1, socket.MSG_PEEK) or not self._read_notices():
+                    break
+                reads += 1
         except BlockingIOError:
             return True
         except OSError:
-            return False
+            pass
+        return False
+
+    def _read_notices(self) -> bool:
+        """Read once from the idle connection, and return whether it can still be used. Raises OSError."""
+        self.is_idle = False  # An exception from a signal handler would lose the bytes that were read.
+        self._socket.settimeout(POLL_S)
+        data = self._socket.recv(READ_BYTES)
+        self.slow_notice = dict(self.wire.receive(data)).get(SLOW_ID, self.slow_notice)
+        self.is_idle = bool(data) and self.wire.broken is None
+        return self.is_idle
 
     def is_alive(self, deadline: float) -> bool:
         """Whether the member answers a ping in time. After a long idle time a connection may be half open."""
@@ -460,6 +474,18 @@ class Pool:
                 self._borrowed_s = [self._clock() - place.since, *self._borrowed_s[: 3 * self._connections_max]]
                 self._wake()
 
+    def poll_idle(self) -> bool:
+        """Read the notices on the idle connections, and close those that have failed. Returns whether one is open."""
+        is_any_open = False
+        with self._lock:
+            for place in self._all_places():
+                if place.connection is not None and place.is_ready and place.is_free:
+                    if place.connection.is_open():
+                        is_any_open = True
+                    else:
+                        place.connection.close()
+        return is_any_open
+
     def drop_idle(self, address: str | None = None) -> None:
         """Close the idle connections to this address, or to all. The next call opens a new one."""
         with self._lock:
@@ -598,9 +624,9 @@ class Pool:
         now = self._clock()
         if (
             not connection.is_idle
+            or not connection.is_open()  # This reads the notices, also of a connection that is then replaced.
             or now >= connection.retire_at
             or connection.wire.session is not session
-            or not connection.is_open()
         ):
             return False
         if connection.received_at >= max(now - self._options.idle_s, suspects_before):

@@ -89,6 +89,11 @@ def patient_call_s(dispatcher: Dispatcher) -> float:
     return dispatcher.cluster_view.patient_call_s if isinstance(dispatcher, NativeDispatcher) else 0.0
 
 
+def poll_connections(dispatcher: Dispatcher) -> bool:
+    """Read the notices on idle connections, and return whether one is open. gRPC keeps those to etcd open by itself."""
+    return dispatcher.poll_connections() if isinstance(dispatcher, NativeDispatcher) else True
+
+
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that is written for both clients, without an event loop.
 
@@ -163,7 +168,7 @@ class NativeDispatcher:
         self._writes: list[ref[BlockingCall]] = []  # the writes in flight, and perhaps some that are over
         options, view = self._options, self.cluster_view  # the pool must not keep this dispatcher alive
         self._pool = Pool(
-            options, lambda session: options.new_wire(session, view.cluster_id), connections_max=self._connections_max
+            options, lambda session: options.new_wire(session, view), connections_max=self._connections_max
         )
         self._leader = ""
         """The leader's address while it works: a call is sent there at once, and needs no Retry."""
@@ -244,6 +249,10 @@ class NativeDispatcher:
             self._closed = True
             self._write_ended.notify_all()
         self._pool.close()
+
+    def poll_connections(self) -> bool:
+        """Read the notices on the idle connections. Returns whether one of them is still open."""
+        return self._pool.poll_idle()
 
     def start_probes(self) -> None:
         """Start a thread for each probe that the cluster view asks for. It exits after one attempt to connect."""

@@ -5,7 +5,8 @@
 The thread has its own connection, so that renewals do not wait behind other calls. Each request times out before the
 next moment at which one of its leases has to be reported as at risk or lost. Only after a request without any answer
 does the next one take longer, and a second thread reports meanwhile. With the option `lease_process`, a second process
-renews the leases that the thread has not renewed in time (lease_process.py).
+renews the leases that the thread has not renewed in time (lease_process.py). Between renewals, the thread stays
+connected, so that it learns of new members (member_contact.py).
 
 A restored cluster may grant a lock again at once. So the leases are lost when only another cluster answers, and not
 only when their time is over.
@@ -26,9 +27,10 @@ from raftkv.client.sansio import requests
 from raftkv.client.sansio.debug_log import warn
 from raftkv.client.sansio.endpoints import ClusterView, Replacement
 from raftkv.client.sansio.lease_schedule import CLOCK_POLL_S, Renewal, RenewalSchedule
-from raftkv.client.sansio.retry import LEADER_READ, STALE_READ, WRITE_WITHOUT_SESSION
+from raftkv.client.sansio.member_contact import FIRST_PING_S, MemberContact
+from raftkv.client.sansio.retry import LEADER_READ, READ, STALE_READ, WRITE_WITHOUT_SESSION
 from raftkv.client.sansio.stalls import Stalls
-from raftkv.client.threads.dispatcher import Dispatcher, NativeDispatcher, patient_call_s
+from raftkv.client.threads.dispatcher import Dispatcher, NativeDispatcher, patient_call_s, poll_connections
 from raftkv.errors import ClientClosed, ClusterMismatch, RaftKVError
 from raftkv.wire.protocol import PING
 
@@ -42,6 +44,7 @@ REVOKE_S: Final = 1.0
 REVOKE_S_MIN: Final = 0.2  # the shortest attempt to revoke; it can delay a renewal by this much
 REVOKE_PAUSE_S: Final = 0.25
 REVOKE_OUTAGE_S_MAX: Final = 3600.0  # after an outage this long, dropped leases are left to expire
+PING_S: Final = 1.0
 PAUSED_POLL_S: Final = 0.2
 IDLE_POLL_S: Final = 5.0  # how often a thread without leases checks whether its client still exists
 
@@ -145,6 +148,7 @@ class LeaseRenewer:
         self._replacement = Replacement() if client_view is None else client_view.replacement
         self._schedule = RenewalSchedule()
         self._stalls = Stalls()
+        self._contact = MemberContact(_now() + FIRST_PING_S)
         self._lock = SignalSafeLock()
         # Released to wake the thread. Unlike notifying a Condition, that never blocks, so it is safe during garbage
         # collection.
@@ -298,6 +302,7 @@ class LeaseRenewer:
             self._process.pause(self._is_paused)
             if len(self._schedule):
                 self._process.keep_running()
+        is_connected = poll_connections(self._dispatcher)
         with self._lock:
             now = _now()
             self._stalls.on_running(now)
@@ -306,6 +311,7 @@ class LeaseRenewer:
             due = [] if self._is_paused else self._schedule.start_due(now)
             revokes = not due and bool(self._dropped) and now >= self._revokes_at
             checks = not due and bool(len(self._schedule)) and self._replacement.is_suspected
+            pings = not due and self._is_ping_due(now, is_connected=is_connected)
             patient_s = patient_call_s(self._dispatcher)
             if due:
                 step_s = self._schedule.request_timeout_s(due, now, self._timeout_s)
@@ -315,6 +321,8 @@ class LeaseRenewer:
                 step_s = self._until_next_check_s(now)
                 if revokes or checks:
                     step_s = min(REVOKE_S, max(REVOKE_S_MIN, step_s)) + self._schedule.network_s
+                elif pings:
+                    step_s = PING_S + self._schedule.network_s
                 elif self._dropped:
                     step_s = min(step_s, self._revokes_at - now)
             self._stalls.expected_at = now + step_s
@@ -327,6 +335,8 @@ class LeaseRenewer:
             self._lose_if_replaced(step_s)
         elif revokes:
             self._revoke_dropped(step_s)
+        elif pings:
+            self._ping(step_s)
         else:
             self._wake_up.acquire(timeout=max(0.0, step_s))
 
@@ -336,17 +346,36 @@ class LeaseRenewer:
             return PAUSED_POLL_S
         return min(self._schedule.next_at() - now, CLOCK_POLL_S if len(self._schedule) else IDLE_POLL_S)
 
+    def _is_ping_due(self, now: float, *, is_connected: bool) -> bool:
+        """Whether to ping a member now. A ping must not delay a renewal, which serves the same purpose."""
+        if self._is_paused or not len(self._schedule) or not isinstance(self._dispatcher, NativeDispatcher):
+            return False
+        if not self._contact.is_due(now, is_connected=is_connected):
+            return False
+        return self._schedule.next_at() > now + PING_S + self._schedule.network_s
+
+    def _ping(self, timeout_s: float) -> None:
+        self._learn_routes()
+        try:
+            # A READ goes to the leader, so the renewals use the same connection.
+            self._dispatcher.call([PING], READ, timeout_s)
+        except RaftKVError:
+            self._contact.on_request(_now(), is_served=False)
+        else:
+            self._contact.on_request(_now(), is_served=True)
+
     def _renew(self, due: list[Renewal], timeout_s: float) -> None:
         sent_at = _now()
         ttls_ms: list[int] | None = None
         failure: RaftKVError | None = None
-        self._learn_members()
+        self._learn_routes()
         # After any error the renewal is retried while there is time. After that the lease is reported as lost.
         try:
             command = requests.keep_alive([renewal.lease_id for renewal in due])
             ttls_ms = self._dispatcher.call(command, LEADER_READ, timeout_s)[2]
         except RaftKVError as error:
             failure = error.with_traceback(None)  # its frames would keep the other leases in memory
+        self._contact.on_request(_now(), is_served=failure is None)
         with self._lock:
             now = _now()
             self._stalls.on_running(now)
@@ -380,7 +409,7 @@ class LeaseRenewer:
 
     def _lose_if_replaced(self, timeout_s: float) -> None:
         """Report all leases as lost if no member of their cluster answers, and one of another cluster does."""
-        self._learn_members()
+        self._learn_routes()
         try:
             self._dispatcher.call([PING], STALE_READ, timeout_s)
         except ClusterMismatch as error:
@@ -407,15 +436,15 @@ class LeaseRenewer:
 
     def _revoke(self, lease_id: int, timeout_s: float) -> bool:
         """Try to revoke a lease. Returns whether the cluster has answered, so that a retry would change nothing."""
-        self._learn_members()
+        self._learn_routes()
         try:
             self._dispatcher.call(requests.lease_revoke(lease_id), WRITE_WITHOUT_SESSION, timeout_s)
         except RaftKVError as error:
             return not (error.retryable or error.may_have_happened)
         return True
 
-    def _learn_members(self) -> None:
-        """Copy what the client knows of the members. Its only endpoint may be down while other members still answer."""
+    def _learn_routes(self) -> None:
+        """Copy at which addresses the client's other connections have met members."""
         if self._client_view is not None and isinstance(self._dispatcher, NativeDispatcher):
             with self._dispatcher.lock:
                 self._dispatcher.cluster_view.learn_from(self._client_view)

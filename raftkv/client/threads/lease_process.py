@@ -34,7 +34,7 @@ class LeaseProcess:
 
     def __init__(self, new_dispatcher: Callable[[], Dispatcher], timeout_s: float) -> None:
         """Raises ConfigError if the system has no memory or descriptor for the table."""
-        self._settings = pickle.dumps((new_dispatcher, timeout_s))
+        self._settings = (new_dispatcher, timeout_s)
         try:
             self._file = LeaseTable.new_file()
             self._table = LeaseTable(self._file)
@@ -136,7 +136,8 @@ class LeaseProcess:
             theirs.callback(os.close, stat)
             # Write the settings before the process starts, because the program may be blocked or killed right after.
             os.set_blocking(ours, False)
-            if os.write(ours, self._settings) < len(self._settings):
+            settings = pickle.dumps(self._settings)  # They include the members, which may have changed.
+            if os.write(ours, settings) < len(settings):
                 raise ConfigError("the client's options do not fit into a pipe")
             detached.start(MAIN, (self._file, stat), stdin=stdin, stderr=stderr)
 

@@ -9,7 +9,6 @@ import pickle
 import select
 import signal
 import sys
-from contextlib import suppress
 from time import process_time, sleep
 from typing import Final
 
@@ -19,8 +18,9 @@ from raftkv.client.process.detached import state_of
 from raftkv.client.process.lease_table import Lease, LeaseTable
 from raftkv.client.sansio import requests
 from raftkv.client.sansio.lease_schedule import LEASES_PER_REQUEST
+from raftkv.client.sansio.member_contact import MemberContact
 from raftkv.client.sansio.retry import LEADER_READ, STALE_READ, WRITE_WITHOUT_SESSION
-from raftkv.client.threads.dispatcher import Dispatcher, patient_call_s
+from raftkv.client.threads.dispatcher import Dispatcher, patient_call_s, poll_connections
 from raftkv.errors import RaftKVError
 from raftkv.wire.protocol import PING
 
@@ -34,7 +34,6 @@ POLL_S: Final = 0.1
 SCAN_SHARE_MAX: Final = 0.05
 REQUEST_S_MIN: Final = 0.25
 REQUEST_S_MAX: Final = 3.0  # the program's exit is not noticed during a request
-PING_EVERY_S: Final = 60.0
 PING_S: Final = LanTimeout(0.5)
 # How long to retry revoking a lease during an outage. The leases also expire by themselves.
 REVOKE_S: Final = 10.0
@@ -65,7 +64,9 @@ class Keeper:
         """Renew overdue leases until the program has exited, has closed its client, or has called exec."""
         pipe = select.poll()
         pipe.register(sys.stdin, select.POLLIN)
-        pings_at = wait_s = 0.0
+        # The first ping is due at once, in order to log in before the first renewal.
+        contact = MemberContact(lease_clock())
+        wait_s = 0.0
         # The pipe alone is not enough: a child that C code has forked keeps it open.
         while not pipe.poll(1000 * wait_s) and state_of(self._stat) != "ended":
             now, cpu_s = lease_clock(), process_time()
@@ -76,12 +77,16 @@ class Keeper:
                 if self._table.is_paused or state_of(self._stat) != "running":
                     break
                 self._renew(due[first : first + LEASES_PER_REQUEST])
-            if not due and now >= pings_at:
-                # Ping in order to log in before the first renewal, and to learn of new members while the old ones still
-                # answer.
-                pings_at = now + PING_EVERY_S
-                with suppress(RaftKVError):
-                    self._dispatcher.call([PING], STALE_READ, PING_S)
+            if not due and contact.is_due(now, is_connected=poll_connections(self._dispatcher)):
+                is_served = self._ping()
+                contact.on_request(lease_clock(), is_served=is_served)
+
+    def _ping(self) -> bool:
+        try:
+            self._dispatcher.call([PING], STALE_READ, PING_S)
+        except RaftKVError:
+            return False
+        return True
 
     def _renew(self, due: list[Lease]) -> None:
         sent_at = lease_clock()

@@ -304,7 +304,7 @@ class NativeWatch(Watch):
         options = self._options
         # A time that has grown must not carry the watch far beyond its own timeout.
         timeout_s = max(options.connect_timeout_s, min(timeout_s, self._lost_at + self._limit_s - monotonic()))
-        wire = options.new_wire(None, self._dispatcher.cluster_view.cluster_id)
+        wire = options.new_wire(None, self._dispatcher.cluster_view)
         try:
             connection = BlockingConnection.open(address, wire, monotonic() + timeout_s, tls=options.tls)
         except RaftKVError as error:

@@ -27,7 +27,7 @@ from raftkv.wire.alarms import CORRUPT, NOSPACE
 from raftkv.wire.causes import CERTIFICATE_EXPIRED, OVER_QUOTA, status_code
 from raftkv.wire.limit_changes import REQUEST_BYTES_CEILING
 from raftkv.wire.protocol import PROTOCOL_VERSION
-from raftkv.wire.status import Greeting, MemberDelays, PeerLink, Resources, StatusRow
+from raftkv.wire.status import Greeting, MemberDelays, MembersNotice, PeerLink, Resources, StatusRow
 
 
 class MemberStatus(NamedTuple):
@@ -203,6 +203,8 @@ class MemberStatusView:
                 status["obstacles"] = obstacles
             if (tls := self._member.tls.get("peer")) is not None and tls.key_ids is not None:
                 status["peer_ca_key_ids"], status["peer_chain_key_ids"] = tls.key_ids
+            if (tls := self._member.tls.get("client")) is not None and tls.key_ids is not None:
+                status["client_ca_key_ids"], _ = tls.key_ids
             near = near_limits(self._storage.store, shows_names=shows_names)
             return status | {"near_limits": near} if near else status
         errors = status["errors"]
@@ -470,6 +472,7 @@ class MemberStatusView:
             "incarnation": self._member.membership.incarnation,
             "leader": self._service.leader_hint(),
             "members": self._service.member_hints(),
+            "applied_index": self._storage.store.applied_index,
             "forwards_control": True,
             "limits": {
                 "key_bytes_max": limits.key_bytes_max,
@@ -480,6 +483,14 @@ class MemberStatusView:
                 "session_window": limits.session_window,
                 "session_ttl_ms": limits.session_ttl_ms,
             },
+        }
+
+    def members_notice(self) -> MembersNotice:
+        """What native clients are told when the members change. The reply to HELLO has the same fields."""
+        return {
+            "cluster_id": self._cluster_id,
+            "applied_index": self._storage.store.applied_index,
+            "members": self._service.member_hints(),
         }
 
     def members(self) -> list[dict[str, Any]]:

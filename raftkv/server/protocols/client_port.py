@@ -228,6 +228,11 @@ class ClientPort:
         self._sweep()
         return len(self._transports)
 
+    def handlers(self) -> list[asyncio.BaseProtocol]:
+        """The protocol object of each open connection."""
+        self._sweep()
+        return [transport.get_protocol() for transport in self._transports]
+
     def admit(self, transport: asyncio.Transport) -> bool:
         """Register a new connection. Returns False when the limit is reached, or memory is short."""
         self.connections_accepted += 1
@@ -269,10 +274,8 @@ class ClientPort:
     def _make_room(self) -> None:
         """Handle an exceeded buffer budget: after STALL_S, refuse the incomplete requests that have not grown."""
         if self._stall_timer is None:
-            self._sweep()
-            connections = [transport.get_protocol() for transport in self._transports]
             unfinished: dict[BufferingConnection, int] = {
-                one: one.unfinished_bytes for one in connections if isinstance(one, BufferingConnection)
+                one: one.unfinished_bytes for one in self.handlers() if isinstance(one, BufferingConnection)
             }
             self._stall_timer = asyncio.get_running_loop().call_later(STALL_S, self._end_stalled, unfinished)
 

@@ -108,7 +108,8 @@ OTHER_OPERATIONS = {
     if name.isupper()
     and name[0] != "_"
     and type(number) is int
-    and name not in ELSEWHERE | {"BACKLOG_ID", "SLOW_ID", "PROTOCOL_VERSION", "SESSION_ID_BYTES", "REPORT"}
+    and name
+    not in ELSEWHERE | {"BACKLOG_ID", "SLOW_ID", "MEMBERS_ID", "PROTOCOL_VERSION", "SESSION_ID_BYTES", "REPORT"}
 }
 
 

@@ -11,6 +11,7 @@ import uvloop
 
 import raftkv
 from raftkv.client.sansio.stalls import Stalls
+from raftkv.client.threads import lease_keepalive
 from raftkv.errors import NotLeader, RaftKVError
 from tests.support.fake_cluster import Threaded
 from tests.support.waiting import eventually, wait_until
@@ -251,3 +252,19 @@ def test_a_wait_for_the_loss_of_a_lock_returns_after_a_restore(fake_cluster):
         fake_cluster.members[2].stop()
         restore(fake_cluster, fake_cluster.members[0])
         assert lost.wait(DEADLINE_S - 10)
+
+
+@pytest.mark.slow
+def test_only_a_lease_that_is_held_for_a_while_gets_a_connection_before_its_renewal(fake_cluster, monkeypatch):
+    leader = fake_cluster.leader
+    monkeypatch.setattr(lease_keepalive, "FIRST_PING_S", 3600.0)
+    with raftkv.Client(fake_cluster.endpoints) as kv, kv.lease(86_400):
+        kv.put("key", "value")
+        assert [member.connections_seen for member in fake_cluster.members] == [1, 0, 0]
+    monkeypatch.setattr(lease_keepalive, "FIRST_PING_S", 0.0)
+    leader.pings = 0
+    with raftkv.Client(fake_cluster.endpoints) as kv, kv.lease(86_400):
+        block_until(lambda: leader.pings, "a ping")
+        seen = leader.connections_seen
+        leader.hang_up()
+        block_until(lambda: leader.connections_seen > seen, "a new connection")

@@ -15,7 +15,7 @@ from raftkv.wire.users import AUTH_READS, AUTH_WRITES, READ, READWRITE, WRITE
 
 # Requests that only concern the connection itself, or that are checked by their contents. They have no rule.
 FREE = {"HELLO", "ACK", "PING", "FORWARD", "WATCH_EVENTS", "AUTHENTICATE"}
-NO_OPERATIONS = {"BACKLOG_ID", "SLOW_ID", "PROTOCOL_VERSION", "SESSION_ID_BYTES", "REPORT"}  # of clients
+NO_OPERATIONS = {"BACKLOG_ID", "SLOW_ID", "MEMBERS_ID", "PROTOCOL_VERSION", "SESSION_ID_BYTES", "REPORT"}  # of clients
 AS_ANOTHER = {"WAIT_VALUES"}  # it is checked as the WAIT that it stands for: tests/integration/test_auth.py
 
 POOL_PERMISSIONS = [(WRITE, b"raftkv.pools/p/mine", b""), (WRITE, b"raftkv.pools/g/mine/", b"raftkv.pools/g/mine0")]
