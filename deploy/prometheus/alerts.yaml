@@ -31,7 +31,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} does not answer"
-          description: "Start it again; if its disk is lost, run `raftkv member remove NAME` and start it with an empty data directory."
+          description: "Start it again; if its disk is lost, run `raftkv member remove ID` with its id from `raftkv member list`, and start it with an empty data directory."
 
       - alert: RaftkvMemberNotScraped
         expr: |

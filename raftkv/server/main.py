@@ -47,7 +47,7 @@ from raftkv.server.storage.member_file import Mark, Membership, has_mark, load_m
 from raftkv.server.storage.self_repair import repair, take_store_damage
 from raftkv.server.support import audit_log, system_calls
 from raftkv.server.support.logs import cycle_level, set_up_logging
-from raftkv.server.support.repairs import with_repair
+from raftkv.server.support.repairs import with_member_id, with_repair
 from raftkv.server.transport.tls import TlsContexts
 from raftkv.wire import causes
 from raftkv.wire.protocol import WAITS_TO_JOIN
@@ -105,15 +105,22 @@ def run(config: DaemonConfig) -> int:
                 _repair(error, config, directory)
                 raise
     except RaftKVError as error:
-        print(f"raftkv serve: {error.message}", file=sys.stderr)
+        _print_failure(error.message, config)
         return 1
     except OSError as error:
-        print(f"raftkv serve: {with_repair(error)}", file=sys.stderr)
+        _print_failure(with_repair(error), config)
         return 1
     finally:
         _finish_log()
         for number, handler in before.items():
             signal.signal(number, handler)
+
+
+def _print_failure(text: str, config: DaemonConfig) -> None:
+    with contextlib.suppress(RaftKVError, OSError):  # The file with the id may be what is damaged.
+        if (membership := load_membership(Path(config.data_dir))) is not None:
+            text = with_member_id(text, membership.node_id)
+    print(f"raftkv serve: {text}", file=sys.stderr, flush=True)
 
 
 def _exit_at(number: signal.Signals) -> Any:
@@ -192,7 +199,7 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> NoReturn:
                 _repair(error, config, directory)
             except (OSError, RaftKVError) as refusal:
                 log.error("the damaged data cannot be replaced: %s", refusal)
-            print(f"raftkv serve: stopped after a fatal error: {error}", file=sys.stderr, flush=True)
+            _print_failure(f"stopped after a fatal error: {error}", config)
             _exit(1)
         if stopped.done():
             notify("STOPPING=1")

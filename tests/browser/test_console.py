@@ -232,9 +232,10 @@ def test_members_that_fail(shared_cluster, kv, open_page):
     shown, *others = shared_cluster.nodes
     page = open_page(shown)
     expect(page.get_by_text("Everything works.")).to_be_visible()
+    member_id = others[0].status()["id"]
     others[0].kill()
     expect(row(page, others[0].name)).to_contain_text("unreachable")
-    expect(page.get_by_label("Problems")).to_contain_text(f"member remove {others[0].name}")
+    expect(page.get_by_label("Problems")).to_contain_text(f"member remove {member_id}")
     others[1].kill()
     expect(page.get_by_text("has lost the majority of the cluster")).to_be_visible()
     page.get_by_role("link", name="Keys").click()

@@ -59,7 +59,7 @@ def test_replace_a_member(compose_cluster: ComposeCluster) -> None:
     *delete, let_in = ComposeRunbook().replace
     follow(compose_cluster, delete)
     wait_until(
-        lambda: "raftkv member remove n2" in compose_cluster.compose("logs", "--no-color", "n2"),
+        lambda: "is empty: run `raftkv member remove " in compose_cluster.compose("logs", "--no-color", "n2"),
         "the new member to say what it waits for",
         deadline_s=WAIT_SECONDS,
     )

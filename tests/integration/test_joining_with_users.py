@@ -6,6 +6,7 @@ import pytest
 
 import raftkv
 from raftkv.server.config.settings import SETTINGS
+from raftkv.server.storage.member_file import node_id_of
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import run_raftkv
@@ -67,12 +68,13 @@ def guarded(make_cluster) -> Cluster:
 
 def test_replace_a_member(guarded):
     lost = guarded["n2"]
+    old_id = node_id_of(guarded.cluster_name, "n2")
     lose_disk(lost)
     assert "the cluster has users" in advice_of(lost, "")
     variable, _, login = on_the_page(r"\w+=\S+(?= docker compose up)").partition("=")
     assert f"{variable}: ${{{variable}:-}}" in (PROJECT / "docker-compose.yml").read_text(), "compose passes it on"
     lost.start(environment={variable: login})
-    wait_not_ready(lost, "member remove n2")
+    wait_not_ready(lost, f"member remove {old_id}")
     type_in(guarded, on_the_page("raftkv --user [^`]*"))
     wait_all_vote(guarded)
 

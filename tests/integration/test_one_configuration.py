@@ -7,6 +7,7 @@ One configuration serves every start: founding, restart, an emptied disk, growth
 import pytest
 
 import raftkv
+from raftkv.server.storage.member_file import node_id_of
 from raftkv.wire.protocol import SECOND_CLUSTER
 from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
 from raftkv_jepsen.machines.node import Node
@@ -51,14 +52,17 @@ def test_a_lost_disk_is_repaired_with_one_command_and_the_cluster_grows(make_clu
     late.wait_ready()
     with raftkv.Client(cluster.endpoints) as kv:
         kv.put("kept", "1")
+    old_id = str(lost.status()["id"])
     lose_disk(lost)
     lost.start()
-    lost.daemon.wait_logged(f"raftkv member remove {lost.name}")
+    lost.daemon.wait_logged(f"`raftkv member remove {old_id}`")
     assert lost.status() is None, "it serves nobody, and votes for nobody"
     assert lost.http_get("/livez")[0] == 200
-    wait_not_ready(lost, f"raftkv member remove {lost.name}")
-    command(cluster, "member", "remove", lost.name)
+    wait_not_ready(lost, f"raftkv member remove {old_id}")
+    command(cluster, "member", "remove", old_id)
     lost.wait_ready()
+    repeated = run_raftkv("--endpoints", cluster.endpoints, "member", "remove", old_id)
+    assert b"there is no member" in repeated.stderr
     wait_voters(cluster, first.name, lost.name, late.name)
     new.start()
     new.wait_ready()
@@ -86,7 +90,7 @@ def test_an_emptied_member_that_finds_nobody_to_ask(make_cluster):
     for node in others:
         node.wait_ready()
     first.daemon.wait_logged("joins as a new one")
-    first.daemon.wait_logged("raftkv member remove n1")
+    first.daemon.wait_logged(f"raftkv member remove {node_id_of(cluster.cluster_name, 'n1')}")
     command(cluster, "member", "remove", "n1")
     first.wait_ready()
     wait_voters(cluster, "n1", "n2", "n3")

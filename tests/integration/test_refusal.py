@@ -113,11 +113,12 @@ def test_wiped_directory_of_an_existing_member(real_cluster):
     with leader.connect() as connection:
         connection.put(b"key", b"value")
     real_cluster.wait_applied_equal()
+    old_id = victim.status()["id"]
     victim.kill()
     shutil.rmtree(victim.data_directory)
     process = victim.start()
     line = last_words(process)
-    assert f"run `raftkv member remove {victim.name}`, delete its data directory and start it with --join" in line, line
+    assert f"run `raftkv member remove {old_id}`, delete its data directory and start it with --join" in line, line
     with leader.connect() as connection:
         assert connection.get(b"key") == b"value"
 

@@ -137,12 +137,13 @@ def test_without_self_repair_a_damaged_member_stops(short_logs):
     """For those who want to look first: nothing has changed, and the line says what to do."""
     fill(short_logs)
     victim = short_logs.followers()[0]
+    member_id = victim.status()["id"]
     victim.kill()
     damage(store_of(victim), MAGIC_AT)
     damaged = store_of(victim).read_bytes()
     victim.flags["self_repair"] = "off"
     line = last_words(victim.start())
-    assert str(store_of(victim)) in line and "raftkv member remove" in line, line
+    assert str(store_of(victim)) in line and f"`raftkv member remove {member_id}`" in line, line
     assert store_of(victim).read_bytes() == damaged
     del victim.flags["self_repair"]
     victim.start()

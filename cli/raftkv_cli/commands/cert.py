@@ -226,7 +226,11 @@ def renew(call: Call) -> None:
     write_files(files)
     issuer.report()
     if not call.rest and (missing := [folder.name for folder in members if folder not in folders]):
-        write_message("cert renew", f"warning: members without a folder were not renewed: {', '.join(missing)}")
+        write_message(
+            "cert renew",
+            f"warning: members without a folder were not renewed: {', '.join(missing)}. `raftkv cert member` makes a "
+            f"folder again; for a member that was removed, delete its entry under `members` in {issuer.root / RECORD}",
+        )
 
 
 def _renewed_user(issuer: Issuer, folder: Path) -> Files:

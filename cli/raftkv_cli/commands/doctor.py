@@ -96,11 +96,13 @@ def check_announced(call: Call, rows: list[StatusRow], members: list[Member]) ->
 
     An unresolvable name or a timeout is normal outside the members' own network, so neither is reported.
     """
-    engine, answering = call.client._kv_engine, {row["id"] for row in rows if row["role"] != UNREACHABLE}
+    engine = call.client._kv_engine
+    advertised = {row["id"]: row["endpoint"] for row in rows if row["role"] != UNREACHABLE}
     findings = []
     for member in members:
-        answered_at = engine.cluster_view.addresses_of(member.id)[:1] if member.id in answering else []
-        if not member.address or answered_at in ([], [member.address]):
+        answered_at = engine.cluster_view.addresses_of(member.id)[:1]
+        # If the member advertises another address by now, only its record is outdated, until there is a leader.
+        if advertised.get(member.id) != member.address or answered_at in ([], [member.address]):
             continue
         (reply,) = engine.ask_status([member.address], ANNOUNCED_SECONDS)
         if isinstance(reply, RaftKVError):
@@ -204,7 +206,7 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
         from raftkv.server.storage.json_files import has_flipped_bit
         from raftkv.server.storage.member_file import Incarnations, load_membership
         from raftkv.server.storage.recovery import inspect_survivor
-        from raftkv.server.support.repairs import REPLACE_MEMBER, with_repair, without_repair
+        from raftkv.server.support.repairs import REPLACE_MEMBER, with_member_id, with_repair, without_repair
         from raftkv.server.wal.disk import RealDisk
         from raftkv.server.wal.wal import Wal
     subject = str(path)
@@ -260,6 +262,12 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
     ]
     for text in dict.fromkeys([*notes, UNCHECKED] if is_unchecked else notes):
         findings.append(Finding(NOTICE, subject, text, f"check the disk and the memory; {KEEP_DATA}"))
+    if membership is not None:
+        member_id = membership.node_id
+        findings = [
+            each._replace(text=with_member_id(each.text, member_id), repair=with_member_id(each.repair, member_id))
+            for each in findings
+        ]
     return subject, findings + check_machine(path, subject), True
 
 

@@ -66,8 +66,9 @@ ACTIONS = {
     "remove": Action(
         _remove,
         "remove members for good",
-        (Argument("NAME", "name of a member", repeats=True),),
+        (Argument("NAME", "name or id of a member", repeats=True),),
         (FORCE,),
+        "With an id, it is safe to repeat: a member that has joined again under the same name has another id.",
         examples=(("raftkv member remove n4", "the process of n4 stops"),),
     ),
     "demote": Action(

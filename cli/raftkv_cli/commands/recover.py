@@ -132,7 +132,7 @@ def refuse_if_reachable(survivor: "Survivor", addresses: Sequence[str], tls: Tls
         if row["role"] == "leader":
             raise Failed(
                 f"the cluster is still running: {row['name']} at {row['endpoint']} is its leader. "
-                "Nothing was changed; replace lost members with `raftkv member remove` and `raftkv serve --join`"
+                "Nothing was changed; replace lost members with `raftkv member remove ID` and `raftkv serve --join`"
             )
     if is_running:
         raise Failed("a majority of the cluster is still running; nothing was changed")
@@ -168,7 +168,7 @@ def has_quorum(client: "Client") -> bool:
     except UserEmpty:
         raise Failed(
             "the cluster is still running: it asks for a login. Nothing was changed; replace lost members with "
-            "`raftkv member remove --user NAME` and `raftkv serve --join`"
+            "`raftkv member remove ID --user NAME` and `raftkv serve --join`"
         ) from None
     except RaftKVError:
         return False

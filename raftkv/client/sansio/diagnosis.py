@@ -90,7 +90,8 @@ REPAIRS = {
     ),
     "no_connection": (
         "the members must reach each other at their announced addresses (advertise_peer), for which their "
-        "certificates must be valid (docs/tls.md). If one of them does not run, start it"
+        "certificates must be valid (docs/tls.md). If one of them does not run, start it. If several have new "
+        "addresses, give them the old ones back, and move one at a time"
     ),
 }
 """The repair for each cause that a member can report in its status."""
@@ -232,6 +233,8 @@ def diagnose(rows: Sequence[StatusRow], members: Sequence[Member]) -> list[Findi
         *_damage_found(answering, has_majority),
         *(Finding(NOTICE, row["name"], *found) for row in answering for found in row.get("limit_conflicts", ())),
         *(finding for finding in obstacles if finding.level == NOTICE),
+        *_other_cas(answering, "client", "client_ca_key_ids"),
+        *_other_cas(answering, "peer", "peer_ca_key_ids"),
         *_near_limits(answering),
         *_membership(members, answering, has_majority),
         *_versions(answering),
@@ -352,7 +355,7 @@ def _unreachable_members(rows: Sequence[StatusRow], members: Sequence[Member], h
     if len(unmatched) > len(down):
         unmatched = []
     findings = [
-        _standby(row, has_majority)
+        _standby(row, members, has_majority)
         or (None if row in down else _refuses_client(row, rows))
         or _no_answer(row, rows, members, has_majority)
         for row in failed
@@ -401,7 +404,7 @@ def _no_answer(row: StatusRow, rows: Sequence[StatusRow], members: Sequence[Memb
         repair = START_AGAIN
         if has_majority and row["id"]:
             repair += (
-                f". If its disk is lost: `raftkv member remove {row['name'] or 'NAME'}`, "
+                f". If its disk is lost: `raftkv member remove {row['id']}`, "
                 "then start it with an empty data directory and --join"
             )
         if cause in SILENT:
@@ -409,7 +412,7 @@ def _no_answer(row: StatusRow, rows: Sequence[StatusRow], members: Sequence[Memb
     return Finding(PROBLEM, _subject(row), f"does not answer: {_reason(row)}", repair)
 
 
-def _standby(row: StatusRow, has_majority: bool) -> Finding | None:
+def _standby(row: StatusRow, members: Sequence[Member], has_majority: bool) -> Finding | None:
     """The finding for a server process that runs without a member, and so has refused the status request.
 
     Returns None if the row has no refusal of such a process.
@@ -434,9 +437,11 @@ def _standby(row: StatusRow, has_majority: bool) -> Finding | None:
     elif cause == causes.DIRECTORY_NOT_SAVED:
         repair = "remove the cause that it names, such as a full disk, and wait until it has saved its data"
     elif cause == causes.DIRECTORY_LOST:
+        member_id = row["id"] or next((member.id for member in members if member.address == row["endpoint"]), 0)
+        remove = f"`raftkv member remove {member_id}`" if member_id else "the command that its log then names"
         repair = (
             "the others have the data. If its directory cannot be put back: stop it, move away what is left, "
-            f"start it with --join, and run `raftkv member remove {subject}`"
+            f"start it with --join, and run {remove}"
             if has_majority
             else "copy each saved backup to a safe place. "
             "If no majority has its data directory any more: restore the backup"
@@ -525,6 +530,17 @@ def _election(rows: Sequence[StatusRow], members: Sequence[Member]) -> list[Find
     # Members that are waiting to found a cluster report that as an error of their own.
     if _has_leader(answering) or all("founding" in _causes(row) for row in answering):
         return []
+    # A new address is recorded only by a leader, so the others still dial the old one.
+    recorded = {member.id: member.address for member in members if member.address}
+    unconnected = [row for row in answering if "no_connection" in _causes(row) and row["id"] in recorded]
+    moved = [row["name"] for row in unconnected if row["endpoint"] != recorded[row["id"]]]
+    if len(moved) > 1:
+        text = f"has no leader: {', '.join(moved)} have new addresses at once, and cannot find each other"
+        repair = (
+            "restart them with their old addresses, and then move one at a time. Only if those addresses are lost for "
+            f"good: {_recover_newest(answering)}, and the others with --join"
+        )
+        return [Finding(PROBLEM, "cluster", text, repair)]
     connected = {row["id"] for row in answering if _reaches_majority(row, rows, members)}
     slow = {row["id"]: f"{row['name']} ({_sync_ms(row):.0f} ms)" for row in answering if _sync_ms(row) > FSYNC_MS_MAX}
     if _is_majority(connected, rows, members) and not _is_majority(connected - slow.keys(), rows, members):
@@ -672,6 +688,32 @@ def _untrusted_peers(answering: Sequence[StatusRow]) -> list[Finding]:
         if names := ", ".join(each["name"] for each in others if chain.isdisjoint(each["peer_ca_key_ids"])):
             text = f"the CA of its peer certificate is not trusted by {names}, so new connections between them fail"
             findings.append(Finding(PROBLEM, row["name"], text, repair))
+    return findings
+
+
+def _other_cas(
+    answering: Sequence[StatusRow], port: str, field: Literal["client_ca_key_ids", "peer_ca_key_ids"]
+) -> list[Finding]:
+    """Findings for members that trust other CAs on this port than most do. Those without the field are left out."""
+    clusters: dict[str, dict[frozenset[str], list[str]]] = {}
+    for row in answering:
+        if key_ids := row.get(field):
+            clusters.setdefault(row.get("cluster_id", ""), {}).setdefault(frozenset(key_ids), []).append(row["name"])
+    repair = (
+        "install the current CA files on all members (docs/tls.md#replace-the-cas). A member that still trusts a "
+        "retired CA admits its certificates"
+    )
+    findings = []
+    for names_by_cas in clusters.values():
+        # Without a majority, the member with more CAs is named, because it admits more.
+        usual = max(names_by_cas, key=lambda cas: (len(names_by_cas[cas]), -len(cas)))
+        for cas, names in names_by_cas.items():
+            if cas != usual:
+                text = (
+                    f"trusts other CAs on its {port} port than {', '.join(names_by_cas[usual])}: "
+                    f"it has {len(cas - usual)} that they lack, and lacks {len(usual - cas)} of theirs"
+                )
+                findings += [Finding(NOTICE, name, text, repair) for name in names]
     return findings
 
 
@@ -827,7 +869,7 @@ def _membership(members: Sequence[Member], answering: Sequence[StatusRow], has_m
         elif is_unknown and not links.connected_to:
             repair = "if it does not run, start it with --join"
             if has_majority:
-                repair += f", or run `raftkv member remove {member.name or member.id}`"
+                repair += f", or run `raftkv member remove {member.id}`"
             repair += (
                 f". If it runs, see its log, and check that the others reach it at {member.peer_address} "
                 "(advertise_peer)"

@@ -277,6 +277,8 @@ def _describe(reason: BaseException | str) -> tuple[str, str]:
         return "the member requires a client certificate", causes.NEEDS_CLIENT_CERTIFICATE
     if (said := getattr(reason, "verify_message", "")) or type(reason).__module__ == "ssl":
         text = (said or _without_numbers(text)).lower()
+        if " alert " in text and ("certificate" in text or "unknown ca" in text):
+            return f"the member refuses this client's certificate: {text}", causes.CLIENT_CERTIFICATE_REFUSED
         found = (cause for words, cause in _CAUSE_OF_TLS_WORDS.items() if words in text)
         return f"no TLS: {text}", next(found, causes.CERTIFICATE_UNTRUSTED)
     if not isinstance(reason, OSError):

@@ -201,7 +201,7 @@ class AsyncClusterVerbs(AsyncVerbsBase):
         """Remove members permanently. A removed member stops; a leader transfers its leadership first.
 
         Args:
-            *names: The names of the members.
+            *names: The names of the members, or their ids as text. A member that joins again gets another id.
             force: Remove them even if the reachable voters are no quorum afterwards.
             timeout: The deadline of the call in seconds. None uses the client's timeout.
 

@@ -237,7 +237,12 @@ def _login_advice(refusal: RaftKVError, config: DaemonConfig) -> str:
 def _advice(refusal: RaftKVError, config: DaemonConfig) -> str:
     if not isinstance(refusal, MembershipRefused) or isinstance(refusal, QuorumWouldBeLost):
         return ""
-    return f". This data directory is empty: run `raftkv member remove {config.name}`, and this member joins by itself"
+    # By name, a repeated command would remove this member again. Leaders up to 0.8.0 do not give the id.
+    if member_id := refusal.details.get("id"):
+        remove = f"`raftkv member remove {member_id}`"
+    else:
+        remove = f"`raftkv member remove ID` with the id of {config.name} from `raftkv member list`"
+    return f". This data directory is empty: run {remove}, and this member joins by itself"
 
 
 async def wait_for_cluster(config: DaemonConfig, on_found: Callable[[str], None]) -> None:

@@ -95,7 +95,7 @@ class PeerRegistry:
                 expected = self._incarnations.first_seen(node_id, name, hello.incarnation, may_change=may_change)
             if hello.incarnation == expected:
                 return None
-            message = f"member {name}: {DISK_REPLACED} (another incarnation): {self._repair_of_replaced(name)}"
+            message = f"member {name}: {DISK_REPLACED} (another incarnation): {self._repair_of_replaced(node_id)}"
         elif hello.cluster_id:
             message = f"{not_a_member} as far as {self._membership.name} knows, which has no data yet"
         else:
@@ -104,14 +104,14 @@ class PeerRegistry:
             return Refused(FOUNDED, f"{message}. {WORDS[FOUNDED]}")
         return Refused(UNKNOWN, message)
 
-    def _repair_of_replaced(self, name: str) -> str:
+    def _repair_of_replaced(self, node_id: NodeId) -> str:
         """The advice for a member whose disk was replaced.
 
         Deleting its data is advised only while there is a leader, which proves that a majority has the data. Without a
         leader, any data directory may hold the last copy.
         """
         if self._raft.leader != NO_NODE:
-            return f"run `raftkv member remove {name}`, delete its data directory and start it with --join"
+            return f"run `raftkv member remove {node_id}`, delete its data directory and start it with --join"
         return f"{self._membership.name} knows no leader, so keep all data directories, and run `raftkv doctor`"
 
     def explain_foreign(self, hello: Hello) -> str:

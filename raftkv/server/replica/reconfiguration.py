@@ -259,7 +259,8 @@ class Reconfiguration:
             return record
         raise MembershipRefused(
             f"there is a member {new_member.name!r} already; if its disk was replaced, remove it first, "
-            "or take another name"
+            "or take another name",
+            details={"id": record["id"]},
         )
 
     # Carrying out a membership change.

@@ -9,10 +9,12 @@ from raftkv.errors import RaftKVError
 
 E = TypeVar("E", bound=RaftKVError)
 
+# The code that finds damage does not know the member's id. `with_member_id` fills it in, unless that is lost, too.
+_REMOVE_MEMBER: Final = "`raftkv member remove ID` with its id from `raftkv member list`"
 # The operator is told to check the other members first, because this directory may hold the last copy of the data.
 REPLACE_MEMBER: Final = (
     "keep this data directory unless `raftkv doctor` finds a healthy majority of other members; if it does, "
-    "replace this member: run `raftkv member remove NAME`, delete its data directory and start it with --join"
+    f"replace this member: run {_REMOVE_MEMBER}, delete its data directory and start it with --join"
 )
 
 DISK_FULL: Final = "the disk is full: free space on it"
@@ -21,6 +23,11 @@ DISK_FULL: Final = "the disk is full: free space on it"
 def data_error(kind: type[E], found: str, repair: str = REPLACE_MEMBER, separator: str = ": ", **details: object) -> E:
     """An error about a data directory. Its details have what was found and the advice separately."""
     return kind(f"{found}{separator}{repair}", details={**details, "found": found, "repair": repair})
+
+
+def with_member_id(text: str, member_id: int) -> str:
+    """A message whose advice has this member's id. By name, a repeated removal would remove the member's successor."""
+    return text.replace(_REMOVE_MEMBER, f"`raftkv member remove {member_id}`")
 
 
 def without_repair(error: BaseException) -> str:

@@ -234,6 +234,17 @@ def test_a_renewal_skips_a_copy_but_no_member(cli, made):
     assert cli("cert", "renew", "n1").code == 0
 
 
+def test_a_renewal_says_how_to_forget_a_removed_member(cli, made):
+    shutil.rmtree("tls/members/n1")
+    assert "tls/ca/cluster.json" in cli("cert", "renew").stderr
+    record = Path("tls/ca/cluster.json")
+    document = json.loads(record.read_text())
+    document["members"] = [member for member in document["members"] if member["name"] != "n1"]
+    record.write_text(json.dumps(document))
+    renewed = cli("cert", "renew")
+    assert renewed.code == 0 and "not renewed" not in renewed.stderr
+
+
 def test_a_renewal_keeps_only_a_short_validity_of_a_user(cli):
     from cryptography import x509
 

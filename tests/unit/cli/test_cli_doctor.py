@@ -25,7 +25,8 @@ def row(number: int, role: str = "follower", **fields: Any) -> dict[str, Any]:
 
 
 def member(number: int, **fields: Any) -> Member:
-    return Member(**{"id": number, "name": f"n{number}", "address": "a", "peer_address": "p", "voter": True, **fields})
+    defaults = {"address": f"n{number}:2379", "peer_address": "p", "voter": True}
+    return Member(**{"id": number, "name": f"n{number}", **defaults, **fields})
 
 
 HEALTHY = [row(1, "leader"), row(2), row(3)]
@@ -87,7 +88,7 @@ def test_a_missing_backup_is_noticed(days, texts):
 @pytest.mark.parametrize(
     ("rows", "members", "text", "repair"),
     [
-        ([*HEALTHY[:2], row(3, **SILENT)], MEMBERS, "does not answer: refused", "raftkv member remove n3"),
+        ([*HEALTHY[:2], row(3, **SILENT)], MEMBERS, "does not answer: refused", "`raftkv member remove 3`"),
         ([row(1, **SILENT), row(2, **SILENT), row(3)], MEMBERS, "1 of 3 voters answer, 2 are needed", "raftkv recover"),
         ([row(1), row(2), row(3)], MEMBERS, "has no leader", "wait"),
         ([row(1, "leader"), row(2), row(3, cluster_id="b2")], MEMBERS, "n3 to b2", "directories aside"),
@@ -163,7 +164,7 @@ def test_a_missing_backup_is_noticed(days, texts):
             "replace it as in docs/members.md",
         ),
         ([row(1, "leader"), row(2, version="0.1.0")], MEMBERS, "0.1.0, 0.2.0", "upgrade"),
-        (HEALTHY, [*MEMBERS, member(4, address="", voter=False)], "not reported", "raftkv member remove n4"),
+        (HEALTHY, [*MEMBERS, member(4, address="", voter=False)], "not reported", "`raftkv member remove 4`"),
         (HEALTHY, [*MEMBERS, member(4, voter=False, learner=True)], "has no vote", "raftkv member promote n4"),
         (HEALTHY, [*MEMBERS, member(4)], "4 voters tolerate the loss of 1", "add a member"),
         ([row(1, "leader")], [member(1)], "one voter", "--join"),
@@ -260,13 +261,41 @@ def test_deleting_data_is_advised_only_with_proof(code, version, repair):
     assert ("delete" in found.repair) == (repair == "delete")
 
 
+@pytest.mark.parametrize("port", ["client", "peer"])
+@pytest.mark.parametrize(
+    ("cas", "named"),
+    [
+        (["old", "old", "old"], []),
+        (["old new", "new old", "old new"], []),
+        (["new", "new", "old new"], ["n3"]),
+        (["old new", "old", "old new"], ["n2"]),
+        (["old", "new", "new"], ["n1"]),
+        (["old new", "new", ""], ["n1"]),
+        (["new", "", ""], []),  # Members of 0.8 do not report their client CAs.
+    ],
+)
+def test_a_member_that_trusts_other_cas_is_named(port, cas, named):
+    rows = [one | ({f"{port}_ca_key_ids": ids.split()} if ids else {}) for one, ids in zip(HEALTHY, cas, strict=True)]
+    found = diagnose(rows, MEMBERS)
+    assert [(finding.level, finding.subject) for finding in found] == [("notice", name) for name in named]
+    assert all(f"CAs on its {port} port" in finding.text for finding in found)
+
+
+@pytest.mark.parametrize("has_moved", [True, False])
+def test_members_that_have_moved_at_once_get_a_way_out(has_moved):
+    rows = [row(number, errors=["no_connection: to p", "no_quorum"]) for number in (1, 2, 3)]
+    members = [member(one["id"], address="old:2379" if has_moved else one["endpoint"]) for one in rows]
+    (found,) = [finding for finding in diagnose(rows, members) if finding.subject == "cluster"]
+    assert ("old addresses" in found.repair) == ("raftkv recover" in found.repair) == has_moved
+
+
 def test_members_that_wait_to_found_a_cluster_are_not_told_to_wait_for_an_election():
     assert [finding.text for finding in diagnose([row(1, **FOUNDING)], [])] == ["founding: It waits for n3"]
 
 
 def test_a_member_that_has_lost_its_directory_is_replaced_while_the_others_serve():
     (found,) = diagnose([*HEALTHY[:2], row(3, **LOST)], MEMBERS)
-    assert "raftkv member remove n3" in found.repair
+    assert "`raftkv member remove 3`" in found.repair
 
 
 @pytest.mark.parametrize("cause", ["no_quorum", "not_leader"])

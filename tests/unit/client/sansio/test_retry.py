@@ -625,6 +625,12 @@ def test_a_closed_handshake_has_one_message_with_every_openssl(error):
     assert connect_error(error).message == "no TLS: connection closed during the handshake"
 
 
+@pytest.mark.parametrize("alert", ["tlsv1 alert unknown ca", "sslv3 alert certificate expired"])
+def test_a_refused_client_certificate_is_not_taken_for_a_lack_of_tls(alert):
+    error = connect_error(ssl.SSLError(1, f"[SSL: ALERT] {alert} (_ssl.c:1006)"))
+    assert error.message == f"the member refuses this client's certificate: {alert}"
+
+
 LAST_ATTEMPTS = {
     "connecting": (lambda call, now: call.on_unreachable(now, TIMED_OUT), False),
     "sending": (lambda call, now: call.on_lost(now, TIMED_OUT), True),

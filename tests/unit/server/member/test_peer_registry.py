@@ -65,7 +65,7 @@ def test_the_code_counts_whatever_the_message_says() -> None:
 
 
 def test_only_a_member_that_knows_a_leader_advises_to_delete_data() -> None:
-    assert "raftkv member remove n2" in refusal(node_id=2).message
+    assert "`raftkv member remove 2`" in refusal(node_id=2).message
     assert "keep all data directories" in refusal(leader=0, node_id=2).message
 
 

@@ -177,7 +177,7 @@ def test_a_follower_with_another_digest_has_diverged() -> None:
     for words in (
         "index 8 is 0000003a",
         "quorum is 00000039",
-        "run `raftkv member remove NAME`, delete its data directory and start it with --join",
+        "ID` with its id from `raftkv member list`, delete its data directory and start it with --join",
     ):
         assert words in caught.value.message
 

@@ -140,7 +140,7 @@ def test_a_store_without_its_log_is_refused(tmp_path: Path) -> None:
         (directory.store_path / "data.mdb").touch()
         with pytest.raises(Corruption, match=r"holds a store, but .*wal no log") as raised:
             directory.is_new()
-    assert "raftkv member remove NAME" in one_line(raised.value)
+    assert "raftkv member remove ID" in one_line(raised.value)
 
 
 def test_the_right_identity_passes(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from raftkv.server.support.repairs import with_repair
         (errno.EROFS, "remount the file system"),
         (errno.EACCES, "chown -R "),
         (errno.EPERM, "chown -R "),
-        (errno.EIO, "raftkv member remove NAME"),
+        (errno.EIO, "raftkv member remove ID"),
     ],
 )
 def test_errors_with_a_repair(number: int, repair: str) -> None:

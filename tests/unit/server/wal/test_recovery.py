@@ -45,7 +45,10 @@ def refusal(disk: FakeDisk) -> Corruption:
     with pytest.raises(Corruption) as raised:
         recovered(disk)
     assert "\n" not in raised.value.message
-    assert "run `raftkv member remove NAME`, delete its data directory and start it with --join" in raised.value.message
+    assert (
+        "ID` with its id from `raftkv member list`, delete its data directory and start it with --join"
+        in raised.value.message
+    )
     return raised.value
 
 

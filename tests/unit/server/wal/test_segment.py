@@ -21,7 +21,9 @@ def test_other_files_are_no_segments(name: str) -> None:
 def test_damage_is_one_line_with_file_offset_and_advice() -> None:
     error = corruption("/data/wal/x.wal", 4096, "a bad frame")
     assert "/data/wal/x.wal is damaged at byte 4096 (a bad frame)" in error.message
-    assert "run `raftkv member remove NAME`, delete its data directory and start it with --join" in error.message
+    assert (
+        "ID` with its id from `raftkv member list`, delete its data directory and start it with --join" in error.message
+    )
     assert "\n" not in error.message
     assert error.details["file"] == "/data/wal/x.wal"
     assert error.details["offset"] == 4096
