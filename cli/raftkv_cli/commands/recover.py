@@ -7,7 +7,7 @@ import os
 import sys
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Sequence
+from typing import TYPE_CHECKING, Callable, Sequence
 
 from raftkv.client.options import tls_of
 from raftkv.client.sansio.diagnosis import UNREACHABLE, log_end, newest_log
@@ -96,20 +96,41 @@ def refuse_if_running(survivor: "Survivor", tls: Tls | None) -> list[StatusRow]:
     # need to verify certificates.
     ways = [None, Tls(verify=False)] if tls is None else [tls]
     deadline = time.monotonic() + SILENCE_SECONDS
+    has_told = False
+
+    def tell_of_wait(rows: Sequence[StatusRow]) -> None:
+        nonlocal has_told
+        if not has_told and (silent := ", ".join(silent_members(survivor, rows))):
+            has_told = True
+            write_message(
+                "recover",
+                f"waiting at least {SILENCE_SECONDS:g} s for {silent}, because the cluster may only be slow",
+            )
+
     while True:
-        rows = [row for way in ways for row in refuse_if_reachable(survivor, addresses, way)]
-        found = {cause for row in rows for cause in causes.causes_of_row(row)}
-        if not found & {causes.TIMED_OUT, causes.NO_ANSWER} or time.monotonic() >= deadline:
+        rows = [row for way in ways for row in refuse_if_reachable(survivor, addresses, way, tell_of_wait)]
+        if not silent_members(survivor, rows) or time.monotonic() >= deadline:
             return [row for row in rows if row["role"] != UNREACHABLE]
 
 
-def refuse_if_reachable(survivor: "Survivor", addresses: Sequence[str], tls: Tls | None) -> list[StatusRow]:
+def silent_members(survivor: "Survivor", rows: Sequence[StatusRow]) -> list[str]:
+    """The members that have neither answered nor refused the connection, each as "NAME at ADDRESS"."""
+    # A row has no name unless some member has answered.
+    names = {address: name for name, address in survivor.members}
+    silent = [row for row in rows if {causes.TIMED_OUT, causes.NO_ANSWER} & set(causes.causes_of_row(row))]
+    return sorted({f"{row['name'] or names.get(row['endpoint'], 'a member')} at {row['endpoint']}" for row in silent})
+
+
+def refuse_if_reachable(
+    survivor: "Survivor", addresses: Sequence[str], tls: Tls | None, on_status: Callable[[Sequence[StatusRow]], None]
+) -> list[StatusRow]:
     cluster_name, own_id = survivor.membership.cluster_name, survivor.membership.cluster_id
     with Client(",".join(addresses), cluster_name=cluster_name, timeout=PROBE_TIMEOUT_SECONDS, tls=tls) as client:
         try:
             rows = status_rows(client)
         except RaftKVError:
             rows = []
+        on_status(rows)
         is_running = has_quorum(client)
     for row in rows:
         if tls is not None and causes.OF_CERTIFICATES & set(causes.causes_of_row(row)):

@@ -98,11 +98,13 @@ def test_refused_if_a_silent_member_answers_later(monkeypatch, silence, later):
 
 
 @pytest.mark.parametrize(("cause", "seconds"), [(TIMED_OUT, 10), (CONNECTION_REFUSED, 0)])
-def test_only_a_silent_member_delays_the_recovery(monkeypatch, cause, seconds):
+def test_only_a_silent_member_delays_the_recovery_and_it_is_named_once(monkeypatch, capsys, cause, seconds):
     clock = count()
     monkeypatch.setattr(recover, "time", SimpleNamespace(monotonic=clock.__next__))
-    check(monkeypatch, [FOLLOWER, SLOW_LEADER | {"causes": [cause]}], Unreachable("no quorum"))
+    check(monkeypatch, [FOLLOWER, SLOW_LEADER | {"name": "", "causes": [cause]}], Unreachable("no quorum"))
     assert next(clock) - 1 == seconds
+    stdout, stderr = capsys.readouterr()
+    assert (stdout, ["for n2 at a:1, because" in line for line in stderr.splitlines()]) == ("", [True] * bool(seconds))
 
 
 @pytest.mark.parametrize(
