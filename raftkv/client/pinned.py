@@ -11,7 +11,7 @@ from typing import AsyncIterator, Awaitable, Callable, Sequence, TypeAlias
 
 from raftkv.client.engine import AsyncEngine, Status
 from raftkv.client.sansio.retry import STALE_READ
-from raftkv.client.sansio.status_collector import CONNECTIONS_PER_MEMBER, StatusCollector
+from raftkv.client.sansio.status_collector import CONNECTIONS_PER_MEMBER, StatusCollector, is_of_other_cluster
 from raftkv.common.units import NO_NODE, NodeId
 from raftkv.errors import RaftKVError, Unreachable
 from raftkv.wire import causes
@@ -71,7 +71,7 @@ async def collect_status(engine: AsyncEngine[object], timeout_s: float | None) -
     while (left_s := deadline - monotonic()) > 0 and (address := collector.next_balancer()):
         async with engine.separate() as separate:
             (reply,) = await separate.ask_status([address], left_s)
-        if not isinstance(reply, RaftKVError):
+        if not isinstance(reply, RaftKVError) or is_of_other_cluster(reply):
             collector.add(address, reply)
     return collector.rows()
 

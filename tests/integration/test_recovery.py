@@ -252,6 +252,14 @@ def test_a_cluster_that_answers_late_is_not_taken_for_lost(real_cluster):
     assert (refused.returncode, "still running" in refused.stderr) == (1, True), refused.stderr
 
 
+def test_two_clusters_that_never_meet_fail_health_and_doctor(make_cluster):
+    first, second = (make_cluster(size=1).start().endpoints for _ in range(2))
+    for verb in ("health", "doctor"):
+        for endpoints, code in ((first, 0), (second, 0), (f"{first},{second}", 1), (f"{second},{first}", 1)):
+            done = run_in_process(verb, "--endpoints", endpoints, environment={})
+            assert (done.returncode, b"different clusters" in done.stdout) == (code, bool(code)), done
+
+
 def test_recover_refuses_a_missing_data_directory_in_one_line(tmp_path):
     done = recover(tmp_path / "n9", "--yes")
     assert done.returncode == 2

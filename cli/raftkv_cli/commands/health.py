@@ -1,16 +1,20 @@
 """`raftkv health`: requests /readyz from every endpoint at the same time.
 
 It uses HTTP instead of the native protocol, so that it sees what load balancers and container engines see.
+/readyz does not name the cluster, so the handshake of the native protocol shows whether the endpoints belong together.
 """
 
 import re
+from typing import Sequence
 
+from raftkv.client.sansio.endpoints import Handshake
+from raftkv.client.sansio.retry import mismatch_error
 from raftkv.client.tls import TlsConnector
-from raftkv.errors import ClusterMismatch, RaftKVError
+from raftkv.errors import ClusterMismatch
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.connection.connect import require_raftkv
-from raftkv_cli.connection.probe import ProbeReply, probe_all
+from raftkv_cli.connection.probe import ProbeReply, ask_all, greet, probe
 from raftkv_cli.connection.settings import Settings
 from raftkv_cli.output import write_message
 from raftkv_cli.spec import Verb
@@ -23,9 +27,11 @@ def run(call: Call) -> int:
     endpoints, settings = call.settings.endpoints, call.settings
     require_raftkv(settings, "health", "`raftkv status` or `etcdctl endpoint health`")
     tls = None if settings.tls is None else TlsConnector(settings.tls)
-    replies = list(zip(endpoints, probe_all(endpoints, "/readyz?verbose", settings.timeout_seconds, tls), strict=True))
-    if settings.cluster_name is not None:
-        replies = [(endpoint, with_name_checked(settings, endpoint, reply)) for endpoint, reply in replies]
+    probed = ask_all(endpoints, lambda endpoint: probe(endpoint, "/readyz?verbose", settings.timeout_seconds, tls))
+    ready = [endpoint for endpoint, reply in probed.items() if reply.ok]
+    for endpoint, text in cluster_mismatches(ready, settings, tls).items():
+        probed[endpoint] = probed[endpoint]._replace(status=MISDIRECTED, text=text)
+    replies = [(endpoint, probed[endpoint]) for endpoint in endpoints]
     rows = [(endpoint, health_text(reply), f"{reply.seconds * 1000:.1f}", reason(reply)) for endpoint, reply in replies]
     call.show(
         [document(endpoint, reply) for endpoint, reply in replies],
@@ -40,25 +46,27 @@ def run(call: Call) -> int:
     return exit_codes.FAILED if any(reply.status for _, reply in replies) else exit_codes.NOT_DONE
 
 
-def with_name_checked(settings: Settings, endpoint: str, reply: ProbeReply) -> ProbeReply:
-    """Returns `reply`, or a failed reply if the member's cluster does not have the name given with --cluster-name.
-
-    The HTTP health check does not name the cluster, but the handshake of the native protocol does.
-    """
-    from raftkv import Client
-
-    if not reply.ok:
-        return reply
-    try:
-        with Client(
-            endpoint, cluster_name=settings.cluster_name, timeout=settings.timeout_seconds, tls=settings.tls
-        ) as client:
-            client.ping()
-    except ClusterMismatch as error:
-        return reply._replace(status=MISDIRECTED, text=error.message)
-    except RaftKVError:
-        pass  # the member may require a login, for example; the answer of /readyz stands
-    return reply
+def cluster_mismatches(ready: Sequence[str], settings: Settings, tls: TlsConnector | None) -> dict[str, str]:
+    """Returns the reason for each ready endpoint that fails because of its cluster's name or id."""
+    if len(ready) < 2 and settings.cluster_name is None:
+        return {}
+    greetings = ask_all(ready, lambda endpoint: greet(endpoint, settings.cluster_name, settings.timeout_seconds, tls))
+    reasons: dict[str, str] = {}
+    endpoints_by_cluster: dict[int, list[str]] = {}
+    for endpoint, greeting in greetings.items():
+        if isinstance(greeting, ClusterMismatch):
+            reasons[endpoint] = mismatch_error(endpoint, greeting).message
+        elif not isinstance(greeting, Handshake):
+            # The endpoint may be a proxy that passes only HTTP, so the answer of /readyz stands.
+            write_message("health", f"warning: {endpoint}: its cluster was not checked: {greeting.message}")
+        elif greeting.cluster_id:
+            endpoints_by_cluster.setdefault(greeting.cluster_id, []).append(endpoint)
+    if len(endpoints_by_cluster) > 1:
+        # Nothing here shows which cluster has the current data, so the members of all of them fail.
+        listed = "; ".join(f"{', '.join(group)} to {cluster:x}" for cluster, group in endpoints_by_cluster.items())
+        text = f"the endpoints belong to different clusters: {listed}. `raftkv doctor` says what to do"
+        reasons |= {endpoint: text for group in endpoints_by_cluster.values() for endpoint in group}
+    return reasons
 
 
 def health_text(reply: ProbeReply) -> str:
@@ -94,7 +102,8 @@ def document(endpoint: str, reply: ProbeReply) -> dict[str, object]:
 VERB = Verb(
     description=(
         "Asks every endpoint whether it has a leader and is caught up. Exit code 0: all are healthy; 1: some are not; "
-        "4: none answered. A member that serves reads but refuses writes is healthy, with a warning on stderr."
+        "4: none answered. If the endpoints serve different clusters, none is healthy. "
+        "A member that serves reads but refuses writes is healthy, with a warning on stderr."
     ),
     run=run,
     examples=(

@@ -1,15 +1,19 @@
-"""A minimal HTTP client for health checks, on a plain socket.
+"""The requests of health checks: a minimal HTTP client on a plain socket, and the handshake of the native protocol.
 
 Importing http.client would take longer than the request. The responses are short and end with the connection.
 """
 
 import threading
 import time
-from typing import NamedTuple, Sequence
+from typing import Callable, NamedTuple, Sequence, TypeVar
 
-from raftkv.client.sansio.endpoints import split_address
-from raftkv.client.threads.connection import open_socket
+from raftkv.client.sansio.endpoints import Handshake, split_address
+from raftkv.client.sansio.protocol import ClientProtocol
+from raftkv.client.threads.connection import BlockingConnection, open_socket
 from raftkv.client.tls import TlsConnector
+from raftkv.errors import RaftKVError
+
+Reply = TypeVar("Reply")
 
 REPLY_BYTES_MAX = 1024 * 1024
 
@@ -43,21 +47,33 @@ def probe(
     return ProbeReply(status, text, time.monotonic() - began)
 
 
-def probe_all(
-    endpoints: Sequence[str], path: str, timeout_seconds: float, tls: TlsConnector | None = None
-) -> list[ProbeReply]:
-    """Probes all endpoints at the same time, within one timeout. The replies are in the order of the endpoints."""
-    replies: dict[str, ProbeReply] = {}
+def greet(
+    endpoint: str, cluster_name: str | None, timeout_seconds: float, tls: TlsConnector | None
+) -> Handshake | RaftKVError:
+    """Returns what the member at `endpoint` says about itself, or why it does not. It needs no login or leader."""
+    deadline = time.monotonic() + timeout_seconds
+    protocol = ClientProtocol(cluster_name=cluster_name, session=None, client_name="raftkv health")
+    try:
+        connection = BlockingConnection.open(endpoint, protocol, deadline, deadline, tls=tls)
+    except RaftKVError as error:
+        return error
+    connection.close()
+    return connection.handshake
 
-    def ask(endpoint: str) -> None:
-        replies[endpoint] = probe(endpoint, path, timeout_seconds, tls)
 
-    threads = [threading.Thread(target=ask, args=(endpoint,), daemon=True) for endpoint in set(endpoints)]
+def ask_all(endpoints: Sequence[str], ask: Callable[[str], Reply]) -> dict[str, Reply]:
+    """Asks all endpoints at the same time, so that their timeouts do not add up. The replies keep their order."""
+    replies: dict[str, Reply] = {}
+
+    def ask_one(endpoint: str) -> None:
+        replies[endpoint] = ask(endpoint)
+
+    threads = [threading.Thread(target=ask_one, args=(endpoint,), daemon=True) for endpoint in set(endpoints)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    return [replies[endpoint] for endpoint in endpoints]
+    return {endpoint: replies[endpoint] for endpoint in endpoints}
 
 
 def exchange(

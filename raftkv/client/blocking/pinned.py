@@ -6,7 +6,7 @@ from typing import Callable, Iterator, Sequence, TypeAlias
 
 from raftkv.client.engine import Engine, Status
 from raftkv.client.sansio.retry import STALE_READ
-from raftkv.client.sansio.status_collector import CONNECTIONS_PER_MEMBER, StatusCollector
+from raftkv.client.sansio.status_collector import CONNECTIONS_PER_MEMBER, StatusCollector, is_of_other_cluster
 from raftkv.common.units import NO_NODE, NodeId
 from raftkv.errors import RaftKVError, Unreachable
 from raftkv.wire import causes
@@ -66,7 +66,7 @@ def collect_status(engine: Engine[object], timeout_s: float | None) -> list[Stat
     while (left_s := deadline - monotonic()) > 0 and (address := collector.next_balancer()):
         with engine.separate() as separate:
             (reply,) = separate.ask_status([address], left_s)
-        if not isinstance(reply, RaftKVError):
+        if not isinstance(reply, RaftKVError) or is_of_other_cluster(reply):
             collector.add(address, reply)
     return collector.rows()
 

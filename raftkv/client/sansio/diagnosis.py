@@ -140,7 +140,10 @@ CLIENT_REPAIRS = {
     ),
     causes.SHORT_OF_MEMORY: "raise its memory limit, or spread the clients over all members",
     causes.OTHER_CLUSTER_NAME: "correct --endpoints or --cluster-name (RAFTKV_CLUSTER_NAME)",
-    causes.OTHER_CLUSTER: "correct --endpoints: they name members of different clusters",
+    causes.OTHER_CLUSTER: (
+        f"the endpoints lead to different clusters. After a recovery or a restore, {ONE_OF_TWO}. "
+        "Otherwise correct --endpoints"
+    ),
     "user_empty": "log in with --user NAME (RAFTKV_USER)",
     "auth_failed": "correct --user and --password (RAFTKV_USER, RAFTKV_PASSWORD)",
     "no_quorum": UNCHECKED_LOGIN,
@@ -381,7 +384,11 @@ def _no_answer(row: StatusRow, rows: Sequence[StatusRow], members: Sequence[Memb
     """The finding for an address at which nothing answers."""
     (cause,), links = _causes(row), _links(rows, row["id"])
     if members and not row["id"]:
-        repair = "no member of the cluster has this address: start the member with --join, or correct --endpoints"
+        repair = (
+            "no member of the cluster has this address: correct --endpoints, or start a member there with --join. "
+            "If it has data from before a recovery or a restore, keep it from starting, and empty it first: "
+            "move its data directory aside"
+        )
     elif cause == causes.NO_ADDRESS or any(member.id == row["id"] and not member.address for member in members):
         # A member's client address is recorded once it follows a leader, so a member without one may still be running.
         # If such an initial member has data, that data belongs to an older cluster.

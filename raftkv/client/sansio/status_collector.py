@@ -111,7 +111,9 @@ class StatusCollector:
             for address in addresses:
                 silent.pop(address, None)  # several members may advertise the same address
             rows.append(_unreachable(peer.id, peer.name, addresses[0] if addresses else peer.address, error))
-        if len(missing) == 1 and len(silent) == 1:
+        # Another cluster always gets a row. A guessed member could hide it, and so could a balancer's other answers.
+        foreign = [address for address, error in silent.items() if is_of_other_cluster(error)]
+        if len(missing) == 1 and len(silent) == 1 and not foreign:
             # Exactly one member and one endpoint are silent, so assume that the endpoint is that member's.
             address, error = silent.popitem()
             rows[-1] = _unreachable(missing[0].id, missing[0].name, address, error)
@@ -119,9 +121,14 @@ class StatusCollector:
         rows += [
             _unreachable(NO_NODE, "", address, error)
             for address, error in silent.items()
-            if cluster_view.member_at(address) not in self._rows
+            if address in foreign or cluster_view.member_at(address) not in self._rows
         ]
         return rows
+
+
+def is_of_other_cluster(error: RaftKVError) -> bool:
+    """Whether a member has answered, but belongs to another cluster than the client's."""
+    return not {causes.OTHER_CLUSTER, causes.OTHER_CLUSTER_NAME}.isdisjoint(causes.causes_of_call(error))
 
 
 def way_to(row: StatusRow) -> str:

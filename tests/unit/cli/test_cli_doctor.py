@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+import raftkv
 from raftkv.client.results import Member
 from raftkv.client.sansio import diagnosis
 from raftkv.client.sansio.diagnosis import diagnose
@@ -369,6 +370,21 @@ def test_an_address_without_a_member():
     nobody = {"id": 0, "name": "", "endpoint": "n9:2379", **SILENT}
     (found,) = diagnose([*HEALTHY, row(9) | nobody], MEMBERS)
     assert "no member of the cluster has this address" in found.repair
+    assert "empty it first" in found.repair, "it may be the address of an old member after a recovery"
+
+
+@pytest.mark.parametrize("is_one_added", [False, True])
+def test_an_endpoint_of_another_cluster_is_a_problem(fake_cluster, is_one_added):
+    """The endpoint must not be taken for that of an added member, whose silence is only a notice."""
+    own, other, added = fake_cluster.members
+    other.cluster_id = 0xB2
+    members = [member(own.id, address=own.address)] + [member(added.id, address="", voter=False)] * is_one_added
+    own.greeting_changes["members"] = [own.hint] + [added.hint | {"address": ""}] * is_one_added
+    with raftkv.Client([own.address, other.address]) as kv:
+        kv.ping()
+        found = diagnose(kv.status(), members)
+    (problem,) = [each for each in found if each.level == "problem"]
+    assert (problem.subject, "different clusters" in problem.repair) == (other.address, True)
 
 
 def test_a_data_directory_that_has_no_member(cli, tmp_path):

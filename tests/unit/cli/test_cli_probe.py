@@ -1,13 +1,12 @@
-"""The minimal HTTP client and `raftkv health`, against a server with fixed responses."""
+"""The minimal HTTP client and `raftkv health`, against servers with fixed responses."""
 
 import socket
 import threading
 
 import pytest
 
-import raftkv
-from raftkv.errors import ClusterMismatch, PermissionDenied
-from raftkv_cli.connection.probe import probe
+from raftkv_cli.commands import health
+from raftkv_cli.connection.probe import ProbeReply, probe
 
 TIMEOUT_SECONDS = 10.0
 
@@ -115,30 +114,47 @@ def test_health(cli, servers):
     assert len(cli("health", "--endpoints", f"{ready},{nobody}", "-o", "table").stdout.splitlines()) == 3
 
 
-@pytest.mark.parametrize(
-    ("error", "code", "reason"),
-    [
-        (None, 0, None),
-        (
-            ClusterMismatch("the client wants cluster 'prod', this is 'dev'"),
-            1,
-            "the client wants cluster 'prod', this is 'dev'",
-        ),
-        (PermissionDenied(), 0, None),  # a probe has no login
-    ],
-)
-def test_health_checks_the_name_of_the_cluster(cli, servers, monkeypatch, error, code, reason):
-    """The server answers only HTTP, so the ping is one that has this result."""
+@pytest.fixture
+def ready_cluster(fake_cluster, monkeypatch):
+    """Its members speak only the native protocol, so this answers /readyz for them."""
+    monkeypatch.setattr(health, "probe", lambda *arguments: ProbeReply(200, "ok", 0.0))
+    return fake_cluster
 
-    def ping(client: raftkv.Client) -> None:
-        assert (client.endpoints, client._options.cluster_name) == ((servers[0].endpoint,), "prod")
-        if error is not None:
-            raise error
 
-    monkeypatch.setattr(raftkv.Client, "ping", ping)
+@pytest.mark.parametrize(("name", "code"), [("prod", 0), ("dev", 1)])
+def test_health_checks_the_name_of_the_cluster_without_a_login(cli, ready_cluster, name, code):
+    ready_cluster.passwords = {"root": "secret"}
+    result = cli("health", "--endpoints", ready_cluster.members[0].address, "--cluster-name", name, "-o", "json")
+    assert (result.code, result.stderr) == (code, "")
+    assert ("wants cluster 'dev', this is 'prod'" in str(result.document[0]["reason"])) == bool(code)
+
+
+@pytest.mark.parametrize("options", [(), ("--cluster-name", "prod")])
+@pytest.mark.parametrize("other", range(3))
+def test_no_endpoint_is_healthy_if_they_serve_two_clusters(cli, ready_cluster, other, options):
+    ready_cluster.members[other].cluster_id = 0xB2
+    result = cli("health", "--endpoints", ready_cluster.endpoints, "-o", "json", *options)
+    assert (result.code, [row["healthy"] for row in result.document]) == (1, [False] * 3)
+    assert all(f"{ready_cluster.members[other].address} to b2" in row["reason"] for row in result.document)
+
+
+@pytest.mark.parametrize("cluster_id", [77, 0], ids=["the same cluster", "none yet"])
+def test_the_members_of_one_cluster_are_healthy(cli, ready_cluster, cluster_id):
+    ready_cluster.members[1].cluster_id = cluster_id
+    result = cli("health", "--endpoints", ready_cluster.endpoints)
+    assert (result.code, result.stdout.count(b" healthy ("), result.stderr) == (0, 3, "")
+
+
+def test_the_check_of_a_container_opens_no_further_connection(cli, servers):
     servers.append(Server(b"HTTP/1.1 200 OK\r\n\r\nok"))
-    result = cli("health", "--endpoints", servers[0].endpoint, "--cluster-name", "prod", "-o", "json")
-    assert (result.code, result.document[0]["reason"]) == (code, reason)
+    assert cli("health", "--endpoints", servers[0].endpoint).code == 0
+    assert len(servers[0].requests) == 1
+
+
+def test_proxies_that_pass_only_http_are_healthy_with_a_warning(cli, servers):
+    servers += [Server(b"HTTP/1.1 200 OK\r\n\r\nok") for _ in range(2)]
+    result = cli("health", "--endpoints", ",".join(server.endpoint for server in servers))
+    assert (result.code, result.stderr.count("its cluster was not checked")) == (0, 2)
 
 
 def test_health_shows_a_reason_with_brackets_in_full(cli, servers):
