@@ -2,33 +2,23 @@
 
 import os
 import re
-from subprocess import CalledProcessError, CompletedProcess
 
 import pytest
 
 from tests.support.runbook_commands import SecureComposeRunbook
-from tests.support.secure_life import LOGINS, SecureLife, Shell
+from tests.support.secure_life import LOGINS, SecureLife
 
 from .harness.compose import ComposeCluster
 
 PHASE_S_MAX = 1500  # the first test may have to build the image
-WAITING = re.compile(r"raftkv: .*: no answer yet, .*\n")  # On a terminal, a slow command prints this before its output.
 
 
 class ComposeLife(SecureLife):
     page: SecureComposeRunbook
 
     def __init__(self, cluster: ComposeCluster) -> None:
-        super().__init__(SecureComposeRunbook(), Shell(self._execute, lambda: cluster.compose("logs", "--tail", "20")))
+        super().__init__(SecureComposeRunbook(), cluster.shell())
         self.cluster = cluster
-
-    def _execute(self, script: str) -> CompletedProcess[str]:
-        # Only root runs the steps with sudo, and the machine may lack it.
-        script = 'sudo() { "$@"; }\n' + script.replace("PROJECT", self.cluster.project)
-        try:
-            return CompletedProcess(script, 0, WAITING.sub("", self.cluster.type(script)), "")
-        except CalledProcessError as error:
-            return CompletedProcess(script, error.returncode, WAITING.sub("", error.stdout), error.stderr)
 
     def start(self, lines: list[str]) -> None:
         if not self.cluster.engine.is_private:

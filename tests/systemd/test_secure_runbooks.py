@@ -7,7 +7,8 @@ from typing import Iterator, Sequence
 import pytest
 
 from tests.support.runbook_commands import SecureSystemdRunbook
-from tests.support.secure_life import LOGINS, MEMBERS, SecureLife, Shell
+from tests.support.secure_life import LOGINS, MEMBERS, SecureLife
+from tests.support.shell import Shell
 
 from .machines import Machine, booted, places
 

@@ -2,15 +2,18 @@
 
 import json
 import os
+import re
 import resource
 import shlex
 import sys
 import time
 from dataclasses import dataclass
 from pathlib import Path
+from subprocess import CalledProcessError, CompletedProcess
 from typing import Any
 
 from raftkv_jepsen.machines.ports import PortReservations
+from tests.support.shell import Shell
 from tests.support.waiting import wait_until
 
 from .engine import Engine, run
@@ -20,6 +23,7 @@ MEMBERS = ("n1", "n2", "n3")
 PORTS = {"n1": 2379, "n2": 2381, "n3": 2383}  # as the file publishes them when nobody says otherwise
 OPEN_FILES = 65_536
 HEALTHY_SECONDS_MAX = 60.0
+WAITING = re.compile(r"raftkv: .*: no answer yet, .*\n")  # On a terminal, a slow command prints this before its output.
 
 
 class ComposeCluster:
@@ -66,6 +70,18 @@ class ComposeCluster:
         }
         shown = run(self.engine.on_its_network(script), environment, given=given, folder=self.context)
         return shown.replace("\r", "").replace("^@", "")  # how `script` ends the input
+
+    def shell(self) -> Shell:
+        """A new shell beside the compose file."""
+        return Shell(self._execute, lambda: self.compose("logs", "--tail", "20"))
+
+    def _execute(self, script: str) -> CompletedProcess[str]:
+        # Only root runs the steps with sudo, and the machine may lack it.
+        script = 'sudo() { "$@"; }\n' + script.replace("PROJECT", self.project)
+        try:
+            return CompletedProcess(script, 0, WAITING.sub("", self.type(script)), "")
+        except CalledProcessError as error:
+            return CompletedProcess(script, error.returncode, WAITING.sub("", error.stdout), error.stderr)
 
     def up(self) -> None:
         """`docker compose up`, then wait until the engine calls all three healthy."""
