@@ -6,6 +6,7 @@ The server's etcd is another raftkv. Its pods are containers of the tests' engin
 """
 
 import re
+import shlex
 import subprocess
 from pathlib import Path
 from typing import Iterator
@@ -14,16 +15,19 @@ import pytest
 
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from tests.kubernetes.control_plane import ControlPlane, install
+from tests.support.lost_machines import LostMachines
 from tests.support.runbook_commands import KubernetesRunbook
+from tests.support.shell import Shell
 from tests.support.waiting import wait_until
 
 from .harness.compose import ComposeCluster
-from .harness.kubelet import SHELL, Kubelet
+from .harness.kubelet import CLIENT, SHELL, Kubelet
 
 MEMBERS = ("raftkv-0", "raftkv-1", "raftkv-2")
 CONTROLLERS = ("statefulset-controller", "persistentvolumeclaim-protection-controller", "job-controller")
 NAMESPACE = "raftkv"
 WAIT_SECONDS = 120.0
+PHASE_S_MAX = 900  # the first test may have to build the image, and a restore starts most members twice
 
 
 class Terminal:
@@ -50,6 +54,16 @@ class Terminal:
         done = self.ask(line)
         assert done.returncode == 0, f"{line}\n{done.stdout}{done.stderr}\n{self.kubelet.failure}"
         return done.stdout
+
+    def client_shell(self) -> Shell:
+        """A shell in the pods' network that outlives the members."""
+
+        def logs() -> str:
+            return "\n".join(
+                self.ask(f"docker logs --tail 20 {self.kubelet.prefix}{name} 2>&1").stdout for name in MEMBERS
+            )
+
+        return Shell(lambda script: self.ask(f"kubectl exec {CLIENT} -- sh -ec {shlex.quote(script)}"), logs)
 
     def wait_ready(self, *names: str) -> None:
         columns = """{.metadata.name}={.status.conditions[?(@.type=="Ready")].status}"""
@@ -91,6 +105,7 @@ def terminal(built: ComposeCluster, project: Path, tmp_path_factory: pytest.Temp
             start = KubernetesRunbook().start
             terminal.type(start)
             kubelet.start()
+            kubelet.start_client()
             terminal.wait_ready(*MEMBERS)
             yield terminal
         finally:
@@ -113,10 +128,25 @@ def test_back_up_and_restore(terminal: Terminal) -> None:
 
 
 def restore(terminal: Terminal, lines: list[str]) -> None:
-    for line in lines:
-        terminal.type(line)
-    terminal.wait_ready(*MEMBERS)
-    terminal.wait_voters(*MEMBERS)
+    """Types the lines. The second and the third member return before their claims are deleted."""
+    *rewrite_first, delete, start_first, start_all = lines
+    delete_repair, delete_claims = delete.split(" && ")
+    keep_out = [KubernetesRunbook().keep_out.replace(MEMBERS[1], name) for name in MEMBERS[1:]]
+    endpoints = [f"{name}.raftkv-peers.{NAMESPACE}.svc:2379" for name in MEMBERS]
+    with LostMachines(terminal.client_shell(), endpoints) as clients:
+        for line in (*rewrite_first, delete_repair, start_first):
+            terminal.type(line)
+        clients.check_return(lambda: terminal.type(start_all))
+        # The pods of a lost node do not end by themselves.
+        with terminal.kubelet.paused():
+            terminal.type(start_first.partition(" && ")[0])
+            for line in keep_out:
+                terminal.type(line)
+            terminal.type(delete_claims)
+        for line in (start_first, start_all):
+            terminal.type(line)
+        terminal.wait_ready(*MEMBERS)
+        terminal.wait_voters(*MEMBERS)
 
 
 def test_replace_a_member(terminal: Terminal) -> None:

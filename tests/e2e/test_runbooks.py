@@ -1,10 +1,12 @@
 """The runbooks for compose, word for word from the manual. In the order of this file, on one cluster."""
 
 import re
+from contextlib import contextmanager
 from typing import Iterator
 
 import pytest
 
+from tests.support.lost_machines import LostMachines
 from tests.support.openssl_setup import AUTHORITY, COMPOSE_OVERRIDE, ISSUE
 from tests.support.runbook_commands import ComposeRunbook
 from tests.support.waiting import wait_until
@@ -38,12 +40,27 @@ def in_container(command: str) -> str:
     return f"{ComposeRunbook().in_member} {command}"
 
 
+@contextmanager
+def first_member_replaced(cluster: ComposeCluster) -> Iterator[None]:
+    """The runbook for a restore, in which the block rewrites n1's volume. n2 and n3 return before they are emptied."""
+    page = ComposeRunbook()
+    stop, _, _, empty, start_first, start_all = page.restore
+    with LostMachines(cluster.shell(), cluster.endpoints().split(",")) as clients:
+        follow(cluster, [stop])
+        yield
+        follow(cluster, [start_first])
+        clients.check_return(lambda: cluster.type("docker compose start n2 n3"))
+        follow(cluster, [page.keep_out, empty, start_first, start_all])
+        cluster.wait_healthy()
+
+
 def test_back_up_and_restore(compose_cluster: ComposeCluster) -> None:
     compose_cluster.type(in_container("raftkv put saved 1"))
     save = ComposeRunbook().save
     compose_cluster.type(save)
     compose_cluster.type(in_container("raftkv put saved wrong"))
-    follow(compose_cluster, ComposeRunbook().restore)
+    with first_member_replaced(compose_cluster):
+        follow(compose_cluster, ComposeRunbook().restore[1:3])
     wait_all_have(compose_cluster, "saved")
     assert compose_cluster.type("find . -name 'backup.rkv' -printf '%p %m'") == "./backup.rkv 600"
 
@@ -72,10 +89,9 @@ def test_recover_a_lost_quorum(compose_cluster: ComposeCluster) -> None:
     compose_cluster.cli("put", "last", "1")
     compose_cluster.wait_caught_up("n1")
     recover = ComposeRunbook().recover.removeprefix("raftkv ")
-    stop, _, restore, *others = ComposeRunbook().restore
-    follow(compose_cluster, [stop])
-    compose_cluster.type(re.sub(r"-v \S+ n1 snapshot.*", f"n1 {recover}", restore), given="n1\n")
-    follow(compose_cluster, others)
+    restore = ComposeRunbook().restore[2]
+    with first_member_replaced(compose_cluster):
+        compose_cluster.type(re.sub(r"-v \S+ n1 snapshot.*", f"n1 {recover}", restore), given="n1\n")
     wait_all_have(compose_cluster, "last")
 
 

@@ -5,12 +5,13 @@ import re
 
 import pytest
 
+from tests.support.lost_machines import LostMachines
 from tests.support.runbook_commands import SecureComposeRunbook
 from tests.support.secure_life import LOGINS, SecureLife
 
 from .harness.compose import ComposeCluster
 
-PHASE_S_MAX = 1500  # the first test may have to build the image
+PHASE_S_MAX = 2100  # the first test may have to build the image
 
 
 class ComposeLife(SecureLife):
@@ -28,11 +29,15 @@ class ComposeLife(SecureLife):
     def empty_n2(self, lines: list[str]) -> None:
         self.own.type(self.page.join_user, *lines)
 
-    def restore(self) -> None:
+    def restore(self, lost: LostMachines) -> None:
         lines = self.page.restore
         if "n4" in self.members:
             lines = [re.sub(r"(\w*)n3", r"\1n3 \1n4", line) for line in lines]
-        self.own.type(self.page.join_user, *lines)
+        *rewrite_first, empty, start_first, start_all = lines
+        others = " ".join(self.members[1:])
+        self.own.type(self.page.join_user, *rewrite_first, start_first)
+        lost.check_return(lambda: self.own.type(f"docker compose start {others}"))
+        self.own.type(self.page.keep_out, empty, start_first, start_all)
 
     def renew(self, line: str = "") -> None:
         self.own.type(line or self.page.renew)

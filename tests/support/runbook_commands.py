@@ -22,6 +22,7 @@ class Runbook:
         split = statements if platform == "systemd" else steps
         self.restore = split(block("Restore a backup", after=restore_after))
         self.replace = row("Replace a member", platform)
+        (self.keep_out,) = row("Keep lost machines from starting", platform)
         self.recover = inline("A majority is lost for good", r"raftkv\s+recover ")
         assert len(self.restore) >= 4 and self.replace
 
@@ -82,6 +83,7 @@ class SecureRunbook:
         self.change_cas = [block("Replace the CAs", after=f"**Step {step}", page="tls") for step in (1, 2, 3)]
         self.leave = inline("When a person leaves", "raftkv user delete", "tls")
         self.replace, self.restore = plain.replace, plain.restore
+        self.keep_out = plain.keep_out
 
 
 class SecureComposeRunbook(SecureRunbook):

@@ -8,6 +8,7 @@ import json
 import shlex
 from abc import ABC, abstractmethod
 
+from tests.support.lost_machines import LostMachines
 from tests.support.runbook_commands import SecureRunbook
 from tests.support.shell import WAIT_SECONDS, Shell
 from tests.support.waiting import wait_until
@@ -33,8 +34,8 @@ class SecureLife(ABC):
         """Gives n2 the login to join with, and types these lines, which delete its data."""
 
     @abstractmethod
-    def restore(self) -> None:
-        """Restores the operator's backup.rkv."""
+    def restore(self, lost: LostMachines) -> None:
+        """Restores the operator's backup.rkv. The other members return before they are emptied."""
 
     @abstractmethod
     def renew(self, line: str = "") -> None:
@@ -91,8 +92,9 @@ class SecureLife(ABC):
 
     def _restore(self, login: str) -> None:
         self.own.type("raftkv put saved wrong")
-        self.restore()
-        self._wait_intact()
+        with LostMachines(self.own, self._endpoints()) as lost:
+            self.restore(lost)
+            self._wait_intact()
         self._assert_secure(login)
 
     def _change_addresses(self) -> None:

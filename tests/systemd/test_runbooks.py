@@ -6,14 +6,17 @@ In the order of this file, on one cluster.
 import re
 import shutil
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Iterator
 
 import pytest
 
 from raftkv import __version__
+from tests.support.lost_machines import LostMachines
 from tests.support.openssl_setup import AUTHORITY, ISSUE, RENEW
 from tests.support.runbook_commands import SystemdRunbook
+from tests.support.shell import Shell
 from tests.support.waiting import wait_until
 
 from .machines import Machine, booted, places
@@ -133,12 +136,33 @@ def test_replace_a_member(machines: dict[str, Machine]) -> None:
     assert machines["n1"].run("raftkv get greeting --endpoints 10.0.0.2:2379") == "hello\n"
 
 
+@contextmanager
+def first_member_replaced(machines: dict[str, Machine]) -> Iterator[None]:
+    """The runbook for a restore, whose second step is the block. n2 and n3 return before they are emptied."""
+    page = SystemdRunbook()
+    stop, _, wait_healthy, join = page.restore
+    lost = [machines[name] for name in MEMBERS[1:]]
+    shell = Shell(machines["n1"].ask, lambda: "\n".join(machines[name].log() for name in MEMBERS))
+    with LostMachines(shell, [f"{machines[name].address}:2379" for name in MEMBERS]) as clients:
+        follow(machines, [stop])
+        yield
+        follow(machines, [wait_healthy])
+        clients.check_return(lambda: [machine.run("systemctl start --no-block raftkv") for machine in lost])
+        for machine in lost:
+            machine.run(page.keep_out)
+            assert machine.ask("systemctl is-enabled raftkv").stdout == "disabled\n"
+        follow(machines, [join])
+        for machine in lost:
+            machine.run("systemctl enable raftkv")
+        wait_voters(machines, *MEMBERS)
+
+
 def test_restore_a_backup(machines: dict[str, Machine]) -> None:
     machines["n1"].run(
         "raftkv put saved 1; raftkv snapshot save backup.rkv --endpoints 10.0.0.2:2379; raftkv put saved wrong"
     )
-    follow(machines, SystemdRunbook().restore)
-    wait_voters(machines, *MEMBERS)
+    with first_member_replaced(machines):
+        follow(machines, [SystemdRunbook().restore[1]])
     for name in MEMBERS:
         assert machines[name].run(f"raftkv get saved --endpoints {machines[name].address}:2379") == "1\n"
 
@@ -146,12 +170,9 @@ def test_restore_a_backup(machines: dict[str, Machine]) -> None:
 def test_recover_a_lost_quorum(machines: dict[str, Machine]) -> None:
     """As for a backup, with another command in the second step."""
     machines["n1"].run("raftkv put last 1")
-    recover = SystemdRunbook().recover
-    stop, restore, *others = SystemdRunbook().restore
-    follow(machines, [stop])
-    machines["n1"].run(re.sub("^.*(?= && )", recover, restore), given="n1\n")
-    follow(machines, others)
-    wait_voters(machines, *MEMBERS)
+    page = SystemdRunbook()
+    with first_member_replaced(machines):
+        machines["n1"].run(re.sub("^.*(?= && )", page.recover, page.restore[1]), given="n1\n")
     assert machines["n3"].run("raftkv get last --endpoints 10.0.0.3:2379") == "1\n"
 
 

@@ -6,6 +6,7 @@ from typing import Iterator, Sequence
 
 import pytest
 
+from tests.support.lost_machines import LostMachines
 from tests.support.runbook_commands import SecureSystemdRunbook
 from tests.support.secure_life import LOGINS, MEMBERS, SecureLife
 from tests.support.shell import Shell
@@ -14,7 +15,7 @@ from .machines import Machine, booted, places
 
 pytestmark = pytest.mark.integration
 
-PHASE_S_MAX = 1500  # four systems start, two install packages, and the cluster is restored four times
+PHASE_S_MAX = 2100  # four systems start, two install packages, and the cluster is restored four times
 UNINSTALL = """
 systemctl disable --now raftkv || true
 userdel raftkv || true
@@ -63,15 +64,22 @@ class SystemdLife(SecureLife):
         self._give_login("n2")
         self.shells["n2"].type(*lines)
 
-    def restore(self) -> None:
+    def restore(self, lost: LostMachines) -> None:
         shutil.copy(self.machines["n4"].checkout / "backup.rkv", self.machines["n1"].checkout)
         self._give_login("n3")  # n2 has had it since it was replaced
         for name in MEMBERS:  # n4 has the variables of the operator
             self.shells[name].type(self.page.member_variables)
         for line in self.page.restore:
+            if line == self.page.restore[-1]:
+                lost.check_return(lambda: self._on_others("systemctl start --no-block raftkv"))
+                self._on_others(self.page.keep_out)
             names = places(line)
             for name in (*names, *self.members[3:]) if "n3" in names else names:
                 self.shells[name].type(line.replace("10.0.0.1", self.hosts["n1"]))
+
+    def _on_others(self, line: str) -> None:
+        for name in self.members[1:]:
+            self.shells[name].type(line)
 
     def renew(self, line: str = "") -> None:
         self.own.type(line or self.page.renew)

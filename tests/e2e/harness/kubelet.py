@@ -10,13 +10,15 @@ import re
 import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from contextlib import contextmanager
+from typing import Any, Iterator
 
 from tests.kubernetes.control_plane import ControlPlane
 
 from .engine import Engine
 
 NODE = "here"
+CLIENT = "client"
 POLL_SECONDS = 0.5
 # `kubectl exec POD -- COMMAND` and `kubectl cp FILE POD:FOLDER/FILE`, as kubectl does it: with the tar of the
 # container.
@@ -42,20 +44,37 @@ class Kubelet(threading.Thread):
         self._conditions: dict[str, str] = {}
         self._volumes: set[str] = set()  # the engine may have others with the same prefix, which must stay
         self._stopping = threading.Event()
+        self._round = threading.Lock()
         engine.docker("network", "create", self._network)
 
     def run(self) -> None:
         with ThreadPoolExecutor(8) as pool:
             while not self._stopping.wait(POLL_SECONDS):
                 try:
-                    items = json.loads(self._kubernetes.kubectl("get", "pods,pvc", "-o", "json", self._namespace))[
-                        "items"
-                    ]
-                    claims = {item["metadata"]["name"]: item for item in items if item["kind"] != "Pod"}
-                    pods = (item for item in items if item["kind"] == "Pod")
-                    list(pool.map(self._serve, pods, itertools.repeat(claims)))
+                    with self._round:
+                        self._serve_all(pool)
                 except (AssertionError, subprocess.SubprocessError) as error:
                     self.failure = error  # a pod may be gone by now: the next round sees it
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """As on a node that is cut off: the containers go on, whatever happens to their pods."""
+        with self._round:
+            yield
+
+    def start_client(self) -> None:
+        """Starts an idle container without a pod, which `kubectl exec` knows as CLIENT."""
+        options = ("--detach", "--no-healthcheck", "--entrypoint=sleep", f"--network={self._network}")
+        self._engine.docker("run", *options, f"--name={self.prefix}{CLIENT}", self._image, "infinity")
+
+    def _serve_all(self, pool: ThreadPoolExecutor) -> None:
+        items = json.loads(self._kubernetes.kubectl("get", "pods,pvc", "-o", "json", self._namespace))["items"]
+        claims = {item["metadata"]["name"]: item for item in items if item["kind"] != "Pod"}
+        pods = [item for item in items if item["kind"] == "Pod"]
+        # A pod that was deleted by force has left its container, whose name the next pod needs.
+        for uid in self._containers.keys() - {pod["metadata"]["uid"] for pod in pods}:
+            self._engine.docker("rm", "--force", self._containers.pop(uid))
+        list(pool.map(self._serve, pods, itertools.repeat(claims)))
 
     def _serve(self, pod: dict[str, Any], claims: dict[str, Any]) -> None:
         name, uid = pod["metadata"]["name"], pod["metadata"]["uid"]
