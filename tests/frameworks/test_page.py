@@ -16,6 +16,7 @@ import pytest
 
 from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.process import raftkv_environment
+from tests.support.family import family
 from tests.support.waiting import wait_until
 
 HERE = Path(__file__).parent
@@ -33,20 +34,6 @@ def block(language, text):
     blocks = re.findall(rf"^```{language}\n(.*?)^```", PAGE.read_text(), re.MULTILINE | re.DOTALL)
     (found,) = (one for one in blocks if text in one)
     return found
-
-
-def family(pid):
-    """The names of a process and of its descendants by pid, children before their parents."""
-    children, names = {}, {}
-    for path in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):  # It has exited.
-            head, _, tail = (path / "stat").read_text(errors="replace").rpartition(")")
-            names[int(path.name)] = head.partition("(")[2]
-            children.setdefault(int(tail.split()[1]), []).append(int(path.name))
-    found = [pid]
-    for one in found:
-        found += children.get(one, [])
-    return {one: names[one] for one in reversed(found)}
 
 
 class Job:

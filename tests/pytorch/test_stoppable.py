@@ -11,7 +11,7 @@ import pytest
 
 import raftkv
 from raftkv_jepsen.machines.process import RAFTKV
-from tests.frameworks.test_page import family
+from tests.support.family import family
 from tests.support.waiting import wait_until
 
 from .agents import wait_for

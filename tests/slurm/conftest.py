@@ -8,8 +8,10 @@ from contextlib import ExitStack
 
 import pytest
 
+import raftkv
 from raftkv_jepsen.machines.process import Process, log_tail, raftkv_environment
 from tests.slurm.daemons import PROGRAMS, in_debian_13, running_slurm
+from tests.slurm.dispatcher import PAGE
 from tests.support.replay import PROJECT
 
 
@@ -46,3 +48,12 @@ def shell(slurm, healthy, tmp_path):
         yield start
     for log in sorted(tmp_path.glob("*.out")):
         print(log.name, log_tail(log))
+
+
+@pytest.fixture
+def jobs(healthy, tmp_path):
+    (tmp_path / "header.sh").write_text(PAGE["bash"])
+    shutil.copy(PROJECT / "tests/support/trainer.py", tmp_path)
+    with raftkv.Client(healthy.endpoints, timeout=30) as kv, kv.jobs("train") as queue:
+        kv.delete_prefix("train/")
+        yield queue

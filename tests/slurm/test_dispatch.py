@@ -1,42 +1,21 @@
 """`raftkv job dispatch slurm` on two nodes with four GPUs each, and three real members."""
 
 import re
-import shutil
 
 import pytest
 
-import raftkv
 from tests.slurm.daemons import CPUS, DEADLINE_S, wait_for_slurm
-from tests.support.replay import PROJECT
+from tests.slurm.dispatcher import DISPATCH, PAGE, batch_of, notes
 
 pytestmark = pytest.mark.parametrize("slurm", ["22.05", "24.11"], indirect=True)
 
-PAGE = dict(re.findall(r"```(\w+)\n(.*?)```", (PROJECT / "docs/job-state.md").read_text(), re.DOTALL))
-DISPATCH = "exec raftkv job dispatch slurm header.sh --queue train --interval 1"
 RESULT = ' > "$RAFTKV_JOB_RESULT_FILE"'
 SAVED = ["began", "saved", "resumed"]
 
 
 @pytest.fixture
-def jobs(healthy, tmp_path):
-    (tmp_path / "header.sh").write_text(PAGE["bash"])
-    shutil.copy(PROJECT / "tests/support/trainer.py", tmp_path)
-    with raftkv.Client(healthy.endpoints, timeout=30) as kv, kv.jobs("train") as queue:
-        kv.delete_prefix("train/")
-        yield queue
-
-
-@pytest.fixture
 def steps(tmp_path):
     return lambda job_id: path.read_text().split() if (path := tmp_path / f"{job_id}.steps").exists() else []
-
-
-def batch_of(job):
-    return job.owners[0].split("/")[1]
-
-
-def notes(job):
-    return " | ".join(entry["note"] for entry in job.history if "note" in entry and "waiting" not in entry)
 
 
 def test_the_page_and_payloads(slurm, shell, jobs, tmp_path):

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.slurm.daemons import DEADLINE_S, wait_for_slurm
-from tests.slurm.test_dispatch import DISPATCH, batch_of, jobs, notes  # noqa: F401 (the fixture)
+from tests.slurm.dispatcher import DISPATCH, batch_of, notes
 from tests.support.replay import PROJECT
 
 TORCH = PROJECT / ".venv/torch"
@@ -21,7 +21,7 @@ EVENTS = {"limit": "scontrol update JobId={} EndTime=now+2", "warning": "scancel
 
 @pytest.mark.skipif(not TORCH.exists(), reason="torch is not installed: make torch")
 @pytest.mark.parametrize("slurm", ["22.05"], indirect=True)
-def test_either_signal_leaves_the_weights_of_an_undisturbed_run(slurm, shell, jobs, tmp_path):  # noqa: F811
+def test_either_signal_leaves_the_weights_of_an_undisturbed_run(slurm, shell, jobs, tmp_path):
     def log(name):
         return Path(tmp_path, name, "log").read_text()
 
