@@ -17,7 +17,7 @@ from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from tests.kubernetes.control_plane import ControlPlane, install
 from tests.support.lost_machines import LostMachines
 from tests.support.runbook_commands import KubernetesRunbook
-from tests.support.shell import Shell
+from tests.support.runbook_shell import Shell
 from tests.support.waiting import wait_until
 
 from .harness.compose import ComposeCluster

@@ -9,7 +9,7 @@ import shlex
 from typing import Callable, Self, Sequence
 
 from raftkv.wire import causes
-from tests.support.shell import Shell
+from tests.support.runbook_shell import Shell
 
 LOCK = "merge"
 KEY = "model"

@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 
 from tests.support.lost_machines import LostMachines
 from tests.support.runbook_commands import SecureRunbook
-from tests.support.shell import WAIT_SECONDS, Shell
+from tests.support.runbook_shell import WAIT_SECONDS, Shell
 from tests.support.waiting import wait_until
 
 MEMBERS = ("n1", "n2", "n3")

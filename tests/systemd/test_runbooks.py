@@ -16,7 +16,7 @@ from raftkv import __version__
 from tests.support.lost_machines import LostMachines
 from tests.support.openssl_setup import AUTHORITY, ISSUE, RENEW
 from tests.support.runbook_commands import SystemdRunbook
-from tests.support.shell import Shell
+from tests.support.runbook_shell import Shell
 from tests.support.waiting import wait_until
 
 from .machines import Machine, booted, places

@@ -8,8 +8,8 @@ import pytest
 
 from tests.support.lost_machines import LostMachines
 from tests.support.runbook_commands import SecureSystemdRunbook
+from tests.support.runbook_shell import Shell
 from tests.support.secure_life import LOGINS, MEMBERS, SecureLife
-from tests.support.shell import Shell
 
 from .machines import Machine, booted, places
 

@@ -13,7 +13,7 @@ from subprocess import CalledProcessError, CompletedProcess
 from typing import Any
 
 from raftkv_jepsen.machines.ports import PortReservations
-from tests.support.shell import Shell
+from tests.support.runbook_shell import Shell
 from tests.support.waiting import wait_until
 
 from .engine import Engine, run
