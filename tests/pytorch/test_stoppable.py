@@ -1,5 +1,6 @@
 """`raftkv.torch.stoppable`: who gets which signal, what the ranks save, and what torchrun and a job make of it."""
 
+import faulthandler
 import multiprocessing
 import os
 import re
@@ -12,6 +13,7 @@ import pytest
 import raftkv
 from raftkv_jepsen.machines.process import RAFTKV
 from tests.support.family import family
+from tests.support.systems import needs_linux
 from tests.support.waiting import wait_until
 
 from .agents import wait_for
@@ -130,6 +132,19 @@ def test_a_handler_of_the_agent_is_kept(monkeypatch):
         handle_sigusr1()
     finally:
         signal.signal(USR1, former)
+    assert "SIGUSR1" not in os.environ["TORCHELASTIC_SIGNALS_TO_HANDLE"]
+
+
+@needs_linux("/proc")
+def test_the_agent_keeps_dumping_its_stacks_at_sigusr1(monkeypatch):
+    from raftkv.torch.agent_exit import handle_sigusr1
+
+    monkeypatch.setenv("TORCHELASTIC_SIGNALS_TO_HANDLE", "SIGTERM,SIGINT,SIGHUP,SIGQUIT")
+    faulthandler.register(USR1, file=2)
+    try:
+        handle_sigusr1()
+    finally:
+        faulthandler.unregister(USR1)
     assert "SIGUSR1" not in os.environ["TORCHELASTIC_SIGNALS_TO_HANDLE"]
 
 
