@@ -157,7 +157,7 @@ test-installs: $(DEV)
 test-compose: $(DEV) network-tools
 	$(PYTEST) tests/e2e -k "not runbooks"
 
-# The runbooks for systemd, compose and Kubernetes, word for word; twenty minutes.
+# The runbooks for systemd, compose and Kubernetes, word for word; over half an hour.
 test-runbooks: $(DEV) network-tools
 	@tools/install_packages.sh systemd
 	$(PYTEST) tests/systemd tests/e2e -k "systemd or runbooks"

@@ -52,7 +52,8 @@ def cluster_mismatches(ready: Sequence[str], settings: Settings, tls: TlsConnect
         return {}
     greetings = ask_all(ready, lambda endpoint: greet(endpoint, settings.cluster_name, settings.timeout_seconds, tls))
     reasons: dict[str, str] = {}
-    endpoints_by_cluster: dict[int, list[str]] = {}
+    # A successor keeps the name. Clusters with different names may be checked together on purpose.
+    clusters_by_name: dict[str, dict[int, list[str]]] = {}
     for endpoint, greeting in greetings.items():
         if isinstance(greeting, ClusterMismatch):
             reasons[endpoint] = mismatch_error(endpoint, greeting).message
@@ -60,8 +61,10 @@ def cluster_mismatches(ready: Sequence[str], settings: Settings, tls: TlsConnect
             # The endpoint may be a proxy that passes only HTTP, so the answer of /readyz stands.
             write_message("health", f"warning: {endpoint}: its cluster was not checked: {greeting.message}")
         elif greeting.cluster_id:
-            endpoints_by_cluster.setdefault(greeting.cluster_id, []).append(endpoint)
-    if len(endpoints_by_cluster) > 1:
+            clusters_by_name.setdefault(greeting.cluster_name, {}).setdefault(greeting.cluster_id, []).append(endpoint)
+    for endpoints_by_cluster in clusters_by_name.values():
+        if len(endpoints_by_cluster) == 1:
+            continue
         # Nothing here shows which cluster has the current data, so the members of all of them fail.
         listed = "; ".join(f"{', '.join(group)} to {cluster:x}" for cluster, group in endpoints_by_cluster.items())
         text = f"the endpoints belong to different clusters: {listed}. `raftkv doctor` says what to do"
@@ -102,7 +105,7 @@ def document(endpoint: str, reply: ProbeReply) -> dict[str, object]:
 VERB = Verb(
     description=(
         "Asks every endpoint whether it has a leader and is caught up. Exit code 0: all are healthy; 1: some are not; "
-        "4: none answered. If the endpoints serve different clusters, none is healthy. "
+        "4: none answered. Different clusters of the same name are not healthy. "
         "A member that serves reads but refuses writes is healthy, with a warning on stderr."
     ),
     run=run,

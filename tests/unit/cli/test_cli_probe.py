@@ -145,6 +145,13 @@ def test_the_members_of_one_cluster_are_healthy(cli, ready_cluster, cluster_id):
     assert (result.code, result.stdout.count(b" healthy ("), result.stderr) == (0, 3, "")
 
 
+def test_clusters_with_different_names_can_be_checked_together(cli, ready_cluster):
+    ready_cluster.members[1].cluster_id = 0xB2
+    ready_cluster.members[1].cluster_name = "dev"
+    result = cli("health", "--endpoints", ready_cluster.endpoints)
+    assert (result.code, result.stdout.count(b" healthy ("), result.stderr) == (0, 3, "")
+
+
 def test_the_check_of_a_container_opens_no_further_connection(cli, servers):
     servers.append(Server(b"HTTP/1.1 200 OK\r\n\r\nok"))
     assert cli("health", "--endpoints", servers[0].endpoint).code == 0
