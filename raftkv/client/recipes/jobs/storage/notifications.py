@@ -14,7 +14,7 @@ from raftkv.client.recipes.base.paging import pages, read
 from raftkv.client.recipes.jobs.model.job import SUCCEEDED, Job, as_id
 from raftkv.client.recipes.jobs.storage.keys import NOTIFY_TABLE
 from raftkv.client.recipes.jobs.storage.reading import JobReader
-from raftkv.client.results import KeyValue, OperationResult, TxnResult
+from raftkv.client.results import KeyValue, OperationResult, RangeResult, TxnResult
 from raftkv.client.sansio.txn import Get, Operation, Put, nested
 
 _SUCCESS: Final = b"raftkv job succeeded"
@@ -27,8 +27,10 @@ def record(table: JobReader, job: Job) -> Operation:
     return nested([table.is_not_needed(job.id)], (), [put])
 
 
-def was_recorded(result: OperationResult) -> bool:
-    """Whether `record` has written the key, given its result."""
+def shows_waiters(result: OperationResult) -> bool:
+    """Whether any job waits, given the result of `record` or of a read of the waiters."""
+    if isinstance(result, RangeResult):
+        return bool(result.kvs)
     return isinstance(result, TxnResult) and not result.succeeded
 
 

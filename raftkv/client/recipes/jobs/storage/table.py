@@ -142,8 +142,8 @@ class _Plan:
     """The leases of the new timers. They are revoked if the change is not made."""
     afterwards: list[Callable[[], Awaitable[object]]]
     """The steps that follow if the change is made. An error in one of them skips the rest."""
-    record_index: int | None = None
-    """The index of the operation `notifications.record`, if there is one."""
+    waiters_index: int | None = None
+    """The index of the operation whose result says whether any job waits for this one, if there is one."""
 
 
 class _Shared:
@@ -155,6 +155,10 @@ class _Shared:
     kept_times: frozenset[float] = frozenset()
     """The times of the shared leases on which the changes put keys."""
     placement: Placement | None = None
+
+    def __init__(self) -> None:
+        self.awaited: set[str] = set()
+        """The jobs that the jobs of the planned changes have waited for."""
 
 
 class JobTable(JobReader):
@@ -331,7 +335,7 @@ class JobTable(JobReader):
             shared.folds_usage |= is_fold_due
         operations += change.also
 
-        self._plan_other_jobs(change, plan, again)
+        self._plan_other_jobs(change, plan, shared, again)
         return plan
 
     async def _plan_end_of_claims(self, claims: Sequence[KeyValue] | None, plan: _Plan) -> None:
@@ -343,7 +347,7 @@ class JobTable(JobReader):
         elif claims:
             plan.operations.append(Delete(claims[0].key))
 
-    def _plan_other_jobs(self, change: Change, plan: _Plan, followed: Sequence[str]) -> None:
+    def _plan_other_jobs(self, change: Change, plan: _Plan, shared: _Shared, followed: Sequence[str]) -> None:
         """Add what concerns other jobs: those of the sweep, those that the job follows again, and its waiters."""
         new = plan.new
         if new.max_failures and new.state in FAILURES and self.on_failure is not None:
@@ -353,14 +357,20 @@ class JobTable(JobReader):
         if change.unless_needed:
             plan.conditions.append(self.is_not_needed(new.id))
         elif new.has_ended:
-            plan.record_index = len(plan.operations)
-            plan.operations.append(notifications.record(self, new))
+            plan.waiters_index = len(plan.operations)
+            if new.state != SUCCEEDED and new.id in shared.awaited:
+                # The record's condition would still see a waiter that this transaction cancels, and a read does not.
+                plan.operations.append(page(self.need_prefix(new.id), limit=1, keys_only=True))
+            else:
+                plan.operations.append(notifications.record(self, new))
+        shared.awaited.update(change.old.waits_for if change.old else ())
 
     async def _finish(
         self, plans: Sequence[_Plan], results: Sequence[OperationResult], revision: Revision
     ) -> list[Job | None]:
         """Do what follows the transaction. Returns each written job, or None if its conditions did not hold."""
         jobs: list[Job | None] = []
+        notified: list[str] = []
         for plan, result in zip(plans, results, strict=True):
             assert isinstance(result, TxnResult), "each plan is a transaction"
             new = plan.new
@@ -368,15 +378,22 @@ class JobTable(JobReader):
             if not result.succeeded:
                 await revoke_all(self.kv, plan.granted)
                 continue
-            steps = plan.afterwards
-            if plan.record_index is not None and notifications.was_recorded(result.responses[plan.record_index]):
-                notify = partial(self.notify_recorded, new.id, new.state, revision)
-                # A success comes first, because a step that fails skips the others. A failure comes after
-                # `on_failure`, because notifying the waiters can queue jobs of the sweep.
-                steps = [partial(self._persist, notify), *steps] if new.state == SUCCEEDED else [*steps, notify]
+            has_waiters = plan.waiters_index is not None and notifications.shows_waiters(
+                result.responses[plan.waiters_index]
+            )
             with suppress(RaftKVError):  # the upkeep of any worker catches up later
-                for step in steps:
+                # A success comes first, because a step that fails skips the others.
+                if has_waiters and new.state == SUCCEEDED:
+                    await self._persist(partial(self.notify_recorded, new.id, new.state, revision))
+                for step in plan.afterwards:
                     await step()
+                # This comes after `on_failure`, because notifying the waiters can queue jobs of the sweep.
+                if has_waiters and new.state != SUCCEEDED:
+                    await self.notify_dependents(new.id, new.state)
+                    notified.append(new.id)
+        if notified:
+            with suppress(RaftKVError):
+                await self._delete_records(notified, revision)
         return jobs
 
     async def _persist(self, notify: Callable[[], Awaitable[None]]) -> None:
@@ -399,8 +416,11 @@ class JobTable(JobReader):
     async def notify_recorded(self, needed: str, state: str | None, revision: Revision) -> None:
         """Call `notify_dependents`, and then delete the record (notifications.py) that has this mod revision."""
         await self.notify_dependents(needed, state)
-        key = self.notify_key(needed)
-        await self.kv.txn().if_(ModRevision(key) == revision).then(Delete(key)).commit()
+        await self._delete_records([needed], revision)
+
+    async def _delete_records(self, job_ids: Sequence[str], revision: Revision) -> None:
+        parts = (nested([ModRevision(key) == revision], [Delete(key)], ()) for key in map(self.notify_key, job_ids))
+        await self.kv.txn().then(*parts).commit()
 
     async def _without_excess(self, changed: Sequence[Operation], plan: _Plan) -> list[Operation]:
         """The part of the changed entries that fits into the transaction of a job with many dependencies.
