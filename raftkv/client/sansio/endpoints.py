@@ -347,7 +347,7 @@ class ClusterView:
 
     def _set_members(self, members: Sequence[Peer], cluster_id: int, applied_index: int) -> None:
         shared = self._shared
-        if any(peer.address in self.endpoints for peer in members):
+        if {peer.address for peer in members}.intersection(self.endpoints):
             shared.shares_network = True
         # A member may be behind, and a notice may have waited for hours in the socket of an idle connection.
         is_outdated = cluster_id == shared.known.cluster_id and 0 < applied_index < shared.known.applied_index
