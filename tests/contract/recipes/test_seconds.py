@@ -57,7 +57,8 @@ def calls():
                 if method.startswith("_") or method in SKIPPED or not callable(getattr(type(made), method, None)):
                     continue
                 for name, parameter in inspect.signature(getattr(made, method)).parameters.items():
-                    is_seconds = name in SECONDS and (name, maker) != ("after", "client")  # a revision
+                    is_position = name == "after" and (maker == "client" or method == "list")  # a revision or a job
+                    is_seconds = name in SECONDS and not is_position
                     if is_seconds and parameter.annotation is not inspect.Parameter.empty:
                         yield pytest.param(make, method, name, id=f"{maker}.{method}-{name}")
 
