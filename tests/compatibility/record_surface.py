@@ -147,7 +147,7 @@ class StandInModule(types.ModuleType):
             hooked = ("run", "_invoke_run", "_rendezvous", "_exit_barrier", "_restart_workers")
             members |= dict.fromkeys((*hooked, "_start_workers", "_stop_workers", "_shutdown"), mention_attributes)
         if name == "SubprocessContext":
-            members["_close"] = mention_attributes
+            members |= dict.fromkeys(("start", "_close"), mention_attributes)
         if name == "api":  # raftkv imports this module by its name, and replaces the function
             members["_terminate_process_handler"] = mention_attributes
         setattr(self, name, type(name, (), members))
