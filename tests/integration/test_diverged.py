@@ -17,7 +17,7 @@ from raftkv.server.storage.data_directory import DataDirectory
 from raftkv.server.store.keyspace.keyspace import HEAD, META, TableChange
 from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
 from raftkv.server.store.meta import STATE_KEY, load_state
-from raftkv.server.support.repairs import REPLACE_MEMBER
+from raftkv.server.support.repairs import REPLACE_MEMBER, with_member_id
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.node import Node
 from tests.support.processes.terms import move_leader
@@ -30,7 +30,8 @@ STOPS_S = 60.0
 NOTICES_S = 30.0  # a small store is one piece, which must differ twice
 VERDICT = re.compile(
     r"raftkv serve: stopped after a fatal error: the store of this member has diverged: its digest at index (\d+) is"
-    r" ([0-9a-f]{8}), that of a quorum is ([0-9a-f]{8}); .*: " + re.escape(REPLACE_MEMBER)
+    r" ([0-9a-f]{8}), that of a quorum is ([0-9a-f]{8}); .*: "
+    + r"\d+".join(map(re.escape, with_member_id(REPLACE_MEMBER, 0).split("0")))
 )
 
 

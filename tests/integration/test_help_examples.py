@@ -148,6 +148,12 @@ def job(shell):
             own.submit("x")
             claim = own.claim(0)
             shell.run(*actions, RAFTKV_JOB_ID=claim.id, RAFTKV_JOB_TOKEN=str(claim.token), RAFTKV_JOB_QUEUE="own")
+    # These never exit with an executor, and tests/slurm and tests/kubernetes have one. Here they find it missing.
+    (shell.folder / "header.sh").write_text("#!/bin/sh\n")
+    (shell.folder / "pod.yaml").write_text("kind: Pod\n")
+    for line, programs in zip(shell.examples("dispatch"), (b"sbatch|squeue|scontrol", b"kubectl"), strict=True):
+        done = shell.run_line(line, shell.environment | {"PATH": str(shell.folder)})
+        assert done.returncode == 1 and re.search(programs, done.stderr), (line, done.returncode, done.stderr)
 
 
 @story
