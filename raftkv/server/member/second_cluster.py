@@ -110,7 +110,7 @@ class SecondClusterCheck:
         return self._has_had_leader() or self.check_peers() is Verdict.SERVE
 
     def check_peers(self) -> Verdict:
-        """The verdict that follows from the handshakes so far. If it is REPLACED, the member is told to stand by."""
+        """The verdict that follows from the handshakes so far. If it is REPLACED, this also requests the standby."""
         if self._standby.done():
             return Verdict.WAIT  # The member is shutting down, and no later fact may let it vote.
         if self._asked_at is None:
