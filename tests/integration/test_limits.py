@@ -215,7 +215,7 @@ def read_until(connections, text):
                     answers[connection] += part
         return any(text in answer for answer in answers.values())
 
-    wait_until(has_arrived, f"the answer {text!r}")
+    wait_until(has_arrived, f"the answer {text!r}", seen=lambda: [answer[-200:] for answer in answers.values()])
 
 
 def is_closed(connection):

@@ -143,13 +143,13 @@ class Connection(Generic[Head]):
         """
         if self.has_failed:
             return
-        if self.is_suspended:
-            self._incomplete += data
-            return
-        self._flood_guard.now_ms = now_ms
         try:
-            if self._preface_left:
+            if self._preface_left:  # This comes first, because only frames may be buffered.
                 data = self._skip_preface(data)
+            if self.is_suspended:
+                self._incomplete += data
+                return
+            self._flood_guard.now_ms = now_ms
             self._receive_frames(self._incomplete + data if self._incomplete else data)
         except Http2Error as error:
             self.fail(error.code, str(error))

@@ -241,6 +241,20 @@ def test_a_broken_protocol_ends_the_connection_with_its_code(sent: bytes, code: 
     assert 101 not in recorder.heads, "a connection that failed is deaf"
 
 
+@pytest.mark.parametrize("read_bytes", [0, 5, len(frames.PREFACE), len(frames.PREFACE) + 4])
+def test_a_busy_server_may_suspend_before_the_preface_is_complete(read_bytes: int) -> None:
+    recorder = Recorder()
+    connection = Connection(recorder, read_head, streams_max=100)
+    sent = frames.PREFACE + frames.settings({}) + request(1, b"large")
+    connection.receive(sent[:read_bytes], 0)
+    connection.suspend()
+    connection.receive(sent[read_bytes:], 0)
+    assert not connection.streams
+    connection.resume(0)
+    assert not connection.has_failed
+    assert list(connection.streams) == [1]
+
+
 def test_not_http2_at_all() -> None:
     connection: Connection[object] = Connection(Recorder(), read_head, streams_max=1)
     connection.receive(b"PRI * HTTP/2.0\r\n\r\nXX", 0)
