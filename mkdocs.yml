@@ -3,6 +3,7 @@ site_name: raftkv
 site_dir: build/site
 use_directory_urls: false
 hooks: [tools/docs_links.py]
+extra_css: [site.css]
 
 theme:
   name: material
@@ -10,7 +11,7 @@ theme:
   features: [navigation.tabs, navigation.sections, navigation.footer, content.code.copy, search.highlight]
 
 markdown_extensions:
-  - pymdownx.highlight
+  - pymdownx.highlight: {pygments_lang_class: true}
   - pymdownx.superfences
   - toc: {permalink: true, toc_depth: 3}
 

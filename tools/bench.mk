@@ -50,7 +50,7 @@ ON_BENCH := PYTHONPATH="$(CURDIR)/$(BENCH)/checkout" $(BIN)/python
 bench-all: bench-setup
 	$(ON_BENCH) bench/summary.py --peers-python $(VENV)/peers/bin/python --old $(BENCH)/$(BASE) \
 		--output build/bench/summary.json $(FLAGS)
-	$(VENV)/peers/bin/python bench/chart.py build/bench/summary.json build/bench/performance.svg
+	$(VENV)/peers/bin/python bench/chart.py build/bench/summary.json build/bench/summary.svg
 
 bench-setup: $(BENCH)/checkout/.installed $(BENCH)/$(BASE)/.installed $(VENV)/peers/.installed
 	@tools/install_packages.sh postgresql zookeeper

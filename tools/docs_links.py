@@ -18,6 +18,7 @@ DOCS = PROJECT / "docs"
 OTHERS = "project/"
 LINK = re.compile(r"(?<=\]\()(?!\w+:)[^)#\s]+")
 """The path of a relative link, without its anchor."""
+SHOWN_AS_THEY_ARE = (".md", ".svg")
 LANGUAGES = {".py": "python", ".yaml": "yaml", ".json": "json", ".service": "ini"}
 for_site = runpy.run_path(str(PROJECT / "tools" / "generate_api_pages.py"))["for_site"]
 
@@ -26,11 +27,11 @@ def page_name(path: Path) -> str:
     """Where a file of the project is in the site."""
     if path.is_relative_to(DOCS):
         return str(path.relative_to(DOCS))
-    return OTHERS + str(path.relative_to(PROJECT)) + ("" if path.suffix == ".md" else ".md")
+    return OTHERS + str(path.relative_to(PROJECT)) + ("" if path.suffix in SHOWN_AS_THEY_ARE else ".md")
 
 
 def as_page(path: Path) -> str:
-    if path.suffix == ".md":
+    if path.suffix in SHOWN_AS_THEY_ARE:
         return path.read_text()
     title, language = path.relative_to(PROJECT), LANGUAGES.get(path.suffix, "text")
     return f"---\nsearch: {{exclude: true}}\n---\n# {title}\n\n````{language}\n{path.read_text()}````\n"
