@@ -88,7 +88,7 @@ if TYPE_CHECKING:
     from raftkv.errors import FencingTokenStale, LockLost, NotAcquired, NotHeld, RaftKVError, WatchCompacted
     from raftkv.integrations.filelock import FileLock as FileLock
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 
 _NAMES = {
     "client.aio.watch": "AsyncWatch",
