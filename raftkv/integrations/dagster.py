@@ -64,6 +64,7 @@ class PoolResource(ConfigurableResource):
         """Release the grants of `with` blocks that are still open. Dagster calls this.
 
         Dagster does not close the generator of a step whose output it has refused, so such a block would never exit.
+        Under the in-process executor, it calls this only when the run finishes.
         """
         for blocks in list(self._made):
             blocks._abandon()
