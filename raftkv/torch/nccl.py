@@ -3,7 +3,10 @@
 Threads of torch's ProcessGroupNCCL poll the store for signals: keys that a rank writes when a collective has failed.
 A poll that blocks holds up collectives and `destroy_process_group`, and finally makes torch abort the rank. torch
 itself takes a failed poll as "no signal". So polls are answered from memory, and the keys are read in the background.
-docs/reference/torch.md lists the calls.
+
+Each rank checks `exception_dump` (unless TORCH_NCCL_DUMP_ON_TIMEOUT=0) and, in some versions, `fr_hook_dump_signal`
+once a second. With TORCH_NCCL_PROPAGATE_ERROR=1, it checks `remote_error:GROUP` ten times a second; a blocked poll then
+aborts it after two or three times TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC. A communicator's id is set and read once.
 """
 
 import logging

@@ -177,6 +177,10 @@ class Proxy:
     timeout. If a request fails for good, the proxy closes that connection and logs the cause. A read sees
     every write that this proxy has received before it, on any connection.
 
+    After a wait that was shorter than one read of the cluster, a retry within 5 seconds is answered from memory, even
+    if another proxy has deleted the key. A check of one of NCCL's signal keys can be a few seconds out of date. torch
+    puts a slash before each key, so a `RaftKVStore` of the same round finds the proxy's key `n` as `/n`.
+
     Each connection needs a file. When they approach the process's soft limit of open files, it is raised until the end
     of the block. Connections beyond the hard limit are closed, and one error is logged.
 

@@ -24,7 +24,7 @@ SRUN = """#!/bin/sh
 for task in $(seq $SLURM_JOB_NUM_NODES); do "$@" & tasks="$tasks $!"; done
 for task in $tasks; do wait $task || exit 1; done
 """
-COPIES = {"An elastic job": 3, "Save and resume at a preemption": 2, "On an etcd cluster": 2}
+COPIES = {"An elastic job": 3, "Save and resume at a preemption": 2, "torchrun on etcd": 2}
 """In how many terminals or pods a command runs."""
 QUICK = {"A lock", "A worker and a sweep", "Training with torchrun"}
 
@@ -43,7 +43,7 @@ def blocks(language, pages=PAGES):
 
 
 def commands():
-    for heading, text in blocks("sh"):
+    for heading, text in blocks("sh", [*PAGES, DOCS / "etcd-engine.md"]):
         yield pytest.param(heading, text, id=heading, marks=() if heading in QUICK else pytest.mark.long)
     readme = dict(blocks("sh", [DOCS.parent / "README.md"]))
     quick = [text for heading, text in blocks("sh") if heading in QUICK]

@@ -1,7 +1,9 @@
 """How long a node waits after its workers have succeeded, and how that wait ends. `Agent.finish` does the I/O.
 
 Workers may also exit with 0 because a node is preempted. So a node exits with 0 before its run is over only if the
-cluster shows that the round is intact.
+cluster shows that the round is intact. It stays beyond torch's exit barrier while workers are connected to its
+listener, or while the others have restarts left but would be too few without it; spares do not count. After a signal,
+it keeps a listener that is in use for as long as workers would have to stop.
 """
 
 from enum import Enum, auto
