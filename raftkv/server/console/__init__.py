@@ -1,1 +1,1 @@
-"""The console: pages for a browser at `/`, and the JSON routes below /api/v1/ that they show (docs/console.md)."""
+"""The console: pages for a browser at `/`, and the JSON routes below /api/v1/ that they show (docs/monitoring.md)."""
