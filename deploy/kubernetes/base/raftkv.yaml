@@ -1,5 +1,7 @@
 # Three members as a StatefulSet: `kubectl apply --server-side` this file, or a kustomization like ../example, which
-# sets namespace, image, storage, resources, TLS and monitoring. docs/reference/operations.md explains the choices.
+# sets namespace, image, storage, resources, TLS and monitoring.
+# In manifests of your own, keep publishNotReadyAddresses, podManagementPolicy, the disruption budget of one, one member per
+# node, and volumes that outlive the pods. Keep /livez as liveness, because /readyz fails on all members without a quorum.
 apiVersion: v1
 kind: Service
 metadata:

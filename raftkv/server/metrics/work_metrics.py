@@ -2,6 +2,9 @@
 
 Measuring a queue means reading its keys from the store, and a scrape cannot wait for that. So each scrape shows the
 previous measurement and starts the next one in the background.
+
+Temporary Celery queues are left out, and an empty one reports 0 once it is declared. If it has only custom exchanges
+and no worker, a new leader may omit it until the next message.
 """
 
 import asyncio
