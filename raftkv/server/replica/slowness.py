@@ -4,7 +4,8 @@ Each member measures its own delays, and sends them to the others in pings. A me
 is if all are slow alike. UnhealthyLeaderPolicy acts on the result. Time is an argument, as in all of this package.
 
 A thin link shows only under load, and only a leader's link has load. So while a leader's entries queue up, the other
-members pad their pings, and estimate how long that backlog would take on their own links.
+members pad their pings, and estimate how long that backlog would take on their own links. A thin link may
+therefore go undetected if large writes are more than about 10 s apart, or take less than a second.
 """
 
 from collections import deque
