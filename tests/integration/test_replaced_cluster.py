@@ -103,6 +103,8 @@ def test_an_old_majority_stands_by_until_the_operator_goes_back(real_cluster, wa
         # The operator goes back, as the message says.
         for node in (n1, n2, n3):
             assert node.terminate() == 0
+        inspected = run_in_process("doctor", "--data-dir", str(n1.data_directory), environment={}).stdout.decode()
+        assert "log up to index" in inspected and "was replaced" in inspected
         make_successor(real_cluster, n1, "recover")
         for node in (n2, n3):
             node.begin_anew(n1)

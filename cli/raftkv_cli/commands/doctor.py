@@ -204,7 +204,7 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
         from raftkv.server.storage.damage_notes import read as read_notes
         from raftkv.server.storage.foreign_content import check_no_foreign_content
         from raftkv.server.storage.json_files import has_flipped_bit
-        from raftkv.server.storage.member_file import Incarnations, load_membership
+        from raftkv.server.storage.member_file import Incarnations, Mark, has_mark, load_membership
         from raftkv.server.storage.recovery import inspect_survivor
         from raftkv.server.support.repairs import REPLACE_MEMBER, with_member_id, with_repair, without_repair
         from raftkv.server.wal.disk import RealDisk
@@ -240,6 +240,10 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
             end = f"index {survivor.last_index} of term {survivor.last_term}"
             subject = f"{path}: {membership.name}, log up to {end}, revision {survivor.revision}"
             findings += check_log(survivor, subject)
+            if has_mark(path, Mark.REPLACED):
+                text = "its cluster was replaced by a recovery or a restore, so it does not serve"
+                repair = "move it aside, and start the member with --join; `raftkv recover` goes back to this data"
+                findings.append(Finding(PROBLEM, subject, text, repair))
             if survivor.store_loss and survivor.has_data:
                 repair = f"start it: a majority of the other members repairs it. {RECOVER}"
                 findings.append(Finding(PROBLEM, subject, f"has lost its store: {survivor.store_loss}", repair))

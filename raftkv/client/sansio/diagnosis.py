@@ -688,13 +688,21 @@ def _untrusted_peers(answering: Sequence[StatusRow]) -> list[Finding]:
         "put the previous peer files back, or append that CA to peer_trusted_ca_file on all members (docs/tls.md). "
         "Restart no member before that"
     )
-    findings = []
+    refused_by: dict[str, list[str]] = {}  # For the names of members that refuse, those whose certificates they refuse.
     for row in known:
         others = [each for each in known if each["id"] != row["id"] and each.get("cluster_id") == row.get("cluster_id")]
         chain = set(row["peer_chain_key_ids"])
         if names := ", ".join(each["name"] for each in others if chain.isdisjoint(each["peer_ca_key_ids"])):
-            text = f"the CA of its peer certificate is not trusted by {names}, so new connections between them fail"
-            findings.append(Finding(PROBLEM, row["name"], text, repair))
+            refused_by.setdefault(names, []).append(row["name"])
+    findings = []
+    effect = "so new connections between them fail"
+    for names, refused in refused_by.items():
+        if len(refused) > 1 and names in [row["name"] for row in known]:  # The fault is with the one that refuses.
+            text = f"does not trust the CA of the peer certificates of {', '.join(refused)}, {effect}"
+            findings.append(Finding(PROBLEM, names, text, repair))
+        else:
+            text = f"the CA of its peer certificate is not trusted by {names}, {effect}"
+            findings += [Finding(PROBLEM, name, text, repair) for name in refused]
     return findings
 
 

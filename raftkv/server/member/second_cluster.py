@@ -183,6 +183,8 @@ class SecondClusterCheck:
             "want, stop the members of the others, and move their data directories aside. Restart the chosen one "
             "if it does not serve, then start the others: they join it (docs/troubleshooting.md)"
         )
+        if not (self._is_new and self._awaits_search):
+            message += ". This member has served already, so it may have writes that the other cluster lacks"
         if not self._standby.done():
             self._standby.set_result(StandbyReason(causes.SECOND_CLUSTER, message))
 

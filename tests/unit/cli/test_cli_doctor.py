@@ -282,6 +282,15 @@ def test_a_member_that_trusts_other_cas_is_named(port, cas, named):
     assert all(f"CAs on its {port} port" in finding.text for finding in found)
 
 
+@pytest.mark.parametrize(("signed_by", "trusted"), [("old", "new"), ("new", "old new")])
+def test_the_member_with_other_peer_files_is_the_problem(signed_by, trusted):
+    rows = [one | {"peer_chain_key_ids": ["old"], "peer_ca_key_ids": ["old"]} for one in HEALTHY]
+    rows[2] |= {"peer_chain_key_ids": [signed_by], "peer_ca_key_ids": trusted.split()}
+    (problem,) = [finding for finding in diagnose(rows, MEMBERS) if finding.level == "problem"]
+    assert problem.subject == "n3"
+    assert "n1, n2" in problem.text
+
+
 @pytest.mark.parametrize("has_moved", [True, False])
 def test_members_that_have_moved_at_once_get_a_way_out(has_moved):
     rows = [row(number, errors=["no_connection: to p", "no_quorum"]) for number in (1, 2, 3)]

@@ -232,6 +232,7 @@ def test_the_answers_to_a_restored_member(path, monkeypatch, answer, stops_at: s
     asyncio.run(rig.check.search())
     if when in stops_at:
         assert rig.standby.result(0).message.startswith(f"{SECOND_CLUSTER} at {B}. ")
+        assert ("may have writes" in rig.standby.result(0).message) == (when != "first start")
         assert allowed == ([False, True] if when == "later" else [False])
         assert not rig.check.may_elect()
         assert has_mark(path, Mark.OUTLIVED) == (when == "outlived" or "later" in stops_at)
