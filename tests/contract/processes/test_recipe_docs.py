@@ -21,6 +21,4 @@ async def test_snippet(healthy, name):
     with raftkv.Client(healthy.endpoints, timeout=10) as kv:
         await run(SNIPPETS[name], {"raftkv": raftkv, "kv": kv})
         rounds = {pair.lease for pair in kv.get_prefix("rdzv/")}  # they end by themselves, when nobody is left
-        # `reinstate` notes for an hour which failures do not count any more, on leases that nobody renews.
-        notes = {pair.lease for part in ("counted/", "k/") for pair in kv.get_prefix(f"teams/{part}")}
-        assert set(kv.leases()) <= rounds | notes | idle_leases(kv), "everything was given back"
+        assert set(kv.leases()) <= rounds | idle_leases(kv), "everything was given back"
