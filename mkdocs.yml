@@ -55,7 +55,7 @@ nav:
       - PyTorch: [torch.md, preemption.md, torchft.md, torch-store.md]
       - Locks: [merges.md, stopping.md, recipes.md]
       - Programs: [programs.md, client.md, http.md, testing.md]
-      - Sharing: [pools.md, teams.md, usage.md]
+      - Sharing: [pools.md, teams.md]
       - Other libraries: [celery.md, integrations.md]
       - Setting up: [deployment.md, kubernetes.md, networks.md, tls.md, auth.md, project/SECURITY.md]
       - Operating: [backups.md, members.md, upgrading.md, monitoring.md, troubleshooting.md]
