@@ -60,7 +60,7 @@ nav:
       - Setting up: [deployment.md, kubernetes.md, networks.md, tls.md, auth.md, project/SECURITY.md]
       - Operating: [backups.md, members.md, upgrading.md, monitoring.md, troubleshooting.md]
       - etcd: [moving-from-etcd.md, etcd-engine.md]
-  - Explanation: [why.md, concepts.md, which-recipe.md, performance.md]
+  - Explanation: [why.md, concepts.md, performance.md]
   - Reference:
       - Python:
           - Overview: reference/api/index.md
