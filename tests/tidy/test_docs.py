@@ -2,6 +2,7 @@
 commands.
 """
 
+import inspect
 import re
 import runpy
 from pathlib import Path
@@ -93,3 +94,17 @@ def test_the_changelog_has_a_dated_section_for_each_version(project: Path) -> No
     sections = re.findall(r"^## (\S+) \(\d{4}-\d\d-\d\d\)$", (project / "CHANGELOG.md").read_text(), re.MULTILINE)
     assert sections[0] == raftkv.__version__
     assert {show_version(version) for version in SINCE.values()} <= set(sections)
+
+
+def test_the_table_for_users_of_other_clients_names_our_methods_and_arguments(project: Path) -> None:
+    table = (project / "docs/client.md").read_text().split("| python-etcd3 | raftkv |\n")[1].split("\n\n")[0]
+    rows = table.splitlines()[1:]
+    assert len(rows) > 10
+    for row in rows:
+        calls = re.findall(r"`(.+?)`", row.split("|")[-2])
+        assert calls, row
+        for call in calls:
+            method, _, arguments = call.partition("(")
+            names = set(re.findall(r"(\w+)(?:=\w*)?", arguments))
+            for client in (raftkv.Client, raftkv.AsyncClient):
+                assert names <= set(inspect.signature(getattr(client, method)).parameters), call
