@@ -14,9 +14,10 @@ from pathlib import Path
 
 import pytest
 
+from raftkv_cli.supervision.supervisor import read_processes
 from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.process import raftkv_environment
-from tests.support.family import family
+from tests.support.shell import descendants
 from tests.support.waiting import wait_until
 
 HERE = Path(__file__).parent
@@ -145,9 +146,10 @@ def test_a_job_survives_a_killed_leader_a_lost_node_a_preemption_and_a_requeue(j
     job.wait_for(rounds=3, step=job.rounds(0)[1][-1] + 2)
 
     # Slurm warns of a requeue: it signals every process of both nodes.
-    processes = family(job.nodes[0].pid) | family(job.nodes[1].pid)
-    assert [*processes.values()].count("pt_data_worker") == 4, processes
-    for pid in processes:
+    parents_first = [pid for node in job.nodes.values() for pid in (node.pid, *descendants(node.pid))]
+    names = {each.pid: each.name for each in read_processes(parents_first)}
+    assert [*names.values()].count("pt_data_worker") == 4, names
+    for pid in reversed(names):
         os.kill(pid, signal.SIGUSR1)
     for node in job.nodes.values():
         assert node.wait(DEADLINE_S) == (75 if "torchrun" in job.command else 128 + signal.SIGUSR1), job.tails()

@@ -12,8 +12,7 @@ import pytest
 
 import raftkv
 from raftkv_jepsen.machines.process import RAFTKV
-from tests.support.family import family
-from tests.support.systems import needs_linux
+from tests.support.shell import descendants
 from tests.support.waiting import wait_until
 
 from .agents import wait_for
@@ -45,7 +44,7 @@ def torchrun(start, shared_cluster, tmp_path):
 
 def send(node, number, target):
     rank = int(re.search(r"holds, pid (\d+);", output_of(node))[1])
-    for pid in {"agent": [node.pid], "rank": [rank], "all": family(node.pid)}[target]:
+    for pid in {"agent": [node.pid], "rank": [rank], "all": [*reversed(descendants(node.pid)), node.pid]}[target]:
         with suppress(ProcessLookupError):
             os.kill(pid, number)
 

@@ -78,5 +78,6 @@ def state_of(pid):
 
 
 def descendants(pid):
+    """The pids of all processes below this one, parents before their children."""
     found = subprocess.run(["pgrep", "-P", str(pid)], capture_output=True, text=True, check=False).stdout.split()
     return [below for child in found for below in (int(child), *descendants(child))]
