@@ -8,13 +8,14 @@ catch them.
 import os
 import signal
 import sys
-from contextlib import suppress
 from functools import wraps
 from types import TracebackType
 from typing import Any, Final, TypeVar
 
 from torch.distributed.elastic.multiprocessing.api import SignalException, SubprocessContext
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
+
+from raftkv.client.process.signal_actions import is_default
 
 SAVED: Final = 75
 SIGNALLED: Final = 128
@@ -55,18 +56,9 @@ def handle_sigusr1() -> None:
     if not hasattr(signal, "SIGUSR1") or os.environ.get(_SIGNALS_VARIABLE) != _DEFAULT_SIGNALS:
         return
     is_chosen = "PET_SIGNALS_TO_HANDLE" in os.environ or any(word.startswith(_SIGNALS_OPTIONS) for word in sys.argv)
-    if not is_chosen and not _has_handler(signal.SIGUSR1):
+    if not is_chosen and is_default(signal.SIGUSR1):
         os.environ[_SIGNALS_VARIABLE] += ",SIGUSR1"
         _has_added_sigusr1 = True
-
-
-def _has_handler(number: int) -> bool:
-    """Python knows no handler of C code, such as that of `faulthandler.register`. Linux does."""
-    with suppress(OSError), open("/proc/self/status", "rb") as status:
-        masks = (int(line.split()[1], 16) for line in status if line.startswith(b"SigCgt:"))
-        if next(masks, 0) >> (number - 1) & 1:
-            return True
-    return signal.getsignal(number) is not signal.SIG_DFL
 
 
 def without_traceback(error: Error) -> Error:

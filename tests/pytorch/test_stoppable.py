@@ -134,7 +134,6 @@ def test_a_handler_of_the_agent_is_kept(monkeypatch):
     assert "SIGUSR1" not in os.environ["TORCHELASTIC_SIGNALS_TO_HANDLE"]
 
 
-@needs_linux("/proc")
 def test_the_agent_keeps_dumping_its_stacks_at_sigusr1(monkeypatch):
     from raftkv.torch.agent_exit import handle_sigusr1
 

@@ -10,6 +10,8 @@ import threading
 from types import FrameType
 from typing import Any, Callable, Final, Iterable
 
+from raftkv.client.process.signal_actions import read_action, write_action
+
 _REPLACEABLE: Final = tuple(getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGUSR1") if hasattr(signal, name))
 
 _forking = threading.local()
@@ -17,16 +19,18 @@ _child_hooks: list[Callable[[], None]] = []
 
 
 class StandIn:
-    """A signal handler that replaces `former`. Calling it does what that would have done."""
+    """A signal handler that replaces `former`, the present one. Calling it does what that would have done."""
 
-    def __init__(self, former: Any) -> None:
-        self.former = signal.SIG_DFL if former is None else former
+    def __init__(self, number: int) -> None:
+        former = signal.getsignal(number)
+        self.former: Any = signal.SIG_DFL if former is None else former
+        self._former_action = read_action(number)
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         if callable(self.former):
             self.former(number, frame)
         elif self.former == signal.SIG_DFL:
-            signal.signal(number, signal.SIG_DFL)
+            self._restore(number)
             signal.raise_signal(number)
 
     @classmethod
@@ -34,7 +38,11 @@ class StandIn:
         """Undo the replacements of this class. A handler that the program has set meanwhile stays."""
         for number in numbers:
             while isinstance(handler := signal.getsignal(number), cls):
-                signal.signal(number, handler.former)
+                handler._restore(number)
+
+    def _restore(self, number: int) -> None:
+        signal.signal(number, self.former)
+        write_action(number, self._former_action)  # The real handler may have been one that Python does not know.
 
 
 def run_in_child(hook: Callable[[], None]) -> None:

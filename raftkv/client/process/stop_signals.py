@@ -1,4 +1,4 @@
-"""Catches SIGTERM and SIGUSR1 for `stoppable`. The program's own handlers get the signals too."""
+"""Catches SIGTERM and SIGUSR1 for `stoppable`. The program's own Python handlers get the signals too."""
 
 import os
 import signal
@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import Callable, Final, Iterator
 
+from raftkv.client.process.signal_actions import is_default
 from raftkv.client.process.stand_ins import StandIn, run_in_child
 
 SIGNALS: Final = tuple(getattr(signal, name) for name in ("SIGTERM", "SIGUSR1") if hasattr(signal, name))
@@ -88,8 +89,8 @@ def keep_catching() -> None:
         return
     if threading.current_thread() is threading.main_thread():
         for number in SIGNALS:  # A framework may have set its own handler meanwhile.
-            if not isinstance(former := signal.getsignal(number), _Handler):
-                signal.signal(number, _Handler(former))
+            if not isinstance(signal.getsignal(number), _Handler):
+                signal.signal(number, _Handler(number))
         if _has_recorded_signal():  # Such a handler may have let the work return early.
             _notify()
     elif time.monotonic() >= _woken_at + WAKE_UP_INTERVAL_S:
@@ -99,7 +100,7 @@ def keep_catching() -> None:
 
 
 def make_main_thread_wakeable() -> None:
-    if WAKE_UP and signal.getsignal(WAKE_UP) == signal.SIG_DFL:
+    if WAKE_UP and is_default(WAKE_UP):
         signal.signal(WAKE_UP, _do_nothing)
 
 

@@ -93,3 +93,26 @@ def test_a_guard_can_be_pickled(kv):
         code = "import pickle, sys; pickle.load(sys.stdin.buffer).put('pickled-result', '1')"
         subprocess.run([sys.executable, "-c", code], input=pickle.dumps(lock.guard()), check=True, timeout=120)
     assert kv.get("pickled-result") == b"1"
+
+
+DUMPS_STACKS = """
+import faulthandler, os, signal, sys, raftkv
+
+number = int(sys.argv[1])
+faulthandler.register(number, file=sys.stdout, all_threads=False)
+with raftkv.stoppable():
+    if (child := os.fork()) == 0:
+        signal.raise_signal(number)
+        os._exit(0)
+    assert os.waitpid(child, 0)[1] == 0
+signal.raise_signal(number)
+with raftkv.stoppable(save=lambda: print("saved")) as check:
+    signal.raise_signal(signal.SIGTERM if number == signal.SIGURG else number)
+    check()
+"""
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1, signal.SIGURG])
+def test_a_handler_of_c_code_works_after_the_block_and_in_a_fork_and_the_block_still_saves(number):
+    output, code = run_in_own_group(DUMPS_STACKS, str(int(number)))
+    assert (output.count(b"most recent call first"), output.endswith(b"saved\n"), code) == (2, True, 75), output

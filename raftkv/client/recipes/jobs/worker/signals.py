@@ -51,7 +51,7 @@ def listening(listener: Callable[[], None]) -> Iterator[None]:
             if not isinstance(former, _Handler) and former != signal.SIG_IGN:
                 # On shutdown, uvicorn restores the handler that it found at its start, and raises the signal again. So
                 # `work` must start before the server, or the default handler kills the process.
-                signal.signal(number, _Handler(former))
+                signal.signal(number, _Handler(number))
         yield
     finally:
         _listeners.pop(listener, None)
