@@ -3,6 +3,7 @@
 import asyncio
 import os
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Awaitable, Callable, Final, TypeVar
 
 from raftkv.client.process.clock import monotonic
@@ -69,6 +70,36 @@ class NoRound(Exception):
 
 class Unconfirmed(Exception):
     """This node's workers have exited with 0, but the cluster could not confirm that the job needs them no more."""
+
+
+@dataclass
+class _Wait:
+    """The state of one wait for a place in a round. The times are those of `monotonic`."""
+
+    deadline: Deadline
+    report_at: float
+    awaited_at_timeout: str = ""
+    """Who was missing just before the deadline; empty until that has been read."""
+    is_extended: bool = False
+    """Whether the time that old workers may take to save has been added."""
+    behind: str = ""
+    """The name of the round that is running without this node, or empty. The next two times apply to that round."""
+    check_at: float = 0.0
+    """When to check next whether a place may become free."""
+    refuse_at: float = 0.0
+    """From when on a full round whose nodes are all present is a reason to give up."""
+
+    def set_deadline(self, seconds: float, *, is_extended: bool) -> None:
+        self.deadline = Deadline(seconds)
+        self.awaited_at_timeout = ""
+        self.is_extended = is_extended
+
+    def leave_queue(self) -> None:
+        """No round is running without this node, so the regular reports resume."""
+        if self.behind:  # The round has just stopped, and the coordinator's note may still be that of a running one.
+            self.report_at = max(self.report_at, monotonic() + FIRST_REPORT_S)
+        self.report_at = min(self.report_at, monotonic() + REPORT_EVERY_S)
+        self.behind = ""
 
 
 class Agent:
@@ -256,12 +287,13 @@ class Agent:
 
         Returns None if the run is over and this node begins a new one.
         """
-        report_at, behind, check_at, refuse_at = monotonic() + FIRST_REPORT_S, "", 0.0, 0.0
-        self._last_note, self._has_seen_saving, state_at_timeout = Note(), False, ""
-        is_extended = False
+        wait = _Wait(deadline, report_at=monotonic() + FIRST_REPORT_S)
+        self._last_note = Note()
+        self._has_seen_saving = False
         while True:
             self._presence.check()
-            run, trouble = self._record.run, self._presence.trouble
+            run = self._record.run
+            trouble = self._presence.trouble
             assert run is not None, "it has entered a generation"
             if self._begins_another_run():
                 return None
@@ -275,44 +307,48 @@ class Agent:
             if trouble is not None and _is_refusal(trouble):
                 raise trouble
             self._log_trouble("this node waits for the cluster")
-            # A round is running without this node, although its key is published. The node waits for a free place:
-            # `join_timeout` does not apply to that wait, and it is logged only once for each round.
-            if run.state == RUNNING and self._node.id not in run.ids and self._presence.published == self._node:
-                is_full = len(run.ids) >= run.size_max
-                if behind != run.round_name:
-                    behind, report_at = run.round_name, monotonic() + POLL_EVERY_S
-                    refuse_at = monotonic() + run.lost_after_s + EXPIRY_S  # a lost node has been noticed by then
-                    # A round that has room usually stops for this node at once, which makes the check unnecessary.
-                    check_at = monotonic() + (0 if is_full else POLL_EVERY_S)
-                if monotonic() >= check_at and not self._may_stand_by:
-                    has_settled = monotonic() > refuse_at
-                    await self._check_place_may_come(run, may_refuse=is_full and has_settled)
-                    if not has_settled:
-                        check_at = min(monotonic() + SHORT_REQUEST_S, refuse_at + POLL_EVERY_S / 2)
-                    else:
-                        check_at = monotonic() + (SHORT_REQUEST_S if is_full else REPORT_EVERY_S)
-                deadline, every_s = Deadline(self.settings.join_s), float("inf")
-                state_at_timeout, is_extended = "", False
+
+            is_behind = run.state == RUNNING and self._node.id not in run.ids and self._presence.published == self._node
+            if is_behind:
+                await self._queue_behind(run, wait)
             else:
-                if behind:  # the round has just stopped, and the coordinator's note may still be that of a running one
-                    report_at = max(report_at, monotonic() + FIRST_REPORT_S)
-                behind, every_s, report_at = "", REPORT_EVERY_S, min(report_at, monotonic() + REPORT_EVERY_S)
+                wait.leave_queue()
+
             # The other nodes have the same timeout, and leave at about the same time. Read who is missing just before,
             # so that the error does not name those nodes, too. The coordinator may have left, and its note with it.
-            if not state_at_timeout and deadline.remaining_s <= min(BEFORE_TIMEOUT_S, self.settings.join_s / 10):
-                state_at_timeout = await self._awaited(run, without_note=self._last_note.text)
-            # No round can begin while old workers save, so the time that they may take is added once.
-            if deadline.has_passed and self._has_seen_saving and not is_extended:
-                deadline, state_at_timeout, is_extended = Deadline(run.stop_s + self.settings.last_call_s), "", True
-                continue
-            if deadline.has_passed:
-                text = f"no round has begun within join_timeout ({self.settings.join_s:g} s)"
-                raise NoRound(f"{self._title}: {text}; {state_at_timeout}")
-            if monotonic() >= report_at:
-                report_at = monotonic() + every_s
+            is_nearly_over = wait.deadline.remaining_s <= min(BEFORE_TIMEOUT_S, self.settings.join_s / 10)
+            if is_nearly_over and not wait.awaited_at_timeout:
+                wait.awaited_at_timeout = await self._awaited(run, without_note=self._last_note.text)
+            if wait.deadline.has_passed:
+                if wait.is_extended or not self._has_seen_saving:
+                    text = f"no round has begun within join_timeout ({self.settings.join_s:g} s)"
+                    raise NoRound(f"{self._title}: {text}; {wait.awaited_at_timeout}")
+                # No round can begin while old workers save, so the time that they may take is added once.
+                wait.set_deadline(run.stop_s + self.settings.last_call_s, is_extended=True)
+            elif monotonic() >= wait.report_at:
+                # The wait behind a running round is logged only once for each round.
+                wait.report_at = float("inf") if is_behind else monotonic() + REPORT_EVERY_S
                 self._log(f"{self._title} waits for round {run.round + 1}: {await self._awaited(run)}")
             elif self._record.run is run:  # otherwise the record has changed during a request
-                await self._changes.next(min(POLL_EVERY_S, deadline.remaining_s))
+                await self._changes.next(min(POLL_EVERY_S, wait.deadline.remaining_s))
+
+    async def _queue_behind(self, run: Run, wait: _Wait) -> None:
+        """One step of the wait while a round runs without this node, although its key is published. Raises Refused."""
+        is_full = len(run.ids) >= run.size_max
+        if wait.behind != run.round_name:
+            wait.behind = run.round_name
+            wait.report_at = monotonic() + POLL_EVERY_S
+            wait.refuse_at = monotonic() + run.lost_after_s + EXPIRY_S  # A lost node has been noticed by then.
+            # A round that has room usually stops for this node at once, which makes the check unnecessary.
+            wait.check_at = monotonic() + (0 if is_full else POLL_EVERY_S)
+        if monotonic() >= wait.check_at and not self._may_stand_by:
+            has_settled = monotonic() > wait.refuse_at
+            await self._check_place_may_come(run, may_refuse=is_full and has_settled)
+            if has_settled:
+                wait.check_at = monotonic() + (SHORT_REQUEST_S if is_full else REPORT_EVERY_S)
+            else:
+                wait.check_at = min(monotonic() + SHORT_REQUEST_S, wait.refuse_at + POLL_EVERY_S / 2)
+        wait.set_deadline(self.settings.join_s, is_extended=False)  # `join_timeout` does not apply to this wait.
 
     async def _check_place_may_come(self, run: Run, *, may_refuse: bool) -> None:
         """Take the place of a finished node that is gone. With `may_refuse`, raise Refused if no place may come."""
