@@ -3,7 +3,6 @@
 import asyncio
 import socket
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -189,8 +188,7 @@ def test_writes_wait_for_a_full_window(fake_cluster):
         member.script.append("slow")
         with ThreadPoolExecutor() as threads:
             first = threads.submit(kv.put, "k", "first")
-            while not member.held:
-                time.sleep(0.001)
+            wait_until(lambda: member.held, "the request to arrive")
             with pytest.raises(DeadlineExceeded, match="1 earlier writes") as raised:
                 kv.put("k", "v", timeout=0.05)
             assert raised.value.may_have_happened is False

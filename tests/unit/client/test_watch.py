@@ -213,8 +213,7 @@ async def test_a_cancellation_while_a_watch_starts(fake_cluster):
     async with raftkv.connect(fake_cluster.endpoints) as kv:
         watch = kv.watch("k")
         beginning = asyncio.create_task(watch.__aenter__())
-        while watch._feed.began is None:
-            await asyncio.sleep(0)
+        await eventually(lambda: watch._feed.began is not None, interval_s=0)
         watch._feed.began.set_result(None)
         await asyncio.sleep(0)
         beginning.cancel()

@@ -1,6 +1,5 @@
 """A leader that does the upkeep of jobs, and jobs as the last release wrote them."""
 
-import asyncio
 from types import SimpleNamespace
 
 from raftkv.client.recipes.base.idle_workers import MARK
@@ -10,6 +9,7 @@ from raftkv.server.upkeep import JobUpkeep
 from raftkv.wire.commands import GET, error_of
 from raftkv.wire.identity import MEMBER_USER
 from raftkv.wire.protocol import MEMBERS
+from tests.support.waiting import eventually
 
 
 class FakeApi:
@@ -55,5 +55,4 @@ async def quiet(member):
     """Let it do all that it has to."""
     for _ in range(3):
         member.tick()
-        while member._task is not None:
-            await asyncio.sleep(0.001)
+        await eventually(lambda: member._task is None)

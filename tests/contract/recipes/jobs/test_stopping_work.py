@@ -13,6 +13,7 @@ import pytest
 
 import raftkv
 from tests.contract.recipes.jobs.stopping import DEADLINE_S, LONG, jobs, outcome  # noqa: F401
+from tests.contract.support import wait_until
 
 pytestmark = pytest.mark.interpreter
 
@@ -90,16 +91,19 @@ def test_work_that_could_not_know_of_the_stop_counts(jobs, caplog):
 
     def handler(claim):
         stop.set()
-        wait_for_log(caplog, "still run 0 s after the stop: a")
+        wait_for_warning(caplog)
         return "all of it"
 
     jobs.work(handler, stop=stop, grace=0)
     assert jobs.show("a").result == "all of it"
 
 
-def wait_for_log(caplog, text):
-    while text not in caplog.text:
-        threading.Event().wait(0.01)
+def wait_for_warning(caplog):
+    """Wait until the worker has logged that its grace period is over."""
+    wait_until(
+        lambda: any(each.name == "raftkv.worker" and each.levelname == "WARNING" for each in caplog.records),
+        "a warning",
+    )
 
 
 def test_work_that_has_only_seen_the_events_unset_counts(jobs, caplog):
@@ -110,7 +114,7 @@ def test_work_that_has_only_seen_the_events_unset_counts(jobs, caplog):
         assert not any(event.is_set() or event.wait(0) for event in (claim.stopping, claim.lost))
         assert claim.valid_for > 0
         stop.set()
-        wait_for_log(caplog, "after the stop: a")
+        wait_for_warning(caplog)
         return "all of it"
 
     jobs.work(handler, stop=stop, grace=0)

@@ -15,6 +15,7 @@ from raftkv.server.raft.effects import RoleChange
 from raftkv.server.raft.messages import Configuration, RequestVoteResponse, TimeoutNow
 from raftkv.server.replica.leader_transfer import RETRY_MS
 from raftkv.wire.commands import OK, Answer, error_of
+from tests.support.waiting import eventually
 from tests.unit.server.raft.cluster import TIMEOUT
 from tests.unit.server.raft.solo import Solo
 
@@ -248,7 +249,6 @@ async def test_a_candidate_that_stops_transfers_once_it_is_elected():
     await asyncio.sleep(0)
     assert (solo.raft.role, stopping.done()) == ("candidate", False)
     solo.step(RequestVoteResponse(2, 3, 1, True, False))
-    while not solo.raft.is_transferring:
-        await asyncio.sleep(0.001)
+    await eventually(lambda: solo.raft.is_transferring)
     bench.stopped = True
     await stopping

@@ -20,6 +20,7 @@ from raftkv.server.store.mvcc.hashing import ContentHash
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.etcd.statuses import Status
 from raftkv.wire.identity import ANONYMOUS, Caller
+from tests.support.waiting import eventually
 from tests.unit.server.replica.minicluster import Member, MiniCluster
 
 CLUSTER_ID = 77
@@ -184,8 +185,7 @@ class RecordingWriter:
 async def unary(server: EtcdServer, path: str, request: Message, caller: Caller = ANONYMOUS) -> Any:
     """The response of a procedure with one, or the status that it was refused with."""
     call, _ = opened(server, path, request, caller)
-    while not call.ended:
-        await asyncio.sleep(0)
+    await eventually(lambda: call.ended, interval_s=0)
     (status,) = call.ended
     return call.replies[0] if status is None else status
 

@@ -5,6 +5,7 @@ from typing import Any
 
 from raftkv.wire.identity import ANONYMOUS
 from tests.support.member_loop import Run
+from tests.support.waiting import eventually
 from tests.unit.server.protocols.etcd.calls import etcd_server_of
 from tests.unit.server.replica.minicluster import MiniCluster
 
@@ -20,8 +21,7 @@ def test_calls_wait_for_the_id_of_the_cluster(run: Run) -> None:
         await asyncio.sleep(0)
         assert not found
         cluster.elect()
-        while len(found) < 2:
-            await asyncio.sleep(0.005)
+        await eventually(lambda: len(found) >= 2)
         authenticate({}, "", found.append)
         assert found == [ANONYMOUS] * 3
 

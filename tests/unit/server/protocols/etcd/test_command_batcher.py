@@ -19,6 +19,7 @@ from raftkv.wire.commands import PUT, decode_batch
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.identity import Caller
 from tests.support.member_loop import Run
+from tests.support.waiting import eventually
 from tests.unit.server.protocols.etcd.calls import CLUSTER_ID, RecordingCall, RecordingWriter, ServerRig
 
 PUT_METHOD = BY_PATH["/etcdserverpb.KV/Put"]
@@ -142,8 +143,7 @@ def test_a_long_range_is_encoded_over_many_turns(run: Run) -> None:
         rig.cluster.settle()
         assert set(writer.responses) - set(range(1_700)) == {2_002}, "the short one is answered, the others are begun"
         batcher.forget(2_001)
-        while 2_000 not in writer.responses:
-            await asyncio.sleep(0)
+        await eventually(lambda: 2_000 in writer.responses, interval_s=0)
         assert [key_value.key for key_value in writer.responses[2_000].kvs] == [b"k%04d" % i for i in range(1_700)]
         assert (
             writer.responses[2_000].count,
@@ -226,8 +226,7 @@ def test_a_coroutine_responds_fails_and_is_cancelled(run: Run) -> None:
         for key, receiver in receivers.items():
             receiver.on_message(rpc.PutRequest(key=key))
             receiver.on_half_close()
-        while not calls[b"good"].ended:
-            await asyncio.sleep(0)
+        await eventually(lambda: calls[b"good"].ended, interval_s=0)
         assert calls[b"good"].replies == [rpc.StatusResponse(version="3")]
         assert calls[b"good"].ended == [None]
         assert calls[b""].ended == [(3, "etcdserver: key is not provided")]
@@ -254,8 +253,7 @@ def test_a_stream_pauses_while_the_client_does_not_read(run: Run) -> None:
         assert len(call.replies) == 1
         call.takes_messages = True
         receiver.on_writable()
-        while not call.ended:
-            await asyncio.sleep(0)
+        await eventually(lambda: call.ended, interval_s=0)
         assert call.replies == [rpc.StatusResponse(leader=number) for number in range(4)]
 
     run(scenario())

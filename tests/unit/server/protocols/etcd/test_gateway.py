@@ -21,6 +21,7 @@ from raftkv.server.protocols.http.server import build_http_server
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.identity import ANONYMOUS, Caller
 from tests.support.member_loop import Run
+from tests.support.waiting import eventually
 from tests.unit.server.protocols.etcd.calls import ServerRig
 
 PUT = '{"key":"Zm9v","value":"YmFy"}'
@@ -197,8 +198,7 @@ def test_calls_are_authenticated(run: Run) -> None:
 def test_a_call_ends_with_its_client_and_with_its_time(run: Run) -> None:
     async def scenario(gateway: Here) -> None:
         answer = await gateway.open("/v3/wait", "{}")
-        while not gateway.server.calls.of("/test/Wait").started:
-            await asyncio.sleep(0.001)
+        await eventually(lambda: gateway.server.calls.of("/test/Wait").started)
         assert not gateway.canceled.is_set()
         answer.close()
         await gateway.canceled.wait()
@@ -242,8 +242,7 @@ def test_a_stream_waits_for_a_client_that_does_not_read(run: Run) -> None:
         assert await answer.status() == 200
         for _ in range(sent):
             await answer.part()
-        while gateway.sent == sent:
-            await asyncio.sleep(0.01)
+        await eventually(lambda: gateway.sent != sent)
         answer.close()
         await gateway.canceled.wait()
 
@@ -390,7 +389,6 @@ def test_websockets(run: Run) -> None:
             async with session.ws_connect(f"{base}/watch") as line:
                 await line.send_str('{"create_request":{"key":"Zm9v"}}')
                 await line.receive_json()
-            while gateway.rig.leader.storage.watches.count:
-                await asyncio.sleep(0.01)
+            await eventually(lambda: not gateway.rig.leader.storage.watches.count)
 
     here(run, scenario)

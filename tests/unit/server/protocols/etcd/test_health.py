@@ -12,6 +12,7 @@ from raftkv.wire.etcd import health_pb2 as health
 from raftkv.wire.etcd import reflection_pb2 as reflection
 from raftkv.wire.etcd.statuses import Status
 from tests.support.member_loop import Run
+from tests.support.waiting import eventually
 from tests.unit.server.protocols.etcd.calls import RecordingCall, ServerRig, opened, unary
 
 SERVING = health.HealthCheckResponse(status=health.HealthCheckResponse.SERVING)
@@ -31,8 +32,7 @@ def test_a_member_is_serving_until_it_shuts_down(run: Run) -> None:
             await asyncio.sleep(0)
         assert call.replies == [SERVING]
         server.api.view.closing.set()
-        while len(call.replies) < 2:
-            await asyncio.sleep(0)
+        await eventually(lambda: len(call.replies) >= 2, interval_s=0)
         assert call.replies == [SERVING, NOT_SERVING]
         assert await unary(server, check, health.HealthCheckRequest()) == NOT_SERVING
         assert other.replies == [health.HealthCheckResponse(status=health.HealthCheckResponse.SERVICE_UNKNOWN)]

@@ -18,6 +18,7 @@ from raftkv.wire.commands import COMPACT, OK, PUT, Answer, failure
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.etcd.statuses import Status
 from tests.support.member_loop import Run
+from tests.support.waiting import eventually
 from tests.unit.server.protocols.etcd.calls import CLUSTER_ID, ServerRig, opened, unary
 from tests.unit.server.store.stores import LIMITS, Driver, put
 
@@ -225,8 +226,7 @@ def test_a_snapshot_is_a_backup_that_raftkv_accepts(run: Run, store_file: Path, 
         control: Any = rig.server.api
         control.backups = backups
         call, _ = opened(rig.server, f"{SERVICE}Snapshot", rpc.SnapshotRequest())
-        while not call.ended:
-            await asyncio.sleep(0)
+        await eventually(lambda: call.ended, interval_s=0)
         assert call.ended == [None]
         assert not backups.open_ids
         saved.write_bytes(b"".join(message.blob for message in call.replies if not isinstance(message, bytes)))
@@ -268,8 +268,7 @@ def test_a_snapshot_waits_for_a_slow_client_and_is_closed_with_its_call(run: Run
         assert len(call.replies) == 1
         assert backups.open_ids == {9}
         receiver.on_abort()
-        while backups.open_ids:
-            await asyncio.sleep(0)
+        await eventually(lambda: not backups.open_ids, interval_s=0)
         assert not call.ended
 
     run(scenario())
@@ -283,8 +282,7 @@ def test_a_snapshot_is_closed_when_its_call_ends_during_the_copy(run: Run) -> No
         rig = ServerRig()
         rig.server.api.backups = backups
         _, receiver = opened(rig.server, f"{SERVICE}Snapshot", rpc.SnapshotRequest())
-        while not waiting:
-            await asyncio.sleep(0)
+        await eventually(lambda: waiting, interval_s=0)
         rig.cluster.pass_time(2 * rig.server.api.request_timeout_ms)
         waiting.pop()([OK, {"id": 9, "copied_bytes": 1}])
         assert backups.open_ids, "a copy may take longer than a request"

@@ -1,6 +1,5 @@
 """KV.RangeStream: its parts, merged, are the response of Range."""
 
-import asyncio
 from typing import Any
 
 import pytest
@@ -13,6 +12,7 @@ from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.etcd.statuses import Status, status_of
 from tests.support.cases import first_quick
 from tests.support.member_loop import Run
+from tests.support.waiting import eventually
 from tests.unit.server.protocols.etcd.calls import ServerRig, opened
 
 PATH = "/etcdserverpb.KV/RangeStream"
@@ -21,8 +21,7 @@ KEYS = [b"k%04d" % number for number in range(1_200)]
 
 async def streamed(server: EtcdServer, request: rpc.RangeRequest) -> list[rpc.RangeResponse] | Status:
     call, _ = opened(server, PATH, request)
-    while not call.ended:
-        await asyncio.sleep(0)
+    await eventually(lambda: call.ended, interval_s=0)
     (status,) = call.ended
     replies: list[Any] = call.replies
     return [reply.range_response for reply in replies] if status is None else status
@@ -77,15 +76,13 @@ def test_all_parts_are_of_one_revision(run: Run) -> None:
         rig = await filled(Limits(range_reply_bytes_max=20_000))
         call, handler = opened(rig.server, PATH, rpc.RangeRequest(key=b"k", range_end=b"l"))
         call.takes_messages = False
-        while not call.replies:
-            await asyncio.sleep(0)
+        await eventually(lambda: call.replies, interval_s=0)
         deleted = await rig.server.api.execute([DELETE_RANGE, 0, b"k", b"l", 0])
         if compacts:
             await rig.server.api.execute([COMPACT, 0, deleted[1]])
         call.takes_messages = True
         handler.on_writable()
-        while not call.ended:
-            await asyncio.sleep(0)
+        await eventually(lambda: call.ended, interval_s=0)
         if compacts:
             assert call.ended == [status_of(Compacted())]
         else:

@@ -16,6 +16,7 @@ from raftkv.server.protocols.etcd.translate.methods import BY_PATH
 from raftkv.server.protocols.etcd.watch import DUPLICATE_ID, PROGRESS_REQUESTS_MAX, WatchStream
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from tests.support.member_loop import Run
+from tests.support.waiting import eventually
 from tests.unit.server.protocols.etcd.calls import RecordingCall, RecordingWriter, ServerRig
 
 PUT = BY_PATH["/etcdserverpb.KV/Put"]
@@ -470,8 +471,7 @@ def test_watches_wait_no_longer_than_a_request(run: Run) -> None:
         await asyncio.sleep(0.05)
         assert not client.call.ended
         rig.cluster.pass_time(4_100)
-        while not client.call.ended:
-            await asyncio.sleep(0.005)
+        await eventually(lambda: client.call.ended)
         assert client.call.ended == [(14, "etcdserver: request timed out")]
 
     run(scenario())
