@@ -5,7 +5,6 @@ settings do not change.
 `make soak` lives on that.
 """
 
-import faulthandler
 import fcntl
 import gc
 import importlib.util
@@ -14,7 +13,7 @@ import random
 import signal
 import socket
 import sys
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Callable, Iterator
 
@@ -28,6 +27,7 @@ from tests.support.systems import IS_LINUX, skip_verbs_that_need_linux
 pytest_plugins = [
     "tests.support.tiers",
     "tests.support.costs",
+    "tests.support.hangs",
     "tests.support.resume",
     # Fixtures.
     "tests.support.command_line",
@@ -54,11 +54,6 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
 CLIENT_VARIABLES = "ENDPOINTS CLUSTER_NAME DEBUG USER PASSWORD CACERT CERT KEY INSECURE_SKIP_TLS_VERIFY QUEUE JOB_ID"
-
-# Of a test of real processes: its setup, the test itself, or its end. This only ends what hangs: with 30 other programs
-# on two cores, tests that take 20 s alone take 100.
-PHASE_S_MAX = 240
-LONG_PHASE_S_MAX = 600
 
 # How long an example takes says nothing here: a busy machine may stop any process for most of a second.
 settings.register_profile("seeded", deadline=None, suppress_health_check=[HealthCheck.too_slow], database=None)
@@ -127,48 +122,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
                 item.add_marker(skip)
 
 
-@pytest.hookimpl(wrapper=True, tryfirst=True)
-def pytest_runtest_setup(item: pytest.Item):
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
     random.seed(f"{item.config.getoption('seed')} {item.nodeid}")  # fixtures draw, too
-    with deadline(item):
-        return (yield)
-
-
-@pytest.hookimpl(wrapper=True, tryfirst=True)
-def pytest_runtest_call(item: pytest.Item):
-    with deadline(item):
-        return (yield)
-
-
-@pytest.hookimpl(wrapper=True, tryfirst=True)
-def pytest_runtest_teardown(item: pytest.Item):
-    with deadline(item):
-        return (yield)
-
-
-@contextmanager
-def deadline(item: pytest.Item) -> Iterator[None]:
-    """Ends a phase of a test that hangs, so that its logs are reported.
-
-    It must not strike pytest itself, between the phases.
-    """
-    if item.get_closest_marker("integration") is None:
-        yield
-        return
-    default_s = PHASE_S_MAX if item.get_closest_marker("long") is None else LONG_PHASE_S_MAX
-    seconds = getattr(item.module, "PHASE_S_MAX", default_s)
-
-    def on_alarm(_signal: int, _frame: object) -> None:
-        faulthandler.dump_traceback()
-        raise AssertionError(f"it did not end within {seconds} s")
-
-    previous = signal.signal(signal.SIGALRM, on_alarm)
-    signal.alarm(seconds)
-    try:
-        yield
-    finally:
-        signal.alarm(0)
-        signal.signal(signal.SIGALRM, previous)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:

@@ -358,7 +358,7 @@ with app.producer_pool.acquire(block=True) as producer, producer.batch(100):
     for _ in range(3):
         add_worker()
     with raftkv.Client(cluster.endpoints, timeout=60) as kv:
-        ends_at, seen = time.monotonic() + 500, []  # below LONG_PHASE_S_MAX, so that a failure shows the progress
+        ends_at, seen = time.monotonic() + 500, []  # below the limit of a phase, so that a failure shows the progress
         while (count := kv.count("celery/r/celery-task-meta-")) < len(ids):
             assert time.monotonic() < ends_at, f"{count} of {len(ids)}: {seen}"
             time.sleep(chance.uniform(1, 5))

@@ -13,7 +13,7 @@ from .torchft_job import Job
 
 pytestmark = pytest.mark.crowd
 
-PHASE_S_MAX = 1_500  # of a test, see tests/conftest.py
+PHASE_S_MAX = 1_500  # of a test, see tests/support/hangs.py
 KILLS = 20
 FROZEN_S = 10
 

@@ -7,7 +7,7 @@ import pytest
 
 from .torchft_job import Job
 
-PHASE_S_MAX = 1_500  # of a test, see tests/conftest.py
+PHASE_S_MAX = 1_500  # of a test, see tests/support/hangs.py
 ROUNDS, KINDS_OF_FAILURE, INTERVAL_S = 4, 3, 30
 
 
