@@ -153,6 +153,12 @@ test-lowest: $(DEV)
 test-installs: $(DEV)
 	$(PYTEST) tests/installs
 
+# GitHub's workflow, with actionlint; needs micromamba.
+check-workflow: | venv
+	test -x $(VENV)/actionlint/bin/actionlint || \
+		micromamba create --yes --quiet --prefix "$(CURDIR)/$(VENV)/actionlint" --channel conda-forge actionlint
+	$(VENV)/actionlint/bin/actionlint .github/workflows/*.yml
+
 # The compose cluster; needs a Docker engine, or RAFTKV_E2E_ENGINE=1 as root.
 test-compose: $(DEV) network-tools
 	$(PYTEST) tests/e2e -k "not runbooks"

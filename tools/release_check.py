@@ -27,6 +27,7 @@ STAGES: Final = (
     (
         # These mostly wait for real members.
         (
+            "check-workflow",
             "test-upgrade",
             "test-kubernetes",
             "test-released",

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-FOLDERS = ("raftkv", "cli", "jepsen-like", "tests", "bench", "deploy", "examples", "docs", "tools")
+FOLDERS = ("raftkv", "cli", "jepsen-like", "tests", "bench", "deploy", "examples", "docs", "tools", ".github")
 PAGES = ("*.md", "docs/**/*.md", "bench/*.md", "tests/**/*.md")
 OF_USERS = {
     "docker-compose.override.yml",
