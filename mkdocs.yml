@@ -11,7 +11,7 @@ theme:
   features: [navigation.tabs, navigation.sections, navigation.footer, content.code.copy, search.highlight]
 
 markdown_extensions:
-  - pymdownx.highlight: {pygments_lang_class: true}
+  - pymdownx.highlight: {pygments_lang_class: true, default_lang: sh}
   - pymdownx.superfences
   - toc: {permalink: true, toc_depth: 3}
 
