@@ -29,7 +29,8 @@ PROTOCOL_VERSION: Final = 1
 IMPORT_CLIENT: Final = "raftkv-import"
 
 # The answer is a map: protocol, version, cluster_id, cluster_name, member_id, member_name, incarnation, limits, leader
-# (a MemberHint of rows.py, or None), members (a list of those), and after 0.8.0 the applied_index of that list.
+# (a MemberHint of rows.py, or None), members (a list of those), and after 0.8.0 the applied_index of that list
+# and predecessor_ids.
 HELLO: Final = 96
 ACK: Final = 97  # It is never answered.
 # The answer is the map of `status -o json` (docs/reference/cli.md). From 0.3.2 on it has `usage`, if asked for.

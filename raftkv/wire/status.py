@@ -42,6 +42,8 @@ class Greeting(TypedDict):
     members: Sequence[Mapping[str, Any]]
     applied_index: NotRequired[Index]
     """The log index at which the cluster had these members."""
+    predecessor_ids: NotRequired[Sequence[int]]
+    """The ids of the clusters from whose data this one was restored or recovered."""
     limits: GreetingLimits
     forwards_control: NotRequired[bool]
     """FORWARD also accepts CHANGE_MEMBERS and MOVE_LEADER."""

@@ -252,8 +252,15 @@ def test_a_cluster_that_answers_late_is_not_taken_for_lost(real_cluster):
     assert (refused.returncode, "still running" in refused.stderr) == (1, True), refused.stderr
 
 
-def test_two_clusters_that_never_meet_fail_health_and_doctor(make_cluster):
-    first, second = (make_cluster(size=1).start().endpoints for _ in range(2))
+def test_a_cluster_and_its_copy_that_never_meet_fail_health_and_doctor(make_cluster, tmp_path):
+    first = make_cluster(size=1).start().endpoints
+    copy = make_cluster(size=1)
+    backup = str(tmp_path / "backup.rkv")
+    assert run_in_process("snapshot", "save", backup, "--endpoints", first, environment={}).returncode == 0
+    (node,) = copy.nodes
+    restore = ("snapshot", "restore", backup, "--data-dir", str(node.data_directory), "--name", node.name)
+    assert run_in_process(*restore, environment={}).returncode == 0
+    second = copy.start().endpoints
     for verb in ("health", "doctor"):
         for endpoints, code in ((first, 0), (second, 0), (f"{first},{second}", 1), (f"{second},{first}", 1)):
             done = run_in_process(verb, "--endpoints", endpoints, environment={})

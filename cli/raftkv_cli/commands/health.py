@@ -5,6 +5,7 @@ It uses HTTP instead of the native protocol, so that it sees what load balancers
 """
 
 import re
+from itertools import permutations
 from typing import Sequence
 
 from raftkv.client.sansio.endpoints import Handshake
@@ -52,8 +53,7 @@ def cluster_mismatches(ready: Sequence[str], settings: Settings, tls: TlsConnect
         return {}
     greetings = ask_all(ready, lambda endpoint: greet(endpoint, settings.cluster_name, settings.timeout_seconds, tls))
     reasons: dict[str, str] = {}
-    # A successor keeps the name. Clusters with different names may be checked together on purpose.
-    clusters_by_name: dict[str, dict[int, list[str]]] = {}
+    members: dict[str, Handshake] = {}
     for endpoint, greeting in greetings.items():
         if isinstance(greeting, ClusterMismatch):
             reasons[endpoint] = mismatch_error(endpoint, greeting).message
@@ -61,15 +61,27 @@ def cluster_mismatches(ready: Sequence[str], settings: Settings, tls: TlsConnect
             # The endpoint may be a proxy that passes only HTTP, so the answer of /readyz stands.
             write_message("health", f"warning: {endpoint}: its cluster was not checked: {greeting.message}")
         elif greeting.cluster_id:
-            clusters_by_name.setdefault(greeting.cluster_name, {}).setdefault(greeting.cluster_id, []).append(endpoint)
-    for endpoints_by_cluster in clusters_by_name.values():
-        if len(endpoints_by_cluster) == 1:
-            continue
-        # Nothing here shows which cluster has the current data, so the members of all of them fail.
-        listed = "; ".join(f"{', '.join(group)} to {cluster:x}" for cluster, group in endpoints_by_cluster.items())
-        text = f"the endpoints belong to different clusters: {listed}. `raftkv doctor` says what to do"
-        reasons |= {endpoint: text for group in endpoints_by_cluster.values() for endpoint in group}
-    return reasons
+            members[endpoint] = greeting
+    # Unrelated clusters may be checked together on purpose, and often have the same default name.
+    rivals: dict[int, list[str]] = {}
+    for (_, one), (endpoint, other) in permutations(members.items(), 2):
+        if are_rivals(one, other, endpoint):
+            rivals |= {one.cluster_id: [], other.cluster_id: []}
+    for endpoint, member in members.items():
+        if member.cluster_id in rivals:
+            rivals[member.cluster_id].append(endpoint)
+    # Nothing here shows which cluster has the current data, so the members of all of them fail.
+    listed = "; ".join(f"{', '.join(group)} to {cluster:x}" for cluster, group in rivals.items())
+    text = f"the endpoints belong to different clusters: {listed}. `raftkv doctor` says what to do"
+    return reasons | {endpoint: text for group in rivals.values() for endpoint in group}
+
+
+def are_rivals(one: Handshake, other: Handshake, other_endpoint: str) -> bool:
+    """Whether two clusters of one name stem from the same data, or `one` takes the other member for its own."""
+    if one.cluster_id == other.cluster_id or one.cluster_name != other.cluster_name:
+        return False
+    shares_origin = {one.cluster_id, *one.predecessor_ids} & {other.cluster_id, *other.predecessor_ids}
+    return bool(shares_origin) or any(member.address == other_endpoint for member in one.members)
 
 
 def health_text(reply: ProbeReply) -> str:
@@ -105,7 +117,7 @@ def document(endpoint: str, reply: ProbeReply) -> dict[str, object]:
 VERB = Verb(
     description=(
         "Asks every endpoint whether it has a leader and is caught up. Exit code 0: all are healthy; 1: some are not; "
-        "4: none answered. Different clusters of the same name are not healthy. "
+        "4: none answered. A cluster and its restored or recovered copy of the same name are not healthy. "
         "A member that serves reads but refuses writes is healthy, with a warning on stderr."
     ),
     run=run,

@@ -146,6 +146,8 @@ class Handshake(NamedTuple):
     """Whether the member is a follower that is slow or far behind. Members up to 0.7.1 do not report that."""
     applied_index: int = 0
     """The log index at which the cluster had these `members`. 0 for members up to 0.8.0."""
+    predecessor_ids: tuple[int, ...] = ()
+    """The clusters from whose data this one was restored or recovered. Members up to 0.8.0 name none."""
 
 
 class Failure(Enum):

@@ -314,6 +314,7 @@ def parse_handshake(mapping: Greeting) -> Handshake:
         forwards_control=mapping.get("forwards_control") is True,
         is_slow=mapping.get("slow") is True,
         applied_index=int(mapping.get("applied_index") or 0),
+        predecessor_ids=tuple(map(int, mapping.get("predecessor_ids") or ())),
     )
 
 

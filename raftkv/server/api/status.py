@@ -473,6 +473,7 @@ class MemberStatusView:
             "leader": self._service.leader_hint(),
             "members": self._service.member_hints(),
             "applied_index": self._storage.store.applied_index,
+            "predecessor_ids": sorted(self._member.second_cluster_check.predecessor_ids()),
             "forwards_control": True,
             "limits": {
                 "key_bytes_max": limits.key_bytes_max,

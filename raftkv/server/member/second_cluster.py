@@ -137,7 +137,7 @@ class SecondClusterCheck:
 
     def relation_to(self, foreign: Hello) -> str:
         """What this cluster is to the cluster of a refused peer: SUCCESSOR, NEW_SUCCESSOR, or "" for neither."""
-        if foreign.cluster_id not in self._predecessors() or self._standby.done():
+        if foreign.cluster_id not in self.predecessor_ids() or self._standby.done():
             return ""
         if self._is_outlived and self._is_only_voter():
             return ""  # The predecessor may have newer data, so it must be able to start again.
@@ -175,7 +175,7 @@ class SecondClusterCheck:
             return Other.NOTHING
         if greeting.get("leader"):
             return Other.WITH_LEADER
-        return Other.IDLE_PREDECESSOR if cluster_id in self._predecessors() else Other.IDLE_CLUSTER
+        return Other.IDLE_PREDECESSOR if cluster_id in self.predecessor_ids() else Other.IDLE_CLUSTER
 
     def _yield_to(self, addresses: list[str]) -> None:
         message = (
@@ -230,7 +230,7 @@ class SecondClusterCheck:
     def _is_only_voter(self) -> bool:
         return self._raft.configuration.voters == {self._raft.node_id}
 
-    def _predecessors(self) -> frozenset[int]:
+    def predecessor_ids(self) -> frozenset[int]:
         """The ids of the clusters that this one has replaced. A member that joins gets them with its first snapshot."""
         storage = self._storage
         if self._predecessor_ids is None and storage.store.cluster_id and not storage.is_replacing:

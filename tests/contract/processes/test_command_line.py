@@ -155,6 +155,13 @@ def test_status_and_health_with_unreachable_members(healthy):
     assert run_raftkv("health", "--endpoints", healthy.endpoints).returncode == NOT_DONE
 
 
+def test_health_checks_unrelated_clusters_of_one_name_together(healthy, make_cluster):
+    """Production and staging often have the default name."""
+    staging = make_cluster(size=1).start()
+    done = run_raftkv("health", "--endpoints", f"{healthy.endpoints},{staging.endpoints}")
+    assert (done.returncode, done.stdout.count(b" healthy ("), done.stderr) == (0, len(healthy.nodes) + 1, b"")
+
+
 def test_without_a_quorum(healthy, kv):
     """Two of three are dead: reads and new writes surely did nothing; stale reads are served where they land."""
     kv.put("kept", "1")
