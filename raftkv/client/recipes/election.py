@@ -163,7 +163,7 @@ class AsyncElection(AsyncFencedRecipe):
                     # Without a pause this could spin, because a campaign can succeed while the request of `work` keeps
                     # failing.
                     await runtime_of(self._kv).sleep(PAUSE_S)
-                elif was_lost and is_success(error):
+                elif was_lost and is_success(error) and not place.watch.is_given_up:
                     raise LockLost(f"{self._what} was lost before its work called sys.exit") from error
                 elif not (was_lost and isinstance(error, (FencingTokenStale, LockLost))):
                     raise

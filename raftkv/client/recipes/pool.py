@@ -415,7 +415,7 @@ class AsyncGrant(AsyncClaimBase):
         try:
             await self._release(waits=not is_interrupt(error))
         except RaftKVError as failure:
-            if must_raise(failure, error):
+            if must_raise(failure, error, is_given_up=self._watch.is_given_up):
                 raise
 
     async def _follow(self) -> None:

@@ -171,6 +171,11 @@ class LeaseHandle:
         """Whether this is a forked child of the process that holds the lease."""
         return getattr(self.lost, "is_inherited", False)
 
+    @property
+    def is_ended_by_program(self) -> bool:
+        """Whether the program has closed the client, or revoked the lease that it has passed in."""
+        return self.kv._is_closed or (not self.is_own and getattr(self.kept, "_is_ended", False))
+
     def new_name(self) -> str:
         """A unique name for a key on this lease."""
         return new_name_on(self.id)

@@ -463,10 +463,11 @@ class AsyncParticipant(PickledByArguments):
         found = self._holdings.exit_block()
         if found is None:
             return
+        owner, place = found
         try:
-            await self._release(*found, waits=not is_interrupt(error))
+            await self._release(owner, place, waits=not is_interrupt(error))
         except RaftKVError as failure:
-            if must_raise(failure, error):
+            if must_raise(failure, error, is_given_up=place.watch.is_given_up):
                 raise
 
 

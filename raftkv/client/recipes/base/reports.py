@@ -48,12 +48,13 @@ def is_success(error: BaseException | None) -> bool:
     return error is None
 
 
-def must_raise(failure: RaftKVError, error: BaseException | None) -> bool:
+def must_raise(failure: RaftKVError, error: BaseException | None, *, is_given_up: bool) -> bool:
     """Whether the end of a block raises the `failure` of its release. `error` is the block's own exception, if any.
 
     A program that has failed has to see its own exception. `sys.exit(0)` is no failure, and must not hide a loss.
+    But `kv.close()` before it is a usual way to exit, and a hold that `is_given_up` like that was not lost.
     """
-    return error is None or (isinstance(failure, LockLost) and is_success(error))
+    return error is None or (isinstance(failure, LockLost) and is_success(error) and not is_given_up)
 
 
 def is_interrupt(error: BaseException | None) -> bool:
