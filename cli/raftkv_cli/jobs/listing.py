@@ -60,13 +60,12 @@ def list_(call: Call) -> None:
         call.show(sweep.summary_document(summary), line)
         return
     jobs = jobs_of(call)
-    is_paged = "--limit" in call.options or "--after" in call.options
     found = jobs.list(
         **filters(call),
         limit=call.number("--limit"),
         since=submitted_since(call),
         newest_first=call.flag("--newest-first"),
-        after=tooling.page_start(jobs, call.options.get("--after")) if is_paged else None,
+        after=tooling.page_start(jobs, call.text("--after")) if "--after" in call.options else None,
     )
     if not found and "--owner" in call.options and not call.user_name:
         write_message(call.verb, "without users, --owner selects a --tenant; a local account counts only with --active")
@@ -249,14 +248,14 @@ LIST = Action(
             convert=past_time,
         ),
         Option("--newest-first", "begin with the job that was submitted last"),
-        Option("--after", "the next page: continue after the job with this id, which must still exist", "ID"),
+        Option("--after", "the page after the job with this id, which must still exist; '' for the first page", "ID"),
         Option("--limit", "print only the first NUMBER jobs", "NUMBER", convert=integer_at_least(1)),
         Option("--summary", "print only how many jobs are in each state"),
     ),
     description="Without --active, it lists the jobs of one queue, by default the oldest first. --label, --sweep, "
     "--owner and --state succeeded have no index: the cluster searches the jobs until --limit or --since ends that. "
-    "With --limit or --after, submissions that overlapped in time can come in the order in which they were stored. "
-    "So the pages skip no job while others submit. With --state, a job that enters the state meanwhile can be missing.",
+    "With --after, the jobs come in the order in which they were stored. So pages that begin with --after '' skip no "
+    "job while others submit, or after an import. With --state, a job that enters the state meanwhile can be missing.",
     examples=(
         ("raftkv job list --active", "what runs, since when and where, and why the others wait"),
         ("raftkv job list --sweep lr --state failed", "the jobs of a sweep that have failed"),

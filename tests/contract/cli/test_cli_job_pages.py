@@ -16,6 +16,24 @@ def test_pages_in_both_directions(cli, recording_cluster):
     assert ids("--label vowel=False --after e --limit 2") == "bd"
 
 
+def test_a_limit_keeps_the_order_of_submission_when_jobs_were_stored_in_another(cli, recording_cluster):
+    def ids(*options):
+        return "".join(job["id"] for job in cli("job", "list", *options, "-o", "json").document)
+
+    for name in "ebdac":
+        cli("job", "submit", "x", "--id", name)
+    # An import stores the jobs in the order of their ids. With many jobs, it needs several transactions.
+    lines = cli("export", "jobs/").stdout.splitlines(keepends=True)
+    cli("del", "jobs/", "--prefix")
+    for line in lines:
+        assert cli("import", stdin=line).code == 0
+    assert (ids(), ids("--limit", "2"), ids("--limit", "9")) == ("ebdac", "eb", "ebdac")
+    listed = ""
+    while page := ids("--limit", "2", "--after", listed[-1:]):
+        listed += page
+    assert sorted(listed) == list("abcde")
+
+
 def test_a_page_needs_a_stored_job_and_a_plain_list(cli, recording_cluster):
     missing = cli("job", "list", "--after", "gone")
     assert missing.code == 3 and mentions(missing.stderr, "gone")

@@ -50,9 +50,9 @@ def scan_by_id_prefix(jobs: BlockingJobs, id_prefix: str) -> Iterator[Job]:
         yield from filter(None, map(table.job_of, documents))
 
 
-def page_start(jobs: BlockingJobs, after_id: str | None) -> Job:
+def page_start(jobs: BlockingJobs, after_id: str) -> Job:
     """The `after` of `list` for the page that follows an id, or for the first page. Raises JobNotFound, RaftKVError."""
-    return before_all_jobs() if after_id is None else run(jobs._async._listing.find_placed(after_id))
+    return run(jobs._async._listing.find_placed(after_id)) if after_id else before_all_jobs()
 
 
 def explain_briefly(jobs: BlockingJobs, active: Sequence[Job]) -> dict[str, str]:
