@@ -112,7 +112,7 @@ test-patroni: $(DEV)
 	@tools/install_packages.sh postgresql
 	$(PYTEST) -rs tests/etcd_clients/test_patroni.py
 
-# `job dispatch` on two nodes of Slurm 22.05 and 24.11, and copies of 0.8's example; needs root; a quarter of an hour.
+# `job dispatch` on two nodes of Slurm 22.05 and 24.11, a whole platform, and copies of 0.8's example; needs root; 20 minutes.
 # TEST_SLURM_ROUNDS=20 repeats the table of interruptions, and TEST_SLURM_OUTAGE_S=600 makes the outage longer.
 test-slurm: $(DEV) torch
 	@tools/install_packages.sh slurm
