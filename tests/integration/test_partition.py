@@ -48,14 +48,20 @@ def network(hosts):
 
 @pytest.fixture
 def separated(hosts, network, request):
-    """The members, each on its own host, ready and empty."""
+    """The members, each on its own host, ready and empty, with a leader that has no reason to step down."""
     cluster = hosts[1]
     request.node.stash[clusters_key] = [cluster]
     cluster.start()
     with raftkv.Client(cluster.endpoints, timeout=20) as kv:
         kv.delete_range(b"\0", b"\0")
     cluster.wait_applied_equal()
+    # After a cut, retransmissions can make a link look slow for some seconds, and a slow leader transfers leadership.
+    wait_until(lambda: not slow_links(cluster), "no link to count as slow", deadline_s=60, seen=cluster.statuses)
     return cluster
+
+
+def slow_links(cluster: Cluster) -> list[dict]:
+    return [each for status in cluster.statuses().values() for each in status["delays"] if each["slow"] == "link"]
 
 
 def names(nodes: list[Node]) -> list[str]:
@@ -276,7 +282,7 @@ def test_isolated_members_refuse_requests_until_the_partition_heals(network, sep
             assert isinstance(connection.outcome(PUT), NoQuorum)
     network.heal()
     separated.wait_ready()
-    with separated.leader().connect() as connection:
-        assert connection.get(b"kept") == b"1"
-        assert connection.get(b"refused") is None
-        connection.put(b"after", b"2")
+    with raftkv.Client(separated.endpoints, timeout=20) as kv:  # The first leader may still transfer its leadership.
+        assert kv.get(b"kept") == b"1"
+        assert kv.get(b"refused") is None
+        kv.put(b"after", b"2")
