@@ -5,7 +5,7 @@ import pytest
 from raftkv.server.raft.effects import RoleChange
 from raftkv.server.replica.groups import SINK_DISCONNECTED
 from raftkv.server.replica.service import SWEEP_INTERVAL_MS
-from raftkv.server.replica.write_queue import ABANDONED_AFTER_MS, ProposedWrites
+from raftkv.server.replica.write_queue import ABANDONED_AFTER_MS, SHEDDING_LASTS_MS, ProposedWrites
 from tests.unit.server.replica.fakes import Bench
 from tests.unit.server.replica.response_sinks import ResponseRecorder, put_group
 
@@ -65,3 +65,19 @@ def test_a_write_whose_client_has_left_the_backlog_is_reported(cleared):
     proposed.add(1, 1, [group], 0)
     proposed.on_applied(1, 1, [[[0]]], ABANDONED_AFTER_MS - (cleared == "late"))
     assert dropped == ([] if cleared else [True])
+
+
+def test_every_client_is_told_of_a_backlog_while_writes_are_shed():
+    bench = Bench()
+    service, never_held_back = bench.service, put_group(ResponseRecorder(), "quiet")
+    for key in "abcdef":
+        deadline_ms = 10 if key == "f" else 100_000
+        service.submit_writes(put_group(ResponseRecorder(), key, deadline_ms=deadline_ms, size_bytes=10**6))
+    bench.step(1)
+    assert not service.has_backlog(never_held_back)
+
+    service.tick(SWEEP_INTERVAL_MS)
+    assert service.has_backlog(never_held_back)
+
+    service.tick(SWEEP_INTERVAL_MS + SHEDDING_LASTS_MS)
+    assert not service.has_backlog(never_held_back)
