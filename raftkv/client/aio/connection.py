@@ -255,6 +255,7 @@ class Connection(MemberConnection):
         """When the member has last reported that writes wait for it."""
         self.progress_at = float("-inf")
         """When the transfer of large requests or answers has last made progress."""
+        self._write_served_at = self._served_write_sent_at = float("-inf")
         self.timers: list[asyncio.TimerHandle] = []
         """The link's timers for this connection. They are cancelled when the connection closes."""
         self._link = link
@@ -317,6 +318,15 @@ class Connection(MemberConnection):
         """
         if max(self.received_at, next(iter(self.waiters.values())).sent_at) <= since:
             self.ping()
+
+    def progress_of(self, call: AsyncCall) -> float:
+        """When the call was sent, or has last come closer to its answer.
+
+        A write does so while earlier ones are served: through another member, it would wait for the same leader. If
+        later writes are served, it may have been lost.
+        """
+        is_behind = call.session is not None and self._served_write_sent_at <= call.sent_at
+        return max(call.sent_at, self.progress_at, self._write_served_at if is_behind else call.sent_at)
 
     def mark_suspect(self, timeout_s: float) -> None:
         """Accept no calls until the member has answered a ping, and close if it does not. Used after an idle time."""
@@ -404,6 +414,8 @@ class Connection(MemberConnection):
         # A report counts only if no later answer lacks one. A busy program reads reports of a backlog that is over.
         if served_in_backlog == served:
             self.backlog_at = now
+        if write is not None:
+            self._write_served_at, self._served_write_sent_at = now, write.sent_at
         self.served_writes, self.last_write = served, write
         self._link.on_answers(self, failed)
         self.last_write = None  # It may hold a large value.

@@ -549,8 +549,7 @@ class AsyncNativeDispatcher:
                 retry.on_abandoned(connection.progress_at)
                 decision, leaves = retry.on_expired(now), not is_alive
             else:
-                progress_at = max(call.sent_at, connection.progress_at)
-                decision = retry.on_silence(now, is_alive=is_alive, progress_at=progress_at)
+                decision = retry.on_silence(now, is_alive=is_alive, progress_at=connection.progress_of(call))
                 leaves = type(decision) is not ExtendAttempt and retry.leaves_connection
             # A cancelled call stays until its member has proved to be alive or silent.
             if type(decision) is ExtendAttempt and not (is_alive and call.future.done()):

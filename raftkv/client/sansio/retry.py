@@ -529,7 +529,7 @@ class Retry:
         """The attempt's deadline has passed.
 
         `is_alive` says that the member has sent something else recently, so it is working and only the request is slow.
-        `progress_at` is when the request was sent, or a transfer on its connection has last made progress.
+        `progress_at` is when the request was sent, or a transfer or the writes before it have last made progress.
         """
         address = self._current_attempt().address
         self.reached = True

@@ -151,6 +151,8 @@ class Run:
             for machine in self._topology.machines:
                 machine.start()
             self._world.run_until(3_000_000)
+            # The first address leads to a follower. Without a tunnel, the leader's own address often does, too, as
+            # with ports that are mapped in another order.
             self._topology.machines.sort(key=lambda machine: machine.process.raft.is_leader)
             for machine in self._topology.machines:
                 machine.extra_sync_us = 1000 * self._plan.sync_ms

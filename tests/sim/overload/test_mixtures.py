@@ -38,6 +38,11 @@ def test_an_ordinary_load_is_spared(name):
     Mixture(0, plan=PLANS[name]).run()
 
 
+def test_a_forwarded_burst_stays_with_the_follower_that_serves_it():
+    burst = Load("burst", (Writes(114, 100), Writes(252, 5000, "transactions")), 1.5)
+    Mixture(95241702, plan=Plan((burst,), capacity=300, round_trip_s=0.2, timeout_s_min=1)).run()
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(40))
 def test_a_mixture_is_spared(seed):

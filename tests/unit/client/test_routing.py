@@ -307,6 +307,21 @@ async def test_a_write_is_forwarded_to_an_unreachable_leader(fake_cluster, open_
     assert await kv.get("k") == b"1", "reads are answered by any member"
 
 
+@pytest.mark.slow
+async def test_a_lost_forwarded_write_is_repeated_although_later_ones_are_served(fake_cluster, first, open_client):
+    fake_cluster.leader = fake_cluster.members[2]
+    fake_cluster.leader.stop()
+    kv = open_client(fake_cluster.endpoints, timeout=8.0)
+    await kv.put("k", "1")
+    first.script.append("hang")
+    lost = asyncio.ensure_future(kv.increment("n"))
+    await eventually(lambda: not first.script)
+    while not lost.done():
+        await kv.put("k", "later")
+        await asyncio.wait([lost], timeout=0.05)
+    assert await lost == 1
+
+
 async def test_an_unreachable_advertised_address_is_harmless(fake_cluster, open_client, new_closed_address):
     for member in fake_cluster.members:
         member.advertised = new_closed_address()  # as inside of containers
