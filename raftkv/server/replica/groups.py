@@ -21,6 +21,9 @@ LEADER_ONLY: Final = frozenset({KEEP_ALIVE, LEASE_TTL})  # The lease requests. T
 NEVER_MS: Final = 1 << 62  # The deadline of requests that never time out.
 GONE_MS: Final = -NEVER_MS  # The deadline of a caller who has cancelled the request.
 ABANDONED_WRITE_MS: Final = 1_000  # A write may stay queued this long after its caller has gone.
+# The timeouts of writes with one deadline differ by at most the longest divided by this. That is less than the margins
+# with which the leader sheds (common/shedding.py).
+TIMEOUT_SPREAD_DIVISOR: Final = 16
 
 
 class SinkState(Enum):
@@ -85,6 +88,7 @@ class Group:
         "register",
         "request_ids",
         "session",
+        "shortest_timeout_ms",
         "since_ms",
         "sink",
         "size_bytes",
@@ -113,13 +117,23 @@ class Group:
         # the whole group, and may be the member's own limit on waiting for a leader.
         self.caller_deadline_ms: Callable[[int], Milliseconds | None] | None = None
         self.timeout_ms: Milliseconds = 0  # The longest timeout of the requests added by `add` or `add_all`.
-        self.size_bytes = size_bytes  # The size is tracked only for write requests.
+        self.shortest_timeout_ms: Milliseconds = NEVER_MS  # This and the size are tracked only for write requests.
+        self.size_bytes = size_bytes
         self.caller = caller
         self.session = session
         self.register = register
         self.ack_below = ack_below
         self.since_ms: Milliseconds = 0  # When these requests entered the leader's write queue.
         self.was_held_back = False  # Whether an entry has had no room for them.
+
+    def can_share_deadline(self, shortest_ms: Milliseconds, longest_ms: Milliseconds) -> bool:
+        """Whether writes with timeouts in this range may join the group.
+
+        Its deadline is that of its longest timeout. A write with a much shorter one would still be queued when its
+        caller gives up, and so have an unknown outcome.
+        """
+        longest_ms = max(longest_ms, self.timeout_ms)
+        return longest_ms - min(shortest_ms, self.shortest_timeout_ms) <= longest_ms // TIMEOUT_SPREAD_DIVISOR
 
     def add(self, request_id: int, command: Command, timeout_ms: Milliseconds) -> None:
         """Append a request."""
