@@ -305,9 +305,12 @@ class AsyncNativeDispatcher:
         now, queue = self._time(), self._window_queue
         while queue:
             call = queue[0]
-            if call.future.done() or self._window.must_shed(
+            if call.future.done():
+                self._expire([queue.popleft()], now)
+            elif self._window.must_shed(
                 now - call.started_at, call.deadline - now, len(queue), queue[-1].deadline - now
             ):
+                self._window.on_shed()
                 self._expire([queue.popleft()], now)
             elif self._assign_sequence(call, now) is None:
                 return

@@ -29,7 +29,7 @@ GROWTH: Final = 1.5
 class WriteWindow:
     """The window of one client. It need not be told of answers while it `is_idle`, and nothing waits or is refused."""
 
-    __slots__ = ("_answered", "_rates", "_round_began", "_shrunk_at", "_size_max", "is_idle", "size")
+    __slots__ = ("_answered", "_has_shed", "_rates", "_round_began", "_shrunk_at", "_size_max", "is_idle", "size")
 
     def __init__(self, size_max: int) -> None:
         self._size_max = size_max
@@ -39,6 +39,7 @@ class WriteWindow:
         """No write waits any more. The next ones may be of another kind, so nothing is remembered."""
         self.size = self._size_max
         self.is_idle = True
+        self._has_shed = False
         self._round_began = self._shrunk_at = float("-inf")
         self._answered = 0
         self._rates = (float("inf"), float("inf"))  # writes per second in the last two rounds
@@ -66,6 +67,10 @@ class WriteWindow:
             if self._rates[0] == float("inf"):
                 self._rates = self._rates[1], self._rates[1]
 
+    def on_shed(self) -> None:
+        """A queued write was given up. The last ones of a flood then do not count as a burst that may still fit."""
+        self._has_shed = not self.is_idle  # An idle window is not told when the queue is empty again.
+
     def _end_round(self, now: float) -> None:
         if not self.is_idle:
             self._rates = self._rates[1], max(1, self._answered) / (now - self._round_began)
@@ -80,6 +85,8 @@ class WriteWindow:
         """Whether to give up the first of `queued` writes instead of sending it."""
         rate = max(self._rates)  # One round may have included a pause or a failover.
         needed_s = ANSWER_MARGIN * self.size / rate
+        if self._has_shed:
+            newest_left_s = float("inf")
         return left_s <= 0 or must_shed(waited_s, left_s, needed_s, max(self.size, queued) / rate, newest_left_s)
 
 

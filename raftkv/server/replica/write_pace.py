@@ -81,10 +81,17 @@ class WritePace:
 
     def write_ms(self) -> float:
         """The time per write during the present backlog, or 0 while it is not known."""
-        if len(self._entries) < ENTRIES_MIN:
-            return 0.0
-        entries = sorted(self._entries)[:-1]  # The slowest one may have included a pause.
-        return sum([took_ms for took_ms, _ in entries]) / sum([writes for _, writes in entries])
+        entries = self._usual_entries()
+        return sum([took_ms for took_ms, _ in entries]) / sum([writes for _, writes in entries]) if entries else 0.0
+
+    def entry_ms(self) -> Milliseconds:
+        """The time of a large entry during the present backlog, or 0 while it is not known."""
+        entries = self._usual_entries()
+        return entries[-1][0] if entries else 0
+
+    def _usual_entries(self) -> list[tuple[Milliseconds, int]]:
+        """The recent entries in the order of their times, without the slowest, which may have included a pause."""
+        return sorted(self._entries)[:-1] if len(self._entries) >= ENTRIES_MIN else []
 
     def on_applying(self, since_ms: Milliseconds) -> None:
         """An entry was not finished by the step that began at this time."""

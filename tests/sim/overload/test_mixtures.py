@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.sim.networks.scenario import Unlucky
 from tests.sim.overload.mixtures import Load, Mixture, Plan, Writes
 
 pytestmark = [pytest.mark.plain_build, pytest.mark.slow]
@@ -44,6 +45,14 @@ def test_a_forwarded_burst_stays_with_the_follower_that_serves_it():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(40))
-def test_a_mixture_is_spared(seed):
-    Mixture(seed).run()
+def test_mixtures_are_spared():
+    inconclusive = []  # These have failed without the rules, too.
+    for seed in range(40):
+        try:
+            Mixture(seed).run()
+        except Unlucky:
+            inconclusive.append(seed)
+        except Exception as error:
+            error.add_note(f"the mixture of seed {seed}")
+            raise
+    assert len(inconclusive) <= 1

@@ -32,6 +32,19 @@ def test_the_promises_hold(load, kind, clients):
     Scenario(CASES.index((load, kind, clients))).run()
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(12541800, id="old writes arrive together with new ones"),
+        pytest.param(12541928, id="the end of a distant flood"),
+        pytest.param(12544844, id="large entries between small ones"),
+    ],
+)
+def test_few_outcomes_are_unknown(seed):
+    Scenario(seed).run()
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(2 * len(CASES)))
 def test_the_promises_hold_in_all_cases(seed):

@@ -44,6 +44,25 @@ def test_what_is_given_up(rounds_s, waited_s, left_s, queued, is_shed):
     assert after(rounds_s).must_shed(waited_s, left_s, queued) == is_shed
 
 
+def test_the_end_of_a_flood_is_given_up_earlier_than_that_of_a_burst():
+    window = after([0.1] * 3)
+    assert not window.must_shed(4.0, 1.0, 80_000, newest_left_s=1.5)
+    window.on_shed()
+    assert window.must_shed(4.0, 1.0, 80_000, newest_left_s=1.5)
+
+
+@pytest.mark.parametrize("rounds_s", [[], [0.1] * 3], ids=["in an outage", "in an earlier flood"])
+def test_a_burst_does_not_pay_for_a_write_that_was_given_up(rounds_s):
+    window = after(rounds_s)
+    window.on_shed()
+    if not window.is_idle:
+        window.on_queue_empty(in_flight=0)
+    for now in (10.0, 10.1, 10.2):
+        window.on_answers(now + 0.1, now + 0.01, 1024, 1024, is_overloaded=False)
+    assert not window.must_shed(4.0, 1.0, 80_000, newest_left_s=1.5)
+    assert window.must_shed(4.0, 1.0, 80_000, newest_left_s=5.0)
+
+
 def test_a_long_round_trip_does_not_make_an_answer_late():
     assert is_late(0.5, 5, round_trip_s=0.001)
     assert not is_late(0.5, 5, round_trip_s=0.3)
