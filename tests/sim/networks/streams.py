@@ -1,6 +1,7 @@
 """TCP connections in virtual time, with a delay, a bandwidth that all of them share, and a send buffer."""
 
 import asyncio
+from collections import deque
 from dataclasses import dataclass
 from typing import Any, Callable
 
@@ -37,6 +38,8 @@ class Stream(asyncio.Transport):
         self._unsent = bytearray()
         self._high_water_bytes = HIGH_WATER_BYTES
         self._is_sending = self._is_paused = self._is_closed = self.is_silent = False
+        self._unread: deque[bytes] = deque()
+        self._is_reading = True
 
     def attach(self, protocol: asyncio.Protocol) -> None:
         self.protocol = protocol
@@ -56,12 +59,20 @@ class Stream(asyncio.Transport):
     def is_closing(self) -> bool:
         return self._is_closed
 
+    def pause_reading(self) -> None:
+        """What is on its way still arrives, as in the kernel's receive buffer. The peer then sends no more."""
+        self._is_reading = False
+
+    def resume_reading(self) -> None:
+        self._is_reading = True
+        self._world.after(0, self._read, ())
+        self._world.after(0, self.peer._send_if_idle, ())
+
     def write(self, data: Any) -> None:
         if self._is_closed:
             return
         self._unsent += data
-        if not self._is_sending:
-            self._send_segment()
+        self._send_if_idle()
         if not self._is_paused and self.get_write_buffer_size() > self._high_water_bytes:
             self._is_paused = True
             self.protocol.pause_writing()
@@ -81,9 +92,13 @@ class Stream(asyncio.Transport):
         self.is_silent = self.peer.is_silent = self.is_silent or self._is_dropped()
         return not self.is_silent
 
+    def _send_if_idle(self) -> None:
+        if not self._is_sending:
+            self._send_segment()
+
     def _send_segment(self) -> None:
         link, world = self._link, self._world
-        self._is_sending = bool(self._unsent) and self._passes()
+        self._is_sending = bool(self._unsent) and self.peer._is_reading and self._passes()
         if not self._is_sending:
             return
         segment = bytes(self._unsent[: min(READ_BYTES_MAX, int(link.bytes_per_s * SEGMENT_S))])
@@ -98,4 +113,9 @@ class Stream(asyncio.Transport):
     def _deliver(self, segment: bytes) -> None:
         if not self.peer.is_closing():
             self._link.delivered_bytes += len(segment)
-            self.peer.protocol.data_received(segment)
+            self.peer._unread.append(segment)
+            self.peer._read()
+
+    def _read(self) -> None:
+        while self._unread and self._is_reading and not self._is_closed:
+            self.protocol.data_received(self._unread.popleft())

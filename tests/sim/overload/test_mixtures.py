@@ -30,6 +30,13 @@ PLANS = {
         seconds=8,
         capacity=300,
     ),
+    "a burst at which the member stops reading": Plan(
+        (Load("burst", (Writes(120, 50_000), Writes(115, 50_000, "transactions"), Writes(8, 10**6))),),
+        capacity=1000,
+        sync_ms=100,
+        round_trip_s=0.2,
+        timeout_s_min=1,
+    ),
     "a burst of mixed sizes": Plan((Load("burst", (Writes(3400, 2000), Writes(6000))),), bytes_per_s=1e6),
 }
 
