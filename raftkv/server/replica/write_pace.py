@@ -87,7 +87,8 @@ class WritePace:
     def entry_ms(self) -> Milliseconds:
         """The time of a large entry during the present backlog, or 0 while it is not known."""
         entries = self._usual_entries()
-        return entries[-1][0] if entries else 0
+        # The first entries of a backlog can be far larger than the limit that they have led to.
+        return min(entries[-1][0], int(self._writes_max * self.write_ms())) if entries else 0
 
     def _usual_entries(self) -> list[tuple[Milliseconds, int]]:
         """The recent entries in the order of their times, without the slowest, which may have included a pause."""

@@ -39,9 +39,10 @@ def test_the_promises_hold(load, kind, clients):
         pytest.param(12541800, id="old writes arrive together with new ones"),
         pytest.param(12541928, id="the end of a distant flood"),
         pytest.param(12544844, id="large entries between small ones"),
+        pytest.param(764332348, id="a burst that begins with large entries"),
     ],
 )
-def test_few_outcomes_are_unknown(seed):
+def test_writes_are_given_up_neither_too_late_nor_too_early(seed):
     Scenario(seed).run()
 
 
