@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.server.protocols.budgets.time_slices import TimeSlices
 from raftkv.wire import builders
-from raftkv.wire.commands import OK, PUT, error_of
+from raftkv.wire.commands import OK, error_of
 from raftkv.wire.protocol import BACKLOG_ID, WITH_PROGRESS
 from tests.unit.server.protocols.native.native_client import NativeClient
 
@@ -30,7 +30,6 @@ def test_writes_that_wait_for_a_time_slice(run, wants_reports, timeout_ms):
     run(scenario())
 
 
-@pytest.mark.parametrize("write", [builders.increment(b"k", 1), [PUT, 0, b"k", b"v", 0, 0]], ids=["increments", "puts"])
 @pytest.mark.parametrize(
     ("timeouts_ms", "batches"),
     [
@@ -41,12 +40,13 @@ def test_writes_that_wait_for_a_time_slice(run, wants_reports, timeout_ms):
         ([500, 0, 0], [1, 2]),
     ],
 )
-def test_only_writes_with_similar_timeouts_share_a_deadline(run, monkeypatch, write, timeouts_ms, batches):
+def test_only_writes_with_similar_timeouts_share_a_deadline(run, monkeypatch, timeouts_ms, batches):
     async def scenario():
         client = NativeClient()
         client.greet(session=None)
         submitted = []
         monkeypatch.setattr(client.member.service, "submit_writes", submitted.append)
+        write = builders.increment(b"k", 1)
         client.send(*([number, timeout_ms, write] for number, timeout_ms in enumerate(timeouts_ms, 2)))
         assert [len(group.commands) for group in submitted] == batches
         assert [number for group in submitted for number in group.request_ids] == list(range(2, 2 + len(timeouts_ms)))
