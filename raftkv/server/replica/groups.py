@@ -117,8 +117,8 @@ class Group:
         # the whole group, and may be the member's own limit on waiting for a leader.
         self.caller_deadline_ms: Callable[[int], Milliseconds | None] | None = None
         self.timeout_ms: Milliseconds = 0  # The longest timeout of the requests added by `add` or `add_all`.
-        self.shortest_timeout_ms: Milliseconds = NEVER_MS  # This and the size are tracked only for write requests.
-        self.size_bytes = size_bytes
+        self.shortest_timeout_ms: Milliseconds = NEVER_MS  # Among the writes other than plain puts.
+        self.size_bytes = size_bytes  # The size is tracked only for write requests.
         self.caller = caller
         self.session = session
         self.register = register
@@ -126,14 +126,14 @@ class Group:
         self.since_ms: Milliseconds = 0  # When these requests entered the leader's write queue.
         self.was_held_back = False  # Whether an entry has had no room for them.
 
-    def can_share_deadline(self, shortest_ms: Milliseconds, longest_ms: Milliseconds) -> bool:
-        """Whether writes with timeouts in this range may join the group.
+    def can_share_deadline(self, timeout_ms: Milliseconds) -> bool:
+        """Whether a write with this timeout may join the group.
 
         Its deadline is that of its longest timeout. A write with a much shorter one would still be queued when its
         caller gives up, and so have an unknown outcome.
         """
-        longest_ms = max(longest_ms, self.timeout_ms)
-        return longest_ms - min(shortest_ms, self.shortest_timeout_ms) <= longest_ms // TIMEOUT_SPREAD_DIVISOR
+        longest_ms = max(timeout_ms, self.timeout_ms)
+        return longest_ms - min(timeout_ms, self.shortest_timeout_ms) <= longest_ms // TIMEOUT_SPREAD_DIVISOR
 
     def add(self, request_id: int, command: Command, timeout_ms: Milliseconds) -> None:
         """Append a request."""
