@@ -30,6 +30,16 @@ PLANS = {
         seconds=8,
         capacity=300,
     ),
+    "a burst of transactions beside two loops": Plan(
+        (
+            Load("burst", (Writes(1249, 1, "transactions"),), 1.5),
+            Load("loop", (Writes(16, 5000, "transactions"),)),
+            Load("loop", (Writes(123, 5000, "transactions"),), 0.3),
+        ),
+        capacity=1000,
+        sync_ms=20,
+        timeout_s_min=1,
+    ),
     "a burst at which the member stops reading": Plan(
         (Load("burst", (Writes(120, 50_000), Writes(115, 50_000, "transactions"), Writes(8, 10**6))),),
         capacity=1000,
