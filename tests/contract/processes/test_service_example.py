@@ -2,6 +2,7 @@
 
 import json
 import signal
+import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -20,7 +21,7 @@ SERVERS = {
     "uvicorn": "-m uvicorn --app-dir {folder} --port {port} service:app",
     "gunicorn": "-m gunicorn --no-control-socket --chdir {folder} -b 127.0.0.1:{port} --threads 4 flask_service:app",
     "pyuwsgi": "-c __import__('pyuwsgi').run() --no-orphans --chdir {folder} --http-socket 127.0.0.1:{port} --master "
-    "--processes 2 --threads 4 --lazy-apps --die-on-term --module flask_service:app",
+    "--processes 2 --threads 4 --lazy-apps --die-on-term --stats {stats} --module flask_service:app",
 }
 
 
@@ -35,8 +36,24 @@ def request(port, method, path):
         return response.status, json.loads(response.read())
 
 
+def are_workers_idle(stats):
+    """Asks the stats socket of uWSGI."""
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(60)
+        connection.connect(str(stats))
+        with connection.makefile("rb") as answer:
+            return all(worker["status"] == "idle" for worker in json.load(answer)["workers"])
+
+
 @pytest.mark.parametrize("server", SERVERS)
-def test_two_instances(healthy, kv, start, server):
+def test_two_instances(healthy, kv, start, server, tmp_path):
+    def stop(number):
+        # A worker of uWSGI is busy for a moment after its answer, and a busy one runs no exit handlers.
+        if server == "pyuwsgi":
+            wait_until(lambda: are_workers_idle(tmp_path / str(ports[number])), "idle workers")
+        instances[number].send(signal.SIGTERM)
+        instances[number].wait_exit(30)
+
     pytest.importorskip(server, reason=f"{server} is not installed: make setup")
     kv.delete_prefix("models/7")
     kv.put("config/wait", "60")
@@ -44,7 +61,8 @@ def test_two_instances(healthy, kv, start, server):
     with closing(PortReservations()) as reserved, ThreadPoolExecutor(4) as clients:
         ports, instances = [reserved.take(), reserved.take()], []
         for port in ports:
-            instances.append(start(sys.executable, *SERVERS[server].format(folder=FOLDER, port=port).split()))
+            words = SERVERS[server].format(folder=FOLDER, port=port, stats=tmp_path / str(port)).split()
+            instances.append(start(sys.executable, *words))
             wait_until(lambda: request(port, "GET", "/status"), "the service", seen=instances[-1].log_text)  # noqa: B023
             leader = wait_until(election.leader, "a leader")
         merges = [clients.submit(request, ports[number % 2], "POST", f"/merge/7/{number}") for number in range(60)]
@@ -61,15 +79,13 @@ def test_two_instances(healthy, kv, start, server):
         assert int(kv.get("models/7")) == len(kv.get_prefix("models/7/merged/")) <= 60
 
         # A lease lasts for six seconds at least, so only a resignation passes.
-        instances[0].send(signal.SIGTERM)
-        instances[0].wait_exit(30)
+        stop(0)
         assert election.leader().token > leader.token
         assert "Traceback" not in instances[0].log_text() and "was lost" not in instances[0].log_text()
         rounds = kv.get_kv("rounds")
         kv.wait("rounds", until="changed", after=rounds.mod_revision)
         assert request(ports[1], "POST", "/merge/7/last")[0] == 200
-        instances[1].send(signal.SIGTERM)
-        instances[1].wait_exit(30)
+        stop(1)
         assert election.leader() is None
 
 
