@@ -1,5 +1,6 @@
 """Tells the user which processes of a command were stopped, because their output may be incomplete."""
 
+import os
 import signal
 from typing import Final, Sequence
 
@@ -29,7 +30,7 @@ class StopReport:
         Its children have the same command line. They do the work, so they are reported. Call this before the signal.
         """
         for each in self._supervisor.find():
-            if _runs_fork_server(each.pid) and not _runs_fork_server(each.parent):
+            if (_runs_fork_server(each.pid) and not _runs_fork_server(each.parent)) or _is_exiting(each.pid):
                 self._reported.add(each.identity)
 
     def take_messages(self, advice: str = "") -> list[str]:
@@ -54,6 +55,15 @@ def _runs_fork_server(pid: int) -> bool:
             return FORK_SERVER_PROGRAM in file.read()
     except OSError:  # it has exited
         return False
+
+
+def _is_exiting(pid: int) -> bool:
+    """A process loses its program and its command line some time before it becomes a zombie."""
+    try:
+        os.readlink(f"/proc/{pid}/exe")
+    except OSError as error:
+        return not isinstance(error, PermissionError)
+    return False
 
 
 def _is_affected(process: Process) -> bool:

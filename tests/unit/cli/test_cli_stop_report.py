@@ -10,7 +10,8 @@ import sys
 import pytest
 
 from raftkv_cli.job_work.supervisor import Order
-from raftkv_cli.supervision.supervisor import NEVER
+from raftkv_cli.supervision.stop_report import StopReport
+from raftkv_cli.supervision.supervisor import NEVER, Process, Supervisor
 from tests.support.systems import needs_linux
 
 pytestmark = [needs_linux("/proc"), pytest.mark.slow]
@@ -101,3 +102,15 @@ def test_only_the_workers_of_a_fork_server_are_reported(ending):
     words = [sys.executable, "-c", HOLDER, shlex.join([sys.executable, "-c", FORK_SERVER, ending]), "end", "60"]
     done = subprocess.run(words, input="", capture_output=True, text=True, timeout=60, start_new_session=True)
     assert (done.returncode, re.findall(r"(\d+) \(", done.stderr)) == (0, done.stdout.split())
+
+
+def test_a_fork_server_that_is_already_exiting_is_not_reported(monkeypatch):
+    with subprocess.Popen(["true"]) as child:
+        os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)  # /proc now shows as little as during the exit.
+        found = [Process(0, pid, 1, 1, 0, b"R", name="python") for pid in (child.pid, os.getpid())]
+        supervisor = Supervisor(0)
+        monkeypatch.setattr(supervisor, "find", lambda: found)
+        report = StopReport(supervisor, "these")
+        report.omit_fork_servers()
+        supervisor.terminated.update({each.identity: each for each in found})
+        assert report.take_messages() == [f"sent SIGTERM to these: {os.getpid()} (python)"]
