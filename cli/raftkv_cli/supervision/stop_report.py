@@ -27,7 +27,8 @@ class StopReport:
     def omit_fork_servers(self) -> None:
         """Leaves out the fork server of multiprocessing, which does no work and exits just after its program.
 
-        Its children have the same command line. They do the work, so they are reported. Call this before the signal.
+        Its children have the same command line. They do the work, so they are reported. A process that is already
+        exiting has no command line, and is left out whatever it was. Call this before the signal.
         """
         for each in self._supervisor.find():
             if (_runs_fork_server(each.pid) and not _runs_fork_server(each.parent)) or _is_exiting(each.pid):
