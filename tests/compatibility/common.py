@@ -53,6 +53,10 @@ BATCH = "batch"
 """The job queue with what version 0.8 has added."""
 MIXED = "mixed/"
 """The prefix of the recipes that share their names with other data."""
+PUBLISHED = "published/"
+"""The prefix of the pointers and records of `Lock.publish`."""
+STOPPED = "stopped"
+"""The queue with an item that `stoppable` has returned."""
 
 
 def text(data: bytes) -> str:

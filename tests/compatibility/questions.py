@@ -20,6 +20,7 @@ from .common import (
     MIXED,
     NIGHTLY,
     PODS,
+    STOPPED,
     STOPS,
     SUSPECTS,
     USERS,
@@ -305,12 +306,19 @@ def readers(kv: raftkv.Client) -> Any:
     return [[text(one.key), one.token, text(one.owner), one.holds] for one in kv.lock(f"{MIXED}lock").queue()]
 
 
+def stopped(kv: raftkv.Client) -> Any:
+    """A queue whose item was returned without using an attempt."""
+    items = kv.queue(STOPPED, attempts=1)
+    return {"items": [text(item.value) for item in items.items()], "failed": len(items.failed())}
+
+
 QUESTIONS_OF_0_1 = (keys, compaction, past, events, leases, queue, jobs, pool, recipes, access, members)
 QUESTIONS_OF_0_3 = (fleet, machines, letters)
 QUESTIONS_OF_0_4 = (limits, tenants, sweeps)
 QUESTIONS_OF_0_6 = (expiring, teams, suspects)
 QUESTIONS_OF_0_7 = (pods, stops, leased)
 QUESTIONS_OF_0_8 = (reports, readers)
+QUESTIONS_OF_0_9 = (stopped,)
 QUESTIONS: Mapping[str, Callable[[raftkv.Client], Any]] = {
     each.__name__: each
     for each in (
@@ -320,6 +328,7 @@ QUESTIONS: Mapping[str, Callable[[raftkv.Client], Any]] = {
         *QUESTIONS_OF_0_6,
         *QUESTIONS_OF_0_7,
         *QUESTIONS_OF_0_8,
+        *QUESTIONS_OF_0_9,
     )
 }
 
@@ -349,10 +358,15 @@ def has_0_8(release: str) -> bool:
     return [int(number) for number in release.split(".")[:2]] >= [0, 8]
 
 
+def has_0_9(release: str) -> bool:
+    """Whether a release has `Lock.publish` and `stoppable`."""
+    return [int(number) for number in release.split(".")[:2]] >= [0, 9]
+
+
 def questions_of(release: str) -> list[str]:
     known = QUESTIONS_OF_0_1 + QUESTIONS_OF_0_3 * has_0_3(release) + QUESTIONS_OF_0_4 * has_0_4(release)
     known += QUESTIONS_OF_0_6 * has_0_6(release) + QUESTIONS_OF_0_7 * has_0_7(release)
-    known += QUESTIONS_OF_0_8 * has_0_8(release)
+    known += QUESTIONS_OF_0_8 * has_0_8(release) + QUESTIONS_OF_0_9 * has_0_9(release)
     return [each.__name__ for each in known]
 
 

@@ -7,7 +7,7 @@ internal module, so the source can be reorganised.
 
 To record release X.Y, at its commit:
 
-    python tests/compatibility/record_surface.py tests/compatibility/surface-0.8.json >
+    python tests/compatibility/record_surface.py tests/compatibility/surface-0.9.json >
     tests/compatibility/surface-X.Y.json
 
 The argument is the newest earlier recording. Its keys are what is tried: command lines, calls, HTTP paths, gRPC
@@ -1095,7 +1095,7 @@ def state_of(kv, pair):
 
 SHARED_KEYS = re.compile(
     r"(train|fleet|teams|merges|letters|celery|lab/jobs)/(?!idle/|lookout|tended|raftkv\.usage/day/)"
-    r"|vision/jobs/(j|raftkv\.usage/new)/|suspects/(f|counted)/|(pods|stops|batch)/[jcu]/"
+    r"|vision/jobs/(j|raftkv\.usage/new)/|suspects/(f|counted)/|(pods|stops|batch)/[jcu]/|stopped/n/"
 )
 """Those of the queues that write_data.py fills. Whether the four others are written depends on timing or on chance."""
 
@@ -1127,7 +1127,8 @@ def form_of(key, pair):
         labels = document.get("labels", {})
         labels |= {name: json.loads(text) for name, text in labels.items() if name.startswith("raftkv")}
         form["json"] = " ".join(sorted(set(fields_of(document))))
-    elif re.fullmatch(rb"[0-9 ]*|end", pair.value) and "/k/" not in key:  # that one has the id of a lease
+    elif "/raftkv.notify/" in key or (re.fullmatch(rb"[0-9 ]*|end", pair.value) and "/k/" not in key):
+        # A key in k/ has the id of a lease.
         form["value"] = pair.value.decode()
     return form
 

@@ -81,6 +81,7 @@ def values_of_jobs(kv):
             "Usage": jobs.usage()[0],
             "NewJob, with sigterm": raftkv.NewJob("x", sigterm="all"),
             "Job, with sigterm": jobs.submit("x", job_id="b", sigterm="command"),
+            "Job, from a list": jobs.list(limit=1)[0],
             "Job, reported as waiting": jobs.report_waiting("c", "no free GPU", if_revision=waiting.revision),
         }
 

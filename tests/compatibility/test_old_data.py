@@ -17,7 +17,17 @@ from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment, run_raftkv
 from tests.support.waiting import wait_until
 
-from . import common, contents, contents_0_4, contents_0_6, contents_0_7, contents_0_8, protocols, questions
+from . import (
+    common,
+    contents,
+    contents_0_4,
+    contents_0_6,
+    contents_0_7,
+    contents_0_8,
+    contents_0_9,
+    protocols,
+    questions,
+)
 from .states import wait_equal
 from .stored import ALONE, Opened, folders_with, unpack
 
@@ -53,7 +63,7 @@ def as_json(value: Any) -> Any:
 
 
 # These tests share one cluster, in the order of this file. The lease and the session of the first two run out after
-# about 100 s. Only the last six tests change data.
+# about 100 s. Only the last seven tests change data.
 
 
 @pytest.mark.slow
@@ -175,6 +185,14 @@ def test_reports_of_executors_hold_and_recipes_keep_other_data(opened: Opened) -
     if "reports" not in opened.expected:
         pytest.skip("versions up to 0.7.1 had none of these")
     contents_0_8.finish_0_8(opened.cluster.endpoints)
+    wait_equal(opened.cluster)
+
+
+@pytest.mark.slow
+def test_records_of_merges_and_stopped_claims_hold(opened: Opened) -> None:
+    if "stopped" not in opened.expected:
+        pytest.skip("versions up to 0.8.0 had none of these")
+    contents_0_9.finish_0_9(opened.cluster.endpoints)
     wait_equal(opened.cluster)
 
 

@@ -1,6 +1,6 @@
 """Writes the data of one release for the tests: data directories, backups, and what that release answers about them.
 
-    .venv/bin/python tests/compatibility/write_data.py tests/compatibility/format-3-v0.8
+    .venv/bin/python tests/compatibility/write_data.py tests/compatibility/format-3-v0.9
 
 This takes three minutes and writes cluster, repaired, imported, dev and backup, each as .tar.xz with the data and as
 .json with the answers. The member `restored` has the answers of its backup. A folder is named after the newest store
@@ -83,6 +83,7 @@ from tests.compatibility.contents_0_4 import finish_0_4, use_0_4, use_imported
 from tests.compatibility.contents_0_6 import console_cookies, finish_0_6, use_0_6
 from tests.compatibility.contents_0_7 import certificate_files, finish_0_7, use_0_7
 from tests.compatibility.contents_0_8 import finish_0_8, use_0_8
+from tests.compatibility.contents_0_9 import finish_0_9, use_0_9
 from tests.compatibility.etcd_file import etcd_snapshot
 from tests.compatibility.protocols import SESSION_WRITES_OF_0_7, http_status, root_token, snapshot_of, write_in_session
 from tests.compatibility.questions import (
@@ -95,6 +96,7 @@ from tests.compatibility.questions import (
     has_0_6,
     has_0_7,
     has_0_8,
+    has_0_9,
     keys,
     questions_of,
 )
@@ -211,6 +213,7 @@ def write_cluster(target: Path, directory: Path, members: Members) -> None:
     use_0_6(root, ",".join(everybody))
     use_0_7(root)
     use_0_8(root)
+    use_0_9(root)
     expected["cookies"] = console_cookies(second)
     wait_until(lambda: time.monotonic() > granted_s + FADING_SECONDS / 2 + 2, "half of the lease", FADING_SECONDS)
     session = os.urandom(16)
@@ -429,6 +432,8 @@ def fill_member(endpoint: str, release: str) -> None:
         use_0_7(root)
     if has_0_8(release):
         use_0_8(root)
+    if has_0_9(release):
+        use_0_9(root)
 
 
 def end() -> NoReturn:
@@ -457,5 +462,7 @@ if __name__ == "__main__":
                 finish_0_7(endpoints)
             if has_0_8(release):
                 finish_0_8(endpoints)
+            if has_0_9(release):
+                finish_0_9(endpoints)
         case [target]:
             main(Path(target))

@@ -6,7 +6,16 @@ from pathlib import Path
 import pytest
 
 from raftkv.errors import Corruption, Overloaded
-from raftkv.server.storage.member_file import Incarnations, Membership, load_membership, node_id_of, save_membership
+from raftkv.server.storage import json_files
+from raftkv.server.storage.member_file import (
+    Incarnations,
+    Mark,
+    Membership,
+    has_mark,
+    load_membership,
+    node_id_of,
+    save_membership,
+)
 from raftkv.server.support import system_calls
 
 CLUSTER = {"n1": "a:2380", "n2": "b:2380"}
@@ -34,6 +43,13 @@ def test_a_membership_that_cannot_be_read_says_what_to_do(tmp_path: Path, conten
     (tmp_path / "member.json").write_text(content)
     with pytest.raises(Corruption, match="raftkv member remove"):
         load_membership(tmp_path)
+
+
+@pytest.mark.parametrize(("name", "mark"), [("replaced.json", Mark.REPLACED), ("outlived.json", Mark.OUTLIVED)])
+def test_the_marks_of_version_0_9_are_found(tmp_path: Path, name: str, mark: Mark) -> None:
+    (tmp_path / "store").mkdir()
+    json_files.write(tmp_path / "store" / name, {})
+    assert [each for each in Mark if has_mark(tmp_path, each)] == [mark]
 
 
 def test_the_first_incarnation_is_kept(tmp_path: Path) -> None:
