@@ -7,6 +7,7 @@ A first run measures the slowest call, and the timeout is then the shortest for 
 """
 
 import asyncio
+from collections import defaultdict
 from contextlib import ExitStack, contextmanager
 from typing import NamedTuple
 from unittest.mock import patch
@@ -142,7 +143,11 @@ class Run:
         self._topology = Topology(self._world, Shape(*way, plan.round_trip_s, plan.bytes_per_s, 256 * KIB, 0))
         self._loop = Loop(self._world, self._topology)
         self.errors = []
-        self.slowest_s = 0.0
+        self.slowest_s_of = defaultdict(float)  # by Writes
+
+    @property
+    def slowest_s(self):
+        return max(self.slowest_s_of.values(), default=0.0)
 
     def run(self):
         # A step of a real member takes some milliseconds, after which it attends to its connections.
@@ -201,4 +206,4 @@ class Run:
             await (kv.put(*pair) if writes.kind == "puts" else kv.txn().then(raftkv.Put(*pair)).commit())
         except RaftKVError as error:
             self.errors.append(error.with_traceback(None))
-        self.slowest_s = max(self.slowest_s, self._loop.time() - began)
+        self.slowest_s_of[writes] = max(self.slowest_s_of[writes], self._loop.time() - began)

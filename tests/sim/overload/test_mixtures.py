@@ -3,7 +3,7 @@
 import pytest
 
 from tests.sim.networks.scenario import Unlucky
-from tests.sim.overload.mixtures import Load, Mixture, Plan, Writes
+from tests.sim.overload.mixtures import PATIENT_S, Load, Mixture, Plan, Run, Writes, without_rules
 
 pytestmark = [pytest.mark.plain_build, pytest.mark.slow]
 
@@ -59,6 +59,16 @@ def test_an_ordinary_load_is_spared(name):
 def test_a_forwarded_burst_stays_with_the_follower_that_serves_it():
     burst = Load("burst", (Writes(114, 100), Writes(252, 5000, "transactions")), 1.5)
     Mixture(95241702, plan=Plan((burst,), capacity=300, round_trip_s=0.2, timeout_s_min=1)).run()
+
+
+def test_the_extra_turns_of_a_late_burst_do_not_starve_a_quiet_client():
+    quiet, busy = Writes(5, 7, "transactions"), PLANS["a burst of transactions beside two loops"]
+    plan = busy._replace(loads=(*busy.loads, Load("steady", (quiet,), 1)))
+    with without_rules():
+        plain = Run(0, None, plan, PATIENT_S).run()
+    ruled = Run(0, None, plan, 1.001 * plain.slowest_s / plan.share).run()
+    assert not ruled.errors
+    assert 0 < ruled.slowest_s_of[quiet] < plain.slowest_s_of[quiet]
 
 
 @pytest.mark.long
