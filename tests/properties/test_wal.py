@@ -9,7 +9,7 @@ from random import Random
 from typing import Callable, Iterator
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from raftkv.errors import DiskFailure, NoSpace
@@ -211,6 +211,7 @@ def take_step(checked: CheckedWal, kind: str, first: int, second: int) -> None:
 @pytest.mark.slow
 @settings(max_examples=300)
 @given(steps=st.lists(STEPS, max_size=40))
+@example(steps=[("append", 2, 0), ("sync", 0, 0), ("restore", 1, 0), ("append", 1, 0), ("compact", 1, 0)])
 def test_random_operations_with_crashes(steps: list[tuple[str, int, int]]) -> None:
     checked = CheckedWal()
     for position, (kind, first, second) in enumerate(steps):

@@ -81,6 +81,8 @@ class CheckedWal:
         term = acknowledged.entries[index - acknowledged.start[0] - 1][1]
         if self.written.last_index < index or self.written.entries[index - self.written.start[0] - 1][1] != term:
             return  # what is being replaced was not committed
+        if self.written.start != acknowledged.start:
+            return  # An unsynced snapshot has replaced the log, so none of its entries is durable.
         self.possible += [model.compacted(index, term) for model in self.possible]
         self.wal.compact(index, term)
         if self.wal.log_start_index == index:  # else the disk is full, and the mark has to wait
