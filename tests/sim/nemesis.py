@@ -164,7 +164,8 @@ class Nemesis:
         world = self._world
         users = world.users.clients if world.users is not None else ()
         owners = [*(owner.client for owner in world.owners), *(worker.client for worker in world.pool_workers)]
-        return [*self._selector(), *(client.place for client in (*owners, *users))]
+        takers = [client for taker in world.takers for client in (taker.client, taker.lane_client)]
+        return [*self._selector(), *(client.place for client in (*owners, *users, *takers))]
 
     # Processes.
 

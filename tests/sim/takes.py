@@ -112,9 +112,9 @@ class Taker:
         """The lane is made only now, because a bug is planted after its world was made."""
         world = self._world
         window = min(lanes.LANE_WINDOW, world.knobs.limits.session_window)
-        self._lane_client = SimClient(world, self.client.place + 1, window=window)
-        self._lane_client.directory = self.client.directory
-        self._lane = lanes.AsyncLane(lambda command, kind, _: Request(self._lane_client, command, kind))
+        self.lane_client = SimClient(world, self.client.place + 1, window=window)
+        self.lane_client.directory = self.client.directory
+        self._lane = lanes.AsyncLane(lambda command, kind, _: Request(self.lane_client, command, kind))
         for _ in range(TASKS):
             self._think()
         self._break_connections()
@@ -122,7 +122,7 @@ class Taker:
     def _break_connections(self) -> None:
         """Again and again while there are faults."""
         if self._world.now_us < self._world.knobs.chaos_us:
-            self._lane_client.break_connections()
+            self.lane_client.break_connections()
             self._world.after(int(self._random.expovariate(1 / BREAK_US)), self._break_connections)
 
     def _think(self) -> None:

@@ -85,6 +85,11 @@ def test_four_seeds_with_takes():
     assert len(sizes) > 50 and sizes.count(LARGE_BYTES) > 5
 
 
+@pytest.mark.long
+def test_takers_leave_a_leader_that_stays_cut_off_without_check_quorum():
+    assert not run(830272355, takes=True).knobs.check_quorum
+
+
 @pytest.mark.slow
 def test_five_seeds_with_users():
     """Eve was refused, often, and the administrator did something."""
