@@ -703,7 +703,10 @@ class Retry:
         """The member cannot serve. If that lasts, leave it, because its address may lead to others as well."""
         address = self._current_attempt().address
         unserved_s = now - self._unserved_since.setdefault(address, now)
-        if unserved_s >= min(UNSERVED_S_MAX, self._attempt_timeout_s) and self._cluster_view.may_be_balancer(address):
+        has_lasted = unserved_s >= min(UNSERVED_S_MAX, self._attempt_timeout_s)
+        # A new connection costs less than a second refusal of a request that takes this long, as an upload can.
+        is_costly = now - self._attempted_at > self.attempt_s(address)
+        if (has_lasted or is_costly) and self._cluster_view.may_be_balancer(address):
             del self._unserved_since[address]
             self.leaves_connection = True
 

@@ -47,6 +47,11 @@ def test_a_call_succeeds_after_the_idle_connections_to_all_members_were_dropped(
 
 
 @pytest.mark.slow
+def test_an_upload_is_not_repeated_to_a_balancer_s_member_without_a_quorum():
+    Scenario(839366386).run()
+
+
+@pytest.mark.slow
 def test_a_seed_with_threads_replays_exactly():
     first, second = [], []
     Scenario(59, first.append).run()

@@ -288,6 +288,16 @@ def test_a_member_without_a_quorum_is_left_for_a_new_connection_only_behind_a_ba
     assert left is is_balancer
 
 
+@pytest.mark.parametrize(
+    ("is_balancer", "attempt_s", "leaves"), [(True, 2, True), (True, 0.6, False), (False, 2, False)]
+)
+def test_only_a_long_request_leaves_a_balancer_s_member_at_its_first_refusal(is_balancer, attempt_s, leaves):
+    call = retry(behind_balancer() if is_balancer else known_cluster(), WRITE)
+    call.start(100.0)
+    call.on_refused(100.0 + attempt_s, errors.NoQuorum(may_have_happened=False))
+    assert call.leaves_connection is leaves
+
+
 def test_a_control_request_reconnects_until_it_meets_an_older_leader():
     call = retry(behind_balancer(), CONTROL)
     call.start(100.0)
