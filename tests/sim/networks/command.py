@@ -8,6 +8,7 @@ import time
 from collections import Counter
 
 from tests.sim.networks.scenario import Broken, Unlucky
+from tests.support.replay import replay
 
 
 def main(package: str, new_scenario: type) -> int:
@@ -33,12 +34,13 @@ def main(package: str, new_scenario: type) -> int:
             outcomes["inconclusive"] += 1
         except Broken as error:
             outcomes["failed"] += 1
-            print(f"seed {seed} FAILED: {error}\n    {scenario}", flush=True)
+            print(f"seed {seed} FAILED: {error}\n    {scenario}")
+            print(replay("-m", package, "--seed", seed, "--trace"), flush=True)
         except Exception as error:
             error.add_note(f"seed {seed}: {scenario}")
             raise
         seed += 1
-    print(f"seeds {first} to {seed - 1}: {dict(outcomes)}. Replay one with: {parser.prog} --trace --seed N")
+    print(f"seeds {first} to {seed - 1}: {dict(outcomes)}")
     return 1 if outcomes["failed"] else 0
 
 
