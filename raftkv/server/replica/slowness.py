@@ -29,6 +29,8 @@ FACTOR: Final = 4  # "Much slower" is this many times the others' delay.
 
 PING_MS: Final = 500
 PERIOD_MS: Final = 2_000
+# A write that takes less than PING_MS can delay one member's ping and miss another's. Their means then differ by this.
+SAMPLING_MS: Final = PING_MS * PING_MS // PERIOD_MS
 # A delay counts if the means of three of the last six periods have reached it. A single pause touches at most two.
 PERIODS_KEPT: Final = 6
 PERIODS_REACHED: Final = 3
@@ -232,13 +234,14 @@ class Slowness:
             measured[peer_id] = peer.link.ms
             # A ping also waits for both loops. A member of 0.6.1 reports only `cpu_ms`.
             own[peer_id] = peer.link.ms - 2 * (self._loop.ms + (peer.report.loop_ms or peer.report.cpu_ms))
-            estimated[peer_id] = min(peer.padded_ms, default=0) * backlog_bytes // PADDING_BYTES
+            if peer.padded_ms:  # An answer that is still on its way does not make the link fast.
+                estimated[peer_id] = min(peer.padded_ms) * backlog_bytes // PADDING_BYTES
         link_ms, estimate_ms = self._of_quorum(own), self._of_quorum(estimated)
         if self._backlog_bytes and not self._raft.is_leader:
             link_ms = max(link_ms, estimate_ms)
         # If only the leader's entries queue up on the way here, the round trips to the other followers stay short.
         leader_ms = own.get(self._raft.leader, 0)
-        if leader_ms and leader_ms > FACTOR * self._peers[self._raft.leader].report.link_ms:
+        if leader_ms and leader_ms - SAMPLING_MS > FACTOR * self._peers[self._raft.leader].report.link_ms:
             link_ms = max(link_ms, leader_ms)
         # In doubt nothing changes: this member is judged by its smallest figures, and the others get its largest.
         slow = self._judge(Report(self._starved.ms, self._disk.ms, link_ms))

@@ -41,6 +41,16 @@ def test_a_follower_does_not_blame_its_link_before_a_starved_leader_has_measured
     Scenario(144876240, case=("starved", "leader")).run()
 
 
+@pytest.mark.slow
+def test_a_follower_does_not_blame_its_link_because_only_its_pings_meet_the_leader_s_writes():
+    Scenario(582593756, case=("thin", "leader")).run()
+
+
+@pytest.mark.slow
+def test_a_former_leader_does_not_blame_its_link_before_the_others_have_measured_theirs():
+    Scenario(582593781, case=("thin", "all")).run()
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(4 * len(CASES)))
 def test_the_promises_hold_over_the_range_of_strengths(seed):
