@@ -9,6 +9,7 @@ from collections import Counter
 
 from tests.sim.fleet.promises import PROMISES, Broken
 from tests.sim.fleet.week import Week, simulate
+from tests.support.replay import replay
 
 
 def main() -> int:
@@ -26,8 +27,8 @@ def main() -> int:
             oracle = simulate(Week(seed, options.days), seed, [options.only] if options.only else PROMISES)
         except Exception as error:
             traceback.print_exception(error, limit=0 if isinstance(error, Broken) else None, file=sys.stdout)
-            flags = f"--seed {seed} --days {options.days:g}" + (f" --only {options.only}" if options.only else "")
-            print(f"seed {seed} FAILED. Replay it with: python -m tests.sim.fleet {flags}")
+            only = ("--only", options.only) if options.only else ()
+            print(replay("-m", __package__, "--seed", seed, "--days", f"{options.days:g}", *only))
             return 1
         print(f"seed {seed}: {len(oracle.jobs)} jobs in {time.process_time() - began:.1f} s", flush=True)
         seen += oracle.seen
