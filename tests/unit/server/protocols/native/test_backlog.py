@@ -30,6 +30,7 @@ def test_writes_that_wait_for_a_time_slice(run, wants_reports, timeout_ms):
     run(scenario())
 
 
+@pytest.mark.plain_build
 @pytest.mark.parametrize(
     ("timeouts_ms", "batches"),
     [
