@@ -18,7 +18,7 @@ A wrong state counts once it has lasted for PATIENCE_S, which covers the electio
      it is set aside. For one minute after the job has lost an attempt, it is also suspect if the job or the queue's
      latest attempt has failed on it. That lasts longer only while there is *evidence* against the machine: a job
      that has failed there has succeeded elsewhere, or jobs have failed there twice while their sweep runs elsewhere.
-     A later success on the machine ends the evidence. An hour after it, a waiting job's own failures can count again.
+     A later success on the machine ends the evidence.
    - A worker of its last attempt has not ended, or was killed and its lease has not expired.
 2. PROGRESS. A *round* of a waiting job ends when all jobs have ended that ran on its machines or for its tenant at the
    round's start. The machines that keep room for a job ahead count too, if that job has room kept on the same machine
@@ -79,7 +79,6 @@ LAG_S = 5.0
 """The most time between an event and the cluster's reaction to it."""
 ASIDE_AFTER = 3
 ASIDE_S_MAX = 3600 * 1.1  # shared leases end up to a tenth late
-SUCCESS_KEPT_S = 3600
 EXPLAINED_AT_ONCE = 2
 WRITES_MAX = 1000
 """The most writes of offers, requests and machine records between two events of the story."""
@@ -152,7 +151,6 @@ class Oracle:
         """The failures in a row of each queue and machine, each with its worker and its duration."""
         self._evidence: dict[tuple[str, str], float] = {}
         """When a failure was last counted against each machine of a queue."""
-        self._succeeded_at: dict[tuple[str, str], float] = {}
         self._suspected: dict[tuple[str, str], float] = {}
         self._unused_gpus = 0
         self._writes: Counter[int] = Counter()
@@ -217,9 +215,7 @@ class Oracle:
         siblings = [one for one in failed if one.spec.sweep in running and one.job.state != "succeeded"]
         # A faulty sweep whose jobs fail after different times can pass for a good one, but it counts only once.
         self._failures[name] += any(one.spec.is_faulty for one in siblings)
-        is_repeated = sum(one.job.attempt for one in failed) + len(self._failing.get((queue, name), ())) > 2
-        is_success_forgotten = now >= self._succeeded_at.get((queue, name), now) + SUCCESS_KEPT_S
-        if siblings and (is_repeated or (is_success_forgotten and any(one.job.attempt > 1 for one in siblings))):
+        if siblings and sum(one.job.attempt for one in failed) + len(self._failing.get((queue, name), ())) > 2:
             self.seen["failures counted while their sweep runs"] += 1
         elif not any(one.job.state == "succeeded" for one in failed):
             self.fail(Broken(FAILURES, f"a failure is counted against {name} without evidence", name))
@@ -307,7 +303,6 @@ class Oracle:
             job.broken_on.add(name)
         if not process.cause:
             self._failing.pop(place, None)
-            self._succeeded_at[place] = now
             if self._evidence.get(place, now) < process.began - LAG_S:
                 del self._evidence[place]
         elif process.cause not in (STOPPED, FOLLOWED):  # the cluster cannot see why a rank has timed out

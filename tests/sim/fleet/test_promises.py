@@ -41,11 +41,6 @@ def test_a_week_keeps_the_promises(seed):
     assert simulate(Week(seed), seed).seen["jobs succeeded"] >= 70
 
 
-@pytest.mark.long
-def test_a_job_may_avoid_a_machine_on_which_it_has_failed_twice_hours_after_a_success_there():
-    assert simulate(Week(684223090), 684223090).seen["failures counted while their sweep runs"]
-
-
 @pytest.mark.slow
 def test_a_seed_is_replayed_exactly():
     first, second = (simulate(Week(2, days=0.1), 2) for _ in range(2))

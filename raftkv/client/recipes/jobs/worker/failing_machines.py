@@ -123,8 +123,7 @@ class FailureTable:
                 last = attempts[-1]
                 if not any(is_evidence(other, job, last.end_s - last.begin_s) for other in running):
                     continue
-                # A success on the machine and `reinstate` mark all earlier attempts as counted, for an hour. A job
-                # that waits longer avoids the machine again, which is safer than to risk its last attempt there.
+                # A success on the machine and `reinstate` mark all earlier attempts as counted.
                 if (record := await self._read(machine)) is None:
                     continue
                 new = [one for one in attempts if not any(map(one.overlaps, record.counted))]
