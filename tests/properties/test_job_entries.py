@@ -20,6 +20,7 @@ OTHER_KEYS = (
     *(keys.RUN_TIMER_TABLE, keys.PROGRESS_TIMER_TABLE, keys.DELAY_TIMER_TABLE, keys.CRON_NEW_TABLE),
     *(keys.CRON_TIMER_KEY, keys.CRON_CLOCK_KEY, keys.CRON_BEACON_KEY, keys.AWAITED_TABLE, keys.FOLLOWED_TABLE),
     *(keys.MACHINE_FAILURE_TABLE, keys.SET_ASIDE_TABLE, keys.COUNTED_TABLE, keys.EXPECTED_TABLE, keys.FAILING_TABLE),
+    keys.REINSTATED_TABLE,
     *(keys.COUNTER_KEY, keys.LAST_UPKEEP_KEY, keys.NEEDS_CHECKPOINT_KEY, keys.RETRIED_TABLE, b"bell"),
 )
 """The keys that do not follow from a document."""

@@ -41,6 +41,11 @@ def test_a_week_keeps_the_promises(seed):
     assert simulate(Week(seed), seed).seen["jobs succeeded"] >= 70
 
 
+@pytest.mark.long
+def test_a_success_ends_the_evidence_also_for_a_job_that_waits_for_hours():
+    assert simulate(Week(684223090), 684223090).seen["jobs succeeded"] >= 70
+
+
 @pytest.mark.slow
 def test_a_seed_is_replayed_exactly():
     first, second = (simulate(Week(2, days=0.1), 2) for _ in range(2))

@@ -11,7 +11,8 @@ counts the first failure sooner if the job's sweep runs well elsewhere.
 |---|---|
 | `f/MACHINE` | the number of failures since the machine's last success. It expires an hour after the last failure |
 | `a/MACHINE` | the machine is set aside (registry.py). On a lease that is never renewed |
-| `counted/MACHINE` | the periods that were counted. A failed attempt that overlaps one of them is not counted again |
+| `counted/MACHINE` | the periods that were counted. A failed attempt that overlaps one of them is not counted again. It expires with `f/MACHINE`, so that `examine` can renew the evidence |
+| `counted/raftkv.reinstated/MACHINE` | one more such period: all time before the success or the `reinstate` that last ended the failures. It expires after REINSTATED_S. Versions before 0.9 know only its copy in `counted/MACHINE` |
 | `raftkv.failing/MACHINE` | its version is how many attempts in a row have failed there, whatever the cause. On the lease of the worker that reported the last one |
 
 The periods are wall-clock times from the histories of jobs. A wrong clock only changes how soon a machine is set aside.
@@ -30,6 +31,7 @@ from raftkv.client.recipes.jobs.storage.keys import (
     COUNTED_TABLE,
     FAILING_TABLE,
     MACHINE_FAILURE_TABLE,
+    REINSTATED_TABLE,
     RUNNING_TABLE,
     SET_ASIDE_TABLE,
 )
@@ -44,6 +46,8 @@ FAILURES_MAX: Final = 3
 ASIDE_S: Final = 60.0
 """How long a machine is set aside the first time. The time doubles with each further failure."""
 ASIDE_S_MAX: Final = 3600.0
+REINSTATED_S: Final = 30 * 24 * 3600.0
+"""How long the failures before a success stay forgotten. Their jobs can wait, or run elsewhere, for weeks."""
 PERIODS_MAX: Final = 16
 RACES_MAX: Final = 5
 RUNNING_LISTED: Final = 1_000
@@ -83,7 +87,7 @@ class FailureTable:
         """The keys of a machine, in the order of the table in the module's docstring."""
         return [
             self._table.prefix + part + machine.encode()
-            for part in (MACHINE_FAILURE_TABLE, SET_ASIDE_TABLE, COUNTED_TABLE)
+            for part in (MACHINE_FAILURE_TABLE, SET_ASIDE_TABLE, COUNTED_TABLE, REINSTATED_TABLE)
         ]
 
     async def read(self) -> Failures:
@@ -143,7 +147,7 @@ class FailureTable:
 
     async def _count(self, machine: str, attempt: Period, *, only_first: bool = False) -> Revision:
         """Count a failed attempt. Returns the revision at which it is counted, or 0 if it does not count."""
-        leases, (failures_key, aside_key, counted_key) = self._table.expiry_leases, self.keys_of(machine)
+        leases, (failures_key, aside_key, counted_key, _) = self._table.expiry_leases, self.keys_of(machine)
         for _ in range(RACES_MAX):
             record = await self._read(machine)
             if record is not None and only_first and record.failures:
@@ -165,15 +169,18 @@ class FailureTable:
 
     async def reinstate(self, machine: str) -> None:
         """Forget the failures of a machine, including those whose jobs have not succeeded elsewhere yet."""
-        kv, (failures_key, aside_key, counted_key) = self._table.kv, self.keys_of(machine)
+        kv, leases = self._table.kv, self._table.expiry_leases
+        failures_key, aside_key, counted_key, reinstated_key = self.keys_of(machine)
         deletes: list[Operation] = [Delete(failures_key), Delete(aside_key), Delete(self._table.failing_key(machine))]
         while (record := await self._read(machine)) is not None:
             if (done := await kv.txn().if_(*record.unchanged).then(*deletes, Delete(counted_key)).commit()).succeeded:
                 # This is a separate transaction, because a cluster over its quota accepts only the deletes.
                 with suppress(RaftKVError):
-                    lease = await self._table.expiry_leases.get(ASIDE_S_MAX)
-                    put = Put(counted_key, _pack([_until_now()]), lease=lease)
-                    await kv.txn().if_(ModRevision(counted_key) < done.revision + 1).then(put).commit()
+                    past = _pack([_until_now()])
+                    mark = Put(reinstated_key, past, lease=await leases.get(REINSTATED_S))
+                    copy = Put(counted_key, past, lease=await leases.get(ASIDE_S_MAX))
+                    is_unchanged = ModRevision(counted_key) < done.revision + 1
+                    await kv.txn().if_(is_unchanged).then(mark, copy).else_(mark).commit()
                 return
 
     async def _read(self, machine: str) -> _Record | None:
@@ -183,10 +190,14 @@ class FailureTable:
         """
         keys = self.keys_of(machine)
         entries = [found.kvs[0] if found.kvs else None for found in await read(self._table.kv, *map(Get, keys))]
-        count, aside, periods = entries
-        counted = [] if periods is None else _unpack(periods)
-        if (count and not failures_in(count)) or (aside and not is_aside_key(aside)) or counted is None:
+        count, aside, periods, reinstated = entries
+        counted, forgotten = ([] if entry is None else _unpack(entry) for entry in (periods, reinstated))
+        if (count and not failures_in(count)) or (aside and not is_aside_key(aside)):
             return None
+        if counted is None or forgotten is None:
+            return None
+        # A clock that was far ahead must not keep new failures from being counted for weeks.
+        counted = [one for one in forgotten if one.end_s <= time() and one not in counted] + counted
         revisions = [0 if entry is None else entry.mod_revision for entry in entries]
         unchanged = [ModRevision(key) == revision for key, revision in zip(keys, revisions, strict=True)]
         return _Record(0 if count is None else failures_in(count), counted, unchanged, revisions[0])

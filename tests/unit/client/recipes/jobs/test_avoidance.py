@@ -7,6 +7,7 @@ import pytest
 from raftkv import NewJob
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
 from raftkv.client.recipes.jobs.queries.explain import short_reasons
+from raftkv.client.recipes.jobs.worker import failing_machines
 from raftkv.errors import JobState, NotAcquired
 
 SWEEP = {"sweep": "lr"}
@@ -142,6 +143,46 @@ async def test_a_suspect_machine_gets_the_job_once_the_avoidance_is_lifted(good,
     else:
         assert await good.change_all("retry", labels=SWEEP) == ["j1", "j2", "j3"]
     assert (await idle.claim(0)).id == "j1"
+
+
+async def fail_and_start_elsewhere(good, broken, cluster):
+    await good.submit("train")
+    claim = await broken.claim(0)
+    cluster.advance(0.1)
+    await claim.fail("no such device")
+    cluster.advance(0.1)
+    return await good.claim(0)
+
+
+@pytest.mark.parametrize("end", ["success", "reinstate"])
+@pytest.mark.parametrize("fails_again", [False, True])
+async def test_failures_stay_forgotten_while_their_jobs_run_elsewhere_for_days(memory_cluster, end, fails_again):
+    good, idle = (AsyncJobs(memory_cluster.connect(), "jobs", worker=name, ttl=10**6) for name in ("good", "idle"))
+    trainings = [await fail_and_start_elsewhere(good, idle, memory_cluster) for _ in range(3)]
+    if end == "success":
+        await good.submit("new")
+        await (await idle.claim(0)).complete()
+    else:
+        await good.reinstate("idle")
+    memory_cluster.advance(1)
+    if fails_again:
+        await (await fail_and_start_elsewhere(good, idle, memory_cluster)).complete()
+        assert await good.kv.get("jobs/f/idle") == b"1"
+    memory_cluster.advance(3 * 24 * 3600)
+    for training in trainings:
+        await training.complete()
+    assert await good.kv.get("jobs/f/idle") is None
+
+
+async def test_a_reinstate_by_a_clock_that_is_far_ahead_hides_failures_for_an_hour_at_most(memory_cluster, monkeypatch):
+    good, idle = (AsyncJobs(memory_cluster.connect(), "jobs", worker=name, ttl=10**6) for name in ("good", "idle"))
+    next_year = failing_machines.time() + 365 * 24 * 3600
+    with monkeypatch.context() as patch:
+        patch.setattr(failing_machines, "time", lambda: next_year)
+        await good.reinstate("idle")
+    memory_cluster.advance(2 * 3600)
+    await (await fail_and_start_elsewhere(good, idle, memory_cluster)).complete()
+    assert await good.kv.get("jobs/f/idle") == b"1"
 
 
 async def test_a_worker_that_has_stopped_claiming_holds_up_no_retry(good, idle, memory_cluster):
