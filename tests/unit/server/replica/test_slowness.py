@@ -57,6 +57,17 @@ def test_late_answers_of_the_leader_alone_show_a_slow_link_unless_all_its_answer
     assert member.slowness.report.slow == expected
 
 
+@pytest.mark.parametrize(("queued_ms", "expected"), [(120, ""), (130, LINK)])
+def test_a_thin_inbound_link_is_named_once_the_leader_s_writes_cannot_explain_its_delay(queued_ms, expected):
+    member = Member(Report(), Report())
+    member.solo.step(member.solo.heartbeat(1))
+    for delay_ms in (0, *[queued_ms] * 15):  # The idle link shows the distance.
+        member.run(1)
+        for peer, round_trip_ms in ((2, 1 + delay_ms), (3, 1)):
+            member.slowness.on_probe(peer, msgpack.packb([PONG, member.now_ms - round_trip_ms, False]), member.now_ms)
+    assert member.slowness.report.slow == expected
+
+
 def test_a_busy_member_is_not_slow():
     assert Member(Report(), Report()).run(60, gap_ms=600, cpu_ms=150) == [""]
 
