@@ -1,5 +1,6 @@
 """Catches SIGTERM and SIGUSR1 for `stoppable`. The program's own Python handlers get the signals too."""
 
+import atexit
 import os
 import signal
 import sys
@@ -37,6 +38,22 @@ class _Handler(StandIn):
                     self.former(number, frame)
         else:
             super().__call__(number, frame)
+
+
+class _KeepsExitCode:
+    """Ignores a repeated signal, such as that of srun, after the interpreter has reset its handlers in order to exit.
+
+    `atexit` drops this object only after it has called all of its functions. So a program that hangs in one of those
+    can still be terminated.
+    """
+
+    def __call__(self) -> None:
+        pass
+
+    def __del__(self) -> None:
+        if time.monotonic() < _ignored_until:
+            for number in SIGNALS:
+                signal.signal(number, signal.SIG_IGN)
 
 
 def _notify() -> None:
@@ -151,3 +168,4 @@ def _in_child() -> None:
 
 
 run_in_child(_in_child)
+atexit.register(_KeepsExitCode())
