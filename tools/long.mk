@@ -86,7 +86,7 @@ steady: $(DEV)
 
 # Celery, filelock, OpenTelemetry and the orchestrators in their newest releases, and the training frameworks.
 test-integrations: $(DEV)
-	$(PYTHON) -m venv $(VENV)/integrations
+	$(PYTHON) -m venv --clear $(VENV)/integrations
 	$(VENV)/integrations/bin/pip install $(PIP_OPTIONS) --upgrade --upgrade-strategy eager -e '.[dev]' flower
 	$(VENV)/integrations/bin/pytest $(PYTEST_OPTIONS) $(CI_TIERS) \
 		tests/integration/test_celery*.py $(addprefix tests/contract/processes/test_,filelock.py opentelemetry.py)
@@ -99,7 +99,7 @@ test-frameworks: $(DEV) $(FRAMEWORKS)/.installed
 # Each has an environment of its own: together they pin hundreds of packages.
 # The part of `test-integrations` for Airflow, Prefect and Dagster; fifteen minutes.
 test-orchestrators: $(DEV)
-	for name in airflow prefect dagster; do $(PYTHON) -m venv $(VENV)/$$name && \
+	for name in airflow prefect dagster; do $(PYTHON) -m venv --clear $(VENV)/$$name && \
 		$(VENV)/$$name/bin/pip install $(PIP_OPTIONS) --upgrade --upgrade-strategy eager -e ".[$$name]" || exit; done
 	$(PYTEST) tests/orchestrators
 
