@@ -9,6 +9,7 @@ from raftkv_cli.supervision.supervisor import NEVER, Process, Supervisor
 LISTED_MAX: Final = 5
 LEFT: Final = "processes that the command has left running"
 FORK_SERVER_PROGRAM: Final = b"from multiprocessing.forkserver import main"
+TRACKER_PROGRAM: Final = b"from multiprocessing.resource_tracker import main"
 
 
 def listed(items: Sequence[object]) -> str:
@@ -28,10 +29,12 @@ class StopReport:
         """Leaves out the fork server of multiprocessing, which does no work and exits just after its program.
 
         Its children have the same command line. They do the work, so they are reported. A process that is already
-        exiting has no command line, and is left out whatever it was. Call this before the signal.
+        exiting has no command line, and is left out whatever it was. So is the resource tracker, which may be too young
+        to ignore SIGTERM yet. Call this before the signal.
         """
         for each in self._supervisor.find():
-            if (_runs_fork_server(each.pid) and not _runs_fork_server(each.parent)) or _is_exiting(each.pid):
+            is_fork_server = _runs(each.pid, FORK_SERVER_PROGRAM) and not _runs(each.parent, FORK_SERVER_PROGRAM)
+            if is_fork_server or _runs(each.pid, TRACKER_PROGRAM) or _is_exiting(each.pid):
                 self._reported.add(each.identity)
 
     def take_messages(self, advice: str = "") -> list[str]:
@@ -50,10 +53,10 @@ class StopReport:
         return messages
 
 
-def _runs_fork_server(pid: int) -> bool:
+def _runs(pid: int, program: bytes) -> bool:
     try:
         with open(f"/proc/{pid}/cmdline", "rb") as file:
-            return FORK_SERVER_PROGRAM in file.read()
+            return program in file.read()
     except OSError:  # it has exited
         return False
 

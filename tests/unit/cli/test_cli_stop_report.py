@@ -104,6 +104,20 @@ def test_only_the_workers_of_a_fork_server_are_reported(ending):
     assert (done.returncode, re.findall(r"(\d+) \(", done.stderr)) == (0, done.stdout.split())
 
 
+def test_a_resource_tracker_that_does_not_ignore_sigterm_yet_is_not_reported(monkeypatch):
+    program = "print(flush=True); input()  # from multiprocessing.resource_tracker import main"
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        child.stdout.readline()
+        found = [Process(0, pid, 1, 1, 0, b"R", name="python") for pid in (child.pid, os.getpid())]
+        supervisor = Supervisor(0)
+        monkeypatch.setattr(supervisor, "find", lambda: found)
+        report = StopReport(supervisor, "these")
+        report.omit_fork_servers()
+        child.communicate(b"\n", timeout=60)
+    supervisor.terminated.update({each.identity: each for each in found})
+    assert report.take_messages() == [f"sent SIGTERM to these: {os.getpid()} (python)"]
+
+
 def test_a_fork_server_that_is_already_exiting_is_not_reported(monkeypatch):
     with subprocess.Popen(["true"]) as child:
         os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)  # /proc now shows as little as during the exit.
