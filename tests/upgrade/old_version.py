@@ -20,6 +20,7 @@ FIRST_RELEASE = "25f5eab"
 RELEASE_0_3_0 = "4482de43"
 RELEASE_0_5_0 = "d0f3b0e6"  # its product is that of 0.5.0, which had no tests/contract yet
 RELEASE_0_6_0 = "916bfca3"
+RELEASE_0_8_0 = "a3a187dd"
 LAST_RELEASE = "394327b2"  # 0.9.0
 EXTRAS = "server,etcd,celery"  # pip only warns about one that a version does not have
 INSTALL_SECONDS_MAX = 900.0

@@ -1,12 +1,20 @@
-"""Members and clients of the last release meet the successor of a cluster."""
+"""Members and clients of 0.8 meet the successor of a cluster."""
 
 import pytest
 
 from tests.support.waiting import wait_until
 
+from .installation import installed
+from .old_version import RELEASE_0_8_0
 from .version import DEADLINE_S
 
 pytestmark = pytest.mark.integration
+
+
+@pytest.fixture(scope="module")
+def old():
+    """A release whose members do not stand by when their cluster was replaced."""
+    return installed(RELEASE_0_8_0)
 
 
 def test_lost_members_of_two_versions_return(make_cluster, old, new):
