@@ -174,6 +174,21 @@ async def test_failures_stay_forgotten_while_their_jobs_run_elsewhere_for_days(m
     assert await good.kv.get("jobs/f/idle") is None
 
 
+async def test_a_machine_that_breaks_again_after_a_reinstate_is_avoided_for_hours(memory_cluster):
+    good, idle = (AsyncJobs(memory_cluster.connect(), "jobs", worker=name, ttl=10**6) for name in ("good", "idle"))
+    await good.submit("earlier")
+    await (await idle.claim(0)).fail("no such device", retry=False)
+    await good.reinstate("idle")
+    assert await good.kv.get("jobs/counted/raftkv.reinstated/idle")
+    memory_cluster.advance(1)
+    running = await long_sweep_with_a_broken_machine(good, idle, memory_cluster)
+    for _ in range(3):
+        memory_cluster.advance(2 * 3600)
+        assert await good.kv.get("jobs/f/idle") is None, "the evidence has expired, and must be found again"
+        assert await fail_all(idle, memory_cluster) == 0
+    assert running.held
+
+
 async def test_a_reinstate_by_a_clock_that_is_far_ahead_hides_failures_for_an_hour_at_most(memory_cluster, monkeypatch):
     good, idle = (AsyncJobs(memory_cluster.connect(), "jobs", worker=name, ttl=10**6) for name in ("good", "idle"))
     next_year = failing_machines.time() + 365 * 24 * 3600
