@@ -8,4 +8,7 @@ from raftkv.client.blocking.verbs_watches import WatchVerbs
 
 
 class Verbs(ReadVerbs, WatchVerbs, LeaseVerbs, ClusterVerbs, UserVerbs):
-    """All verbs of the blocking client. An engine carries their commands to the cluster."""
+    """All verbs of the blocking client. An engine carries their commands to the cluster.
+
+    The verbs that write are not among the bases, because other subjects use them and inherit them already.
+    """

@@ -9,4 +9,7 @@ from raftkv.client.verbs.watches import AsyncWatchVerbs
 
 
 class AsyncVerbs(AsyncReadVerbs, AsyncWatchVerbs, AsyncLeaseVerbs, AsyncClusterVerbs, AsyncUserVerbs):
-    """All verbs of the asyncio client. An engine carries their commands to the cluster."""
+    """All verbs of the asyncio client. An engine carries their commands to the cluster.
+
+    The verbs that write are not among the bases, because other subjects use them and inherit them already.
+    """
