@@ -32,8 +32,8 @@ from raftkv_cluster import RaftkvKind
 from ratios import interval, median_text
 
 import raftkv
-from raftkv.client.recipes.jobs.storage.delays import OWN_LEASES_MAX
-from raftkv.client.recipes.jobs.storage.leases import JOBS_PER_LEASE
+from raftkv.jobs.storage.delays import OWN_LEASES_MAX
+from raftkv.jobs.storage.leases import JOBS_PER_LEASE
 from raftkv.server.api.reports import LONG_RANGE_KEYS
 from raftkv.server.storage.data_directory import STORE_NAME
 from raftkv.server.store.keyspace.page_sums import SUMS_SUFFIX

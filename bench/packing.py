@@ -18,10 +18,10 @@ from random import Random
 from statistics import fmean
 from typing import Any, Callable, Iterator, Mapping, NamedTuple, Sequence, TypeAlias
 
-from raftkv.client.recipes.jobs.model.resources import GPU_MODEL
-from raftkv.client.recipes.jobs.placement.amounts import GPU, Amounts, fits, numbers_of, used_by, without
-from raftkv.client.recipes.jobs.placement.plan import Candidate, Fleet, plan
-from raftkv.client.recipes.jobs.placement.records import Kind, MachineRecord
+from raftkv.jobs.model.resources import GPU_MODEL
+from raftkv.jobs.placement.amounts import GPU, Amounts, fits, numbers_of, used_by, without
+from raftkv.jobs.placement.plan import Candidate, Fleet, plan
+from raftkv.jobs.placement.records import Kind, MachineRecord
 
 MACHINES = 60
 FILLED_LISTS = ("default", "multigpu50", "gpuspec33")

@@ -26,9 +26,9 @@ import uvloop
 sys.path.append(str(Path(__file__).resolve().parents[1] / "jepsen-like"))
 
 import raftkv
-from raftkv.client.recipes.rendezvous.torchrun.agent import Agent
-from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
 from raftkv.errors import LockLost
+from raftkv.rendezvous.torchrun.agent import Agent
+from raftkv.rendezvous.torchrun.settings import Settings
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 
 RUN = "large"

@@ -11,49 +11,39 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from raftkv import errors as errors
+    from raftkv.api.blocking.barrier import Barrier as Barrier
+    from raftkv.api.blocking.barrier import DoubleBarrier as DoubleBarrier
+    from raftkv.api.blocking.counter import Counter as Counter
+    from raftkv.api.blocking.election import Election as Election
+    from raftkv.api.blocking.group import Group as Group
+    from raftkv.api.blocking.job_claim import JobClaim as JobClaim
+    from raftkv.api.blocking.jobs import Jobs as Jobs
+    from raftkv.api.blocking.kept_lease import KeptLease
+    from raftkv.api.blocking.lock import Lock as Lock
+    from raftkv.api.blocking.pool import Grant as Grant
+    from raftkv.api.blocking.pool import Pool as Pool
+    from raftkv.api.blocking.queue import Claim as Claim
+    from raftkv.api.blocking.queue import Queue as Queue
+    from raftkv.api.blocking.rendezvous import Store as Store
+    from raftkv.api.blocking.semaphore import Semaphore as Semaphore
+    from raftkv.api.blocking.verbs_writes import Guarded as Guarded
+    from raftkv.api.client import AsyncClient, connect
+    from raftkv.api.stopping import stoppable as stoppable
+    from raftkv.api.threads_client import Client
     from raftkv.client.aio.watch import AsyncWatch as AsyncWatch
-    from raftkv.client.blocking.barrier import Barrier as Barrier
-    from raftkv.client.blocking.barrier import DoubleBarrier as DoubleBarrier
-    from raftkv.client.blocking.counter import Counter as Counter
-    from raftkv.client.blocking.election import Election as Election
-    from raftkv.client.blocking.group import Group as Group
-    from raftkv.client.blocking.job_claim import JobClaim as JobClaim
-    from raftkv.client.blocking.jobs import Jobs as Jobs
-    from raftkv.client.blocking.kept_lease import KeptLease
-    from raftkv.client.blocking.lock import Lock as Lock
-    from raftkv.client.blocking.pool import Grant as Grant
-    from raftkv.client.blocking.pool import Pool as Pool
-    from raftkv.client.blocking.queue import Claim as Claim
-    from raftkv.client.blocking.queue import Queue as Queue
-    from raftkv.client.blocking.rendezvous import Store as Store
-    from raftkv.client.blocking.semaphore import Semaphore as Semaphore
-    from raftkv.client.blocking.verbs_writes import Guarded as Guarded
-    from raftkv.client.client import AsyncClient, connect
     from raftkv.client.kept_lease import AsyncKeptLease
     from raftkv.client.recipes.barrier import AsyncBarrier as AsyncBarrier
     from raftkv.client.recipes.barrier import AsyncDoubleBarrier as AsyncDoubleBarrier
     from raftkv.client.recipes.counter import AsyncCounter as AsyncCounter
-    from raftkv.client.recipes.election import AsyncElection as AsyncElection
-    from raftkv.client.recipes.election import Leader as Leader
     from raftkv.client.recipes.follow import AsyncFollow as AsyncFollow
     from raftkv.client.recipes.follow import Follow as Follow
     from raftkv.client.recipes.group import AsyncGroup as AsyncGroup
     from raftkv.client.recipes.group import GroupMember as GroupMember
-    from raftkv.client.recipes.jobs.jobs import AsyncJobs as AsyncJobs
-    from raftkv.client.recipes.jobs.model.job import Job as Job
-    from raftkv.client.recipes.jobs.model.options import NewJob as NewJob
-    from raftkv.client.recipes.jobs.queries.summary import JobSummary as JobSummary
-    from raftkv.client.recipes.jobs.worker.claim import AsyncJobClaim as AsyncJobClaim
-    from raftkv.client.recipes.lock import AsyncLock as AsyncLock
-    from raftkv.client.recipes.lock import Holder as Holder
     from raftkv.client.recipes.pool import AsyncGrant as AsyncGrant
     from raftkv.client.recipes.pool import AsyncPool as AsyncPool
     from raftkv.client.recipes.queue import AsyncClaim as AsyncClaim
     from raftkv.client.recipes.queue import AsyncQueue as AsyncQueue
     from raftkv.client.recipes.queue import Item as Item
-    from raftkv.client.recipes.rendezvous.store import AsyncStore as AsyncStore
-    from raftkv.client.recipes.semaphore import AsyncSemaphore as AsyncSemaphore
-    from raftkv.client.recipes.stopping import stoppable as stoppable
     from raftkv.client.results import (
         DeleteResult,
         GrantedLease,
@@ -81,56 +71,66 @@ if TYPE_CHECKING:
     from raftkv.client.sansio.txn import Txn as Txn
     from raftkv.client.sansio.watch_state import Event, WatchBatch
     from raftkv.client.threads.watch import Watch as Watch
-    from raftkv.client.threads_client import Client
     from raftkv.client.tls import Tls
     from raftkv.client.verbs.writes import AsyncGuarded as AsyncGuarded
     from raftkv.errors import *  # noqa: F403
     from raftkv.errors import FencingTokenStale, LockLost, NotAcquired, NotHeld, RaftKVError, WatchCompacted
     from raftkv.integrations.filelock import FileLock as FileLock
+    from raftkv.jobs.jobs import AsyncJobs as AsyncJobs
+    from raftkv.jobs.model.job import Job as Job
+    from raftkv.jobs.model.options import NewJob as NewJob
+    from raftkv.jobs.queries.summary import JobSummary as JobSummary
+    from raftkv.jobs.worker.claim import AsyncJobClaim as AsyncJobClaim
+    from raftkv.locks.election import AsyncElection as AsyncElection
+    from raftkv.locks.election import Leader as Leader
+    from raftkv.locks.lock import AsyncLock as AsyncLock
+    from raftkv.locks.lock import Holder as Holder
+    from raftkv.locks.semaphore import AsyncSemaphore as AsyncSemaphore
+    from raftkv.rendezvous.store import AsyncStore as AsyncStore
 
 __version__ = "0.9.0"
 
 _NAMES = {
+    "api.blocking.barrier": "Barrier DoubleBarrier",
+    "api.blocking.counter": "Counter",
+    "api.blocking.election": "Election",
+    "api.blocking.group": "Group",
+    "api.blocking.job_claim": "JobClaim",
+    "api.blocking.jobs": "Jobs",
+    "api.blocking.kept_lease": "KeptLease",
+    "api.blocking.lock": "Lock",
+    "api.blocking.pool": "Grant Pool",
+    "api.blocking.queue": "Claim Queue",
+    "api.blocking.rendezvous": "Store",
+    "api.blocking.semaphore": "Semaphore",
+    "api.blocking.verbs_writes": "Guarded",
+    "api.client": "connect AsyncClient",
+    "api.stopping": "stoppable",
+    "api.threads_client": "Client",
     "client.aio.watch": "AsyncWatch",
-    "client.blocking.barrier": "Barrier DoubleBarrier",
-    "client.blocking.counter": "Counter",
-    "client.blocking.election": "Election",
-    "client.blocking.group": "Group",
-    "client.blocking.job_claim": "JobClaim",
-    "client.blocking.jobs": "Jobs",
-    "client.blocking.kept_lease": "KeptLease",
-    "client.blocking.lock": "Lock",
-    "client.blocking.pool": "Grant Pool",
-    "client.blocking.queue": "Claim Queue",
-    "client.blocking.rendezvous": "Store",
-    "client.blocking.semaphore": "Semaphore",
-    "client.blocking.verbs_writes": "Guarded",
-    "client.client": "connect AsyncClient",
     "client.kept_lease": "AsyncKeptLease",
     "client.recipes.barrier": "AsyncBarrier AsyncDoubleBarrier",
     "client.recipes.counter": "AsyncCounter",
-    "client.recipes.election": "AsyncElection Leader",
     "client.recipes.follow": "AsyncFollow Follow",
     "client.recipes.group": "AsyncGroup GroupMember",
-    "client.recipes.jobs.jobs": "AsyncJobs",
-    "client.recipes.jobs.worker.claim": "AsyncJobClaim",
-    "client.recipes.jobs.model.job": "Job",
-    "client.recipes.jobs.model.options": "NewJob",
-    "client.recipes.jobs.queries.summary": "JobSummary",
-    "client.recipes.lock": "AsyncLock Holder",
     "client.recipes.pool": "AsyncGrant AsyncPool",
     "client.recipes.queue": "AsyncClaim AsyncQueue Item",
-    "client.recipes.rendezvous.store": "AsyncStore",
-    "client.recipes.semaphore": "AsyncSemaphore",
-    "client.recipes.stopping": "stoppable",
     "client.results": "KeyValue PutResult DeleteResult RangeResult TxnResult WaitResult Member GrantedLease LeaseInfo",
     "client.sansio.txn": "Value Version CreateRevision ModRevision Lease exists missing Put Delete Get Range Txn",
     "client.sansio.watch_state": "Event WatchBatch",
     "client.threads.watch": "Watch",
-    "client.threads_client": "Client",
     "client.tls": "Tls",
     "client.verbs.writes": "AsyncGuarded",
     "integrations.filelock": "FileLock",
+    "jobs.jobs": "AsyncJobs",
+    "jobs.model.job": "Job",
+    "jobs.model.options": "NewJob",
+    "jobs.queries.summary": "JobSummary",
+    "jobs.worker.claim": "AsyncJobClaim",
+    "locks.election": "AsyncElection Leader",
+    "locks.lock": "AsyncLock Holder",
+    "locks.semaphore": "AsyncSemaphore",
+    "rendezvous.store": "AsyncStore",
 }
 """The public names, by the module that defines them. All error classes are public, too.
 

@@ -1,4 +1,4 @@
-"""Writes raftkv/client/blocking/, the blocking twins of the asyncio code: `make blocking-client`.
+"""Writes raftkv/api/blocking/, the blocking twins of the asyncio code: `make blocking-client`.
 
 With --check it changes nothing, and fails if a twin is not current or the folder has any other file.
 
@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Iterator, NamedTuple
 
 PROJECT = Path(__file__).resolve().parent.parent
-PACKAGE = "raftkv.client.blocking"
+PACKAGE = "raftkv.api.blocking"
 FOLDER = PROJECT / PACKAGE.replace(".", "/")
 FOLDER_HEADER = '"""All generated code of the blocking client, and nothing else: `make blocking-client` writes it."""\n'
 MARKER = re.compile(r"# generate-blocking: (?P<kind>rewrite|forward) blocking/(?P<twin>\w+)\.py\n")

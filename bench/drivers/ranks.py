@@ -12,7 +12,7 @@ from typing import Any, Protocol, Sequence, cast
 
 import raftkv
 from drivers.raftkv_raw import RaftkvRawTarget
-from raftkv.client.recipes.rendezvous.store import AsyncStore
+from raftkv.rendezvous.store import AsyncStore
 from raftkv.wire import commands, protocol
 from raftkv.wire.watching import UNTIL_EXISTS
 

@@ -1,6 +1,6 @@
-"""The asyncio client (client.py) and the blocking client (threads_client.py).
+"""The client for keys, leases, transactions and watches, and the small recipes. Start with verbs/writes.py.
 
-Both offer the verbs (verbs/) and the recipes on top of an engine (engine.py), which carries requests to a cluster.
-The engines in aio/ and threads/ speak the native protocol, and those in etcd/ speak to etcd. blocking/ is generated
-from the asyncio code.
+The verbs (verbs/) stand on an engine (engine.py), which carries requests to a cluster. The engines in aio/ and threads/
+speak the native protocol, and those in etcd/ speak to etcd. raftkv/api/ joins the verbs with all recipes in the classes
+`Client` and `AsyncClient`.
 """

@@ -13,7 +13,7 @@ from inspect import iscoroutinefunction
 from typing import Any, Callable, ClassVar, ContextManager, Final, Iterator
 
 import raftkv
-from raftkv.client.blocking.verbs_combined import Verbs
+from raftkv.api.blocking.verbs_combined import Verbs
 from raftkv.client.recipes.base.block import Block
 from raftkv.client.recipes.base.names import printable
 from raftkv.client.sansio import tracing

@@ -1,11 +1,11 @@
 """The leader handles the failed workers, time limits and delays of job queues, because all workers may be busy.
 
-A worker's claim on a job is a key on a lease. So are time limits and delays (client/recipes/jobs/storage/keys.py). When
+A worker's claim on a job is a key on a lease. So are time limits and delays (jobs/storage/keys.py). When
 the lease expires by the leader's clock, the deleted ("lost") key shows what to check, so nothing is polled. Workers run
-the same checks (client/recipes/jobs/upkeep/settling.py). A scan of a whole queue runs in steps between other work.
+the same checks (jobs/upkeep/settling.py). A scan of a whole queue runs in steps between other work.
 
 Other programs may use keys that look like a queue's, and this code bypasses permissions. So it changes only keys that
-it has decoded, below a prefix that is known to be a queue (client/recipes/queue_mark.py).
+it has decoded, below a prefix that is known to be a queue (jobs/upkeep/queue_mark.py).
 """
 
 import asyncio
@@ -23,7 +23,7 @@ from raftkv.errors import InvalidRequest, NotANumber, RaftKVError, RequestTooLar
 from raftkv.wire.identity import MEMBER
 
 if TYPE_CHECKING:
-    from raftkv.client.recipes.jobs.upkeep.settling import Upkeep
+    from raftkv.jobs.upkeep.settling import Upkeep
     from raftkv.server.api.local import LocalApi  # It imports lmdb, and raftkv.testing must work without lmdb.
     from raftkv.server.member_client import MemberClient
 
@@ -321,8 +321,8 @@ class JobUpkeep:
         upkeep = await self._upkeep_of(prefix, name) if is_of_job or is_of_item else None
         if upkeep is None:
             return
-        from raftkv.client.recipes.jobs.model.job import as_id
         from raftkv.client.recipes.queue import item_number
+        from raftkv.jobs.model.job import as_id
 
         if is_of_job and (job_id := as_id(name)):
             await upkeep.settle(job_id)
@@ -364,16 +364,16 @@ class JobUpkeep:
         if not await self._api.view.has_key(prefix + b"n"):
             return None
         if self._client is None:
-            await asyncio.to_thread(import_module, "raftkv.client.recipes.jobs.upkeep.settling")
-            await asyncio.to_thread(import_module, "raftkv.client.recipes.queue_mark")
+            await asyncio.to_thread(import_module, "raftkv.jobs.upkeep.settling")
+            await asyncio.to_thread(import_module, "raftkv.jobs.upkeep.queue_mark")
             await asyncio.to_thread(import_module, "raftkv.server.member_client")
             from raftkv.server.member_client import MemberClient
 
             # Local reads may be stale. That is safe, because every write is conditional on what was read.
             self._client = MemberClient(self._api, MEMBER, reads_here=True)
-        from raftkv.client.recipes.jobs.storage.table import JobTable
-        from raftkv.client.recipes.jobs.upkeep.settling import Upkeep
-        from raftkv.client.recipes.queue_mark import is_queue
+        from raftkv.jobs.storage.table import JobTable
+        from raftkv.jobs.upkeep.queue_mark import is_queue
+        from raftkv.jobs.upkeep.settling import Upkeep
 
         return Upkeep(JobTable(self._client, prefix)) if await is_queue(self._client, prefix, name) else None
 

@@ -11,11 +11,12 @@ from types import BuiltinFunctionType
 from typing import Any, Callable, Final, Iterator, Sequence
 
 import raftkv
+from raftkv.api.client import AsyncClient
+from raftkv.api.threads_client import Client
 from raftkv.client import engine_choice
 from raftkv.client.aio.engine import AsyncBaseEngine
 from raftkv.client.aio.home_loop import running_loop
 from raftkv.client.aio.watch import Feed, Watches
-from raftkv.client.client import AsyncClient
 from raftkv.client.options import Options, Target
 from raftkv.client.process import clock, pickling
 from raftkv.client.process.signal_safe_lock import SignalSafeLock
@@ -25,7 +26,6 @@ from raftkv.client.sansio.lease_schedule import Renewal
 from raftkv.client.sansio.watch_state import WatchState
 from raftkv.client.threads.engine import BaseEngine
 from raftkv.client.threads.watch import Watch
-from raftkv.client.threads_client import Client
 from raftkv.common.limits import MIB, Limits
 from raftkv.errors import ClientClosed, DeadlineExceeded, RaftKVError, Unreachable, Unsupported
 from raftkv.server.raft.messages import ENTRY_COMMANDS, Entry

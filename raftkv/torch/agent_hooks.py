@@ -28,7 +28,7 @@ from torch.distributed.elastic.multiprocessing.api import SignalException
 from torch.distributed.elastic.rendezvous.api import RendezvousStateError
 
 from raftkv.client.process.private_names import lacking
-from raftkv.client.recipes.rendezvous.torchrun.records import STOP_S_MIN
+from raftkv.rendezvous.torchrun.records import STOP_S_MIN
 from raftkv.torch import agent_exit, rank_signals
 from raftkv.torch.handler import NAME, RaftKVRendezvousHandler
 from raftkv.torch.program import program_of

@@ -12,11 +12,11 @@ from weakref import WeakSet
 
 from torch.distributed.elastic.rendezvous.api import RendezvousHandler, RendezvousParameters, RendezvousStateError
 
+from raftkv.api.threads_client import Client
 from raftkv.client.options import DEFAULT_ENDPOINTS
-from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
-from raftkv.client.threads_client import Client
 from raftkv.common.printable import printable
 from raftkv.errors import ConfigError, RaftKVError
+from raftkv.rendezvous.torchrun.settings import Settings
 from raftkv.torch import agent_hooks, launcher
 from raftkv.torch.agent_exit import without_traceback
 from raftkv.torch.handler import NAME, RaftKVRendezvousHandler, log

@@ -1,4 +1,4 @@
-"""torch's RendezvousHandler, on top of an Agent (recipes/rendezvous/torchrun/) in the client's background thread.
+"""torch's RendezvousHandler, on top of an Agent (raftkv/rendezvous/torchrun/) in the client's background thread.
 
 The workers would use a TCPStore on the host of rank 0. In its place, the agents open listeners that serve a store in
 the cluster. The agent of rank 0 opens one for all workers, because scripts expect the host of rank 0 in MASTER_ADDR. If
@@ -28,19 +28,19 @@ from torch.distributed.elastic.rendezvous.api import (
 )
 from torch.distributed.elastic.utils.logging import get_logger
 
-from raftkv.client.blocking.rendezvous import Store
-from raftkv.client.client import AsyncClient
+from raftkv.api.blocking.rendezvous import Store
+from raftkv.api.client import AsyncClient
+from raftkv.api.threads_client import Client
 from raftkv.client.process import fork
 from raftkv.client.recipes.base.adapter import blocking, run
 from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary
 from raftkv.client.recipes.base.waiting import Deadline
-from raftkv.client.recipes.rendezvous.torchrun.agent import Agent, NoRound, NotNeeded, RunEnded, Unconfirmed
-from raftkv.client.recipes.rendezvous.torchrun.node import UNKNOWN_PROGRAM
-from raftkv.client.recipes.rendezvous.torchrun.record_copy import Refused
-from raftkv.client.recipes.rendezvous.torchrun.records import STOP_S_MIN, RunKeys
-from raftkv.client.recipes.rendezvous.torchrun.view import close_torchrun
-from raftkv.client.threads_client import Client
 from raftkv.errors import LockLost, PermissionDenied, RaftKVError
+from raftkv.rendezvous.torchrun.agent import Agent, NoRound, NotNeeded, RunEnded, Unconfirmed
+from raftkv.rendezvous.torchrun.node import UNKNOWN_PROGRAM
+from raftkv.rendezvous.torchrun.record_copy import Refused
+from raftkv.rendezvous.torchrun.records import STOP_S_MIN, RunKeys
+from raftkv.rendezvous.torchrun.view import close_torchrun
 from raftkv.torch.agent_exit import without_traceback
 from raftkv.torch.listener import LOOPBACK, Listener, bind_address, why_unreachable
 from raftkv.torch.proxy_exposure import Exposure

@@ -9,8 +9,8 @@ from typing import Any, Final, Iterator
 
 from torch.distributed.constants import default_pg_timeout
 
-from raftkv.client.blocking.rendezvous import Store
-from raftkv.client.threads_client import Client
+from raftkv.api.blocking.rendezvous import Store
+from raftkv.api.threads_client import Client
 from raftkv.common.input_text import without_login
 from raftkv.errors import ConfigError, LockLost
 from raftkv.torch.lifetime import check_torch, release_after_process_group, release_after_rpc

@@ -10,12 +10,12 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, Final
 
-from raftkv.client.client import connect
+from raftkv.api.client import connect
 from raftkv.client.process import fork
-from raftkv.client.recipes.rendezvous.torchft_quorum import (
+from raftkv.errors import InvalidRequest, MissingExtra
+from raftkv.rendezvous.torchft_quorum import (
     Options,
 )
-from raftkv.errors import InvalidRequest, MissingExtra
 from raftkv.torch.url import with_variables
 
 try:

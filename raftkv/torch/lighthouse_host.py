@@ -2,7 +2,7 @@
 
 Each lighthouse serves the replicas on its host, on the loopback interface. It records in the cluster which replicas
 send heartbeats, and which wait for a quorum. One lighthouse is elected to form quorums (torchft_quorum.py in
-client/recipes/rendezvous). All lighthouses watch the last quorum, and answer the calls that it lists. The keys of a
+raftkv/rendezvous/). All lighthouses watch the last quorum, and answer the calls that it lists. The keys of a
 lighthouse are on its lease, so losing a host has the same effect as stopping its replicas. After an outage, a
 lighthouse rejoins unless the job has finished, expired or been closed meanwhile (torchft_generation.py).
 """
@@ -16,18 +16,21 @@ from pathlib import Path
 from socket import gethostname
 from typing import Any, Callable, Coroutine, Final, Iterable
 
-from raftkv.client.client import AsyncClient
+from raftkv.api.client import AsyncClient
 from raftkv.client.kept_lease import AsyncKeptLease
 from raftkv.client.options import DefaultTimeout, LanTimeout
 from raftkv.client.recipes.base.operations import WriteOperations
 from raftkv.client.recipes.base.outages import Expiring, is_temporary, raise_if_replaced, while_valid
 from raftkv.client.recipes.base.owners import process_name
 from raftkv.client.recipes.base.waiting import Deadline
-from raftkv.client.recipes.rendezvous.contact import START_S, when_available, why_lost
-from raftkv.client.recipes.rendezvous.round import Round, RoundIncarnation
-from raftkv.client.recipes.rendezvous.store import OPERATIONS_PER_TXN
-from raftkv.client.recipes.rendezvous.torchft_generation import ENDED, OWNER_PREFIX, Generation
-from raftkv.client.recipes.rendezvous.torchft_quorum import (
+from raftkv.client.sansio.txn import Delete, Operation, Put, Value, Version, missing
+from raftkv.common.units import Milliseconds, Revision
+from raftkv.errors import InvalidRequest, LeaseNotFound, LockLost, PermissionDenied, RaftKVError, Unreachable
+from raftkv.rendezvous.contact import START_S, when_available, why_lost
+from raftkv.rendezvous.round import Round, RoundIncarnation
+from raftkv.rendezvous.store import OPERATIONS_PER_TXN
+from raftkv.rendezvous.torchft_generation import ENDED, OWNER_PREFIX, Generation
+from raftkv.rendezvous.torchft_quorum import (
     CALL_BYTES,
     LEAD,
     QUORUM,
@@ -43,9 +46,6 @@ from raftkv.client.recipes.rendezvous.torchft_quorum import (
     read_fields,
     read_member,
 )
-from raftkv.client.sansio.txn import Delete, Operation, Put, Value, Version, missing
-from raftkv.common.units import Milliseconds, Revision
-from raftkv.errors import InvalidRequest, LeaseNotFound, LockLost, PermissionDenied, RaftKVError, Unreachable
 from raftkv.torch.lighthouse_calls import HEARTBEAT, ClientConnection, LighthouseCall
 from raftkv.wire.http2.grpc import Failure
 

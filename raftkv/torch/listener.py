@@ -7,9 +7,9 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import Any, Awaitable, Callable, Final
 
-from raftkv.client.client import AsyncClient
-from raftkv.client.recipes.rendezvous.store import AsyncStore
-from raftkv.client.threads_client import Client
+from raftkv.api.client import AsyncClient
+from raftkv.api.threads_client import Client
+from raftkv.rendezvous.store import AsyncStore
 from raftkv.torch.proxy import Proxy
 from raftkv.torch.proxy_exposure import Exposure
 

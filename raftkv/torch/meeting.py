@@ -16,15 +16,15 @@ import socket
 from contextlib import suppress
 from typing import Callable, Final
 
-from raftkv.client.blocking.rendezvous import Store
+from raftkv.api.blocking.rendezvous import Store
+from raftkv.api.threads_client import Client
 from raftkv.client.process import clock, fork
 from raftkv.client.recipes.base import adapter
 from raftkv.client.recipes.base.waiting import Deadline
-from raftkv.client.recipes.rendezvous.contact import when_available
-from raftkv.client.recipes.rendezvous.round import alive_prefix, round_prefix
-from raftkv.client.recipes.rendezvous.store import MISSING_S, NAMES_MAX
-from raftkv.client.threads_client import Client
 from raftkv.errors import ClientClosed, DeadlineExceeded, InvalidRequest, LockLost, RaftKVError
+from raftkv.rendezvous.contact import when_available
+from raftkv.rendezvous.round import alive_prefix, round_prefix
+from raftkv.rendezvous.store import MISSING_S, NAMES_MAX
 from raftkv.torch.retention import begin_lasting_store
 from raftkv.wire import causes
 

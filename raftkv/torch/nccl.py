@@ -16,9 +16,9 @@ from typing import Awaitable, Callable, Final
 
 from raftkv.client.recipes.base.outages import is_temporary, through_outages
 from raftkv.client.recipes.base.waiting import Deadline
-from raftkv.client.recipes.rendezvous.store import AsyncStore
 from raftkv.client.sansio.requests import Bytes
 from raftkv.errors import ClientClosed, RaftKVError
+from raftkv.rendezvous.store import AsyncStore
 
 logger = logging.getLogger(__name__)
 

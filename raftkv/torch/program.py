@@ -9,7 +9,7 @@ import re
 from functools import partial
 from typing import Final, Sequence
 
-from raftkv.client.recipes.rendezvous.torchrun.node import Program
+from raftkv.rendezvous.torchrun.node import Program
 
 SCRIPT_CHARS_MAX: Final = 200
 _INTERPRETER: Final = re.compile(r"python[\d.]*t?|(ba|da|k|z)?sh")

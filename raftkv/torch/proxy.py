@@ -27,10 +27,10 @@ from weakref import WeakValueDictionary
 
 from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary
 from raftkv.client.recipes.base.waiting import Deadline
-from raftkv.client.recipes.lock import AsyncLock
-from raftkv.client.recipes.rendezvous.store import FOREVER_S, MANY_KEYS, AsyncStore
 from raftkv.client.sansio.requests import SHORT_WAIT_S
 from raftkv.errors import LockLost, QueueEmpty, RaftKVError
+from raftkv.locks.lock import AsyncLock
+from raftkv.rendezvous.store import FOREVER_S, MANY_KEYS, AsyncStore
 from raftkv.torch.nccl import SIGNAL_KEY, Signals
 from raftkv.torch.proxy_exposure import Exposure
 from raftkv.torch.proxy_order import Change, PendingWrites, Write

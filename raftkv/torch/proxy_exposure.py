@@ -9,7 +9,7 @@ import re
 from typing import Callable, Final
 
 from raftkv.client.recipes.base.names import printable
-from raftkv.client.recipes.rendezvous.store import BACKEND_PREFIX
+from raftkv.rendezvous.store import BACKEND_PREFIX
 from raftkv.torch.nccl import SIGNAL_KEY
 
 KEYS_MAX: Final = 10_000

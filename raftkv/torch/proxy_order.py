@@ -10,8 +10,8 @@ from collections import deque
 from itertools import islice
 from typing import Final, NamedTuple, Sequence
 
-from raftkv.client.recipes.rendezvous.store import MANY_KEYS, AsyncStore
 from raftkv.errors import RaftKVError
+from raftkv.rendezvous.store import MANY_KEYS, AsyncStore
 
 BATCH_BYTES_MAX: Final = 64 * 1024
 

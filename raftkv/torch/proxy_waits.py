@@ -10,7 +10,9 @@ import os
 from contextlib import contextmanager, suppress
 from typing import Any, Awaitable, Callable, Coroutine, Final, Iterator, NamedTuple, Sequence
 
-from raftkv.client.recipes.rendezvous.awaited import (
+from raftkv.client.sansio.txn import Delete, Put
+from raftkv.errors import RaftKVError
+from raftkv.rendezvous.awaited import (
     AWAITED_MAX,
     LONG_WAIT_S,
     NOTES,
@@ -19,9 +21,7 @@ from raftkv.client.recipes.rendezvous.awaited import (
     pack_note,
     still_missing,
 )
-from raftkv.client.recipes.rendezvous.store import AsyncStore
-from raftkv.client.sansio.txn import Delete, Put
-from raftkv.errors import RaftKVError
+from raftkv.rendezvous.store import AsyncStore
 
 logger = logging.getLogger(__name__)
 

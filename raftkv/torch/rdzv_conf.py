@@ -5,8 +5,8 @@ import socket
 from typing import Any, Final, Mapping, NamedTuple
 
 from raftkv.client.options import find_target
-from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
 from raftkv.errors import ConfigError
+from raftkv.rendezvous.torchrun.settings import Settings
 from raftkv.torch.url import CLIENT_OPTIONS, client_arguments, read_flag, read_seconds
 
 WHERE: Final = "--rdzv-conf"

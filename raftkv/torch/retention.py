@@ -8,9 +8,9 @@ new start deletes the stores of its series that are no longer renewed. This modu
 from contextlib import suppress
 from typing import Final
 
-from raftkv.client.recipes.rendezvous.round import PREFIX, round_prefix, shared_lease_id
-from raftkv.client.threads_client import Client
+from raftkv.api.threads_client import Client
 from raftkv.errors import LeaseNotFound, PermissionDenied
+from raftkv.rendezvous.round import PREFIX, round_prefix, shared_lease_id
 
 PAUSE_S_MIN: Final = 1_800.0  # a short timeout does not limit a pause that all ranks make together
 PAUSE_S_MAX: Final = 7 * 86_400.0  # for timeouts that stand for "never"

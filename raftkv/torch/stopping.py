@@ -19,12 +19,12 @@ from typing import Any, Callable, NamedTuple
 import torch
 import torch.distributed as dist
 
+from raftkv.api.stopping import check_save
 from raftkv.client.process import stop_signals
 from raftkv.client.process.fork import inherited_error
 from raftkv.client.process.protected_children import protecting
 from raftkv.client.recipes.base.open_block import EXIT_CODE
 from raftkv.client.recipes.base.reports import StopCode, as_text, is_success
-from raftkv.client.recipes.stopping import check_save
 
 _log = logging.getLogger(__name__)
 

@@ -14,15 +14,15 @@ from typing import Any, Callable, Final, TypeVar
 
 import torch.distributed as dist
 
-from raftkv.client.blocking.rendezvous import Store
+from raftkv.api.blocking.rendezvous import Store
+from raftkv.api.threads_client import Client
 from raftkv.client.process import fork
 from raftkv.client.recipes.base.adapter import run
 from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.base.waiting import CONFIRM_S, Deadline
-from raftkv.client.recipes.rendezvous.round import round_prefix
 from raftkv.client.sansio.requests import as_bytes, check_list
-from raftkv.client.threads_client import Client
 from raftkv.errors import DeadlineExceeded, QueueEmpty, RaftKVError
+from raftkv.rendezvous.round import round_prefix
 from raftkv.torch import nccl
 from raftkv.torch.meeting import wait_for_cluster
 from raftkv.torch.url import CALL_TIMEOUT_S, explained, with_variables

@@ -10,8 +10,8 @@ from celery import Celery
 from playwright.sync_api import expect
 
 import raftkv
-from raftkv.client.recipes.rendezvous.torchrun.older import TorchrunRecord
 from raftkv.client.sansio.txn import Put
+from raftkv.rendezvous.torchrun.older import TorchrunRecord
 from tests.browser.markup import HOSTILE
 from tests.support.waiting import wait_until
 

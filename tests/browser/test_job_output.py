@@ -7,8 +7,8 @@ from contextlib import closing
 from playwright.sync_api import expect
 
 import raftkv
-from raftkv.client.recipes.jobs.storage.keys import FleetKeys
-from raftkv.fleet.logs import store_log
+from raftkv.jobs.fleet.logs import store_log
+from raftkv.jobs.storage.keys import FleetKeys
 from tests.contract.processes.job_site import Site
 from tests.support.processes.console import to_id
 from tests.support.waiting import wait_until

@@ -10,9 +10,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import raftkv
-from raftkv.client.recipes.jobs.model.document import FIELDS_LABEL
-from raftkv.client.recipes.jobs.older_clients import indexes
-from raftkv.client.recipes.jobs.storage import delays
+from raftkv.jobs.model.document import FIELDS_LABEL
+from raftkv.jobs.older_clients import indexes
+from raftkv.jobs.storage import delays
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from tests.support.waiting import wait_until
 from tests.upgrade import old_version

@@ -15,10 +15,10 @@ import sys
 from contextlib import suppress
 
 import raftkv
-from raftkv.client.recipes.rendezvous.awaited import NOTES, Awaited, pack_note
-from raftkv.client.recipes.rendezvous.torchrun.agent import Agent, RunEnded
-from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
-from raftkv.client.recipes.rendezvous.torchrun.view import close_torchrun
+from raftkv.rendezvous.awaited import NOTES, Awaited, pack_note
+from raftkv.rendezvous.torchrun.agent import Agent, RunEnded
+from raftkv.rendezvous.torchrun.settings import Settings
+from raftkv.rendezvous.torchrun.view import close_torchrun
 from raftkv.torch.program import program_of
 from raftkv.torch.retention import begin_lasting_store
 

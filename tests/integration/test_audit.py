@@ -10,8 +10,8 @@ from base64 import b64encode
 import pytest
 
 import raftkv
-from raftkv.client.sansio.diagnosis import diagnose
 from raftkv.common.limits import DEFAULT_LIMITS
+from raftkv.doctor import diagnose
 from raftkv.errors import AuthFailed, PermissionDenied
 from raftkv.server.storage import audit_notes, recovery
 from raftkv.wire import users

@@ -4,7 +4,7 @@ import pytest
 
 import raftkv
 from raftkv.client.sansio import protocol
-from raftkv.client.sansio.diagnosis import CLIENT_REPAIRS, diagnose
+from raftkv.doctor import CLIENT_REPAIRS, diagnose
 from raftkv.wire import causes
 from raftkv.wire.commands import error_of
 from tests.support.waiting import wait_until

@@ -17,13 +17,13 @@ from typing import Any
 import pytest
 
 import raftkv
-from raftkv.client.recipes.jobs.model import job as job_model
-from raftkv.client.recipes.jobs.model.job import STATES
-from raftkv.client.recipes.jobs.model.options import NewJob
-from raftkv.client.recipes.rendezvous.torchrun.older import TorchrunRecord
 from raftkv.client.sansio.txn import Put
-from raftkv.fleet.logs import store_log
-from raftkv.fleet.machine import Machine
+from raftkv.jobs.fleet.logs import store_log
+from raftkv.jobs.fleet.machine import Machine
+from raftkv.jobs.model import job as job_model
+from raftkv.jobs.model.job import STATES
+from raftkv.jobs.model.options import NewJob
+from raftkv.rendezvous.torchrun.older import TorchrunRecord
 from raftkv.server.console.events import STREAMS_PER_USER_MAX
 from raftkv.server.console.files import STATIC_PATH
 from raftkv.server.console.jobs import RUN_AGAIN

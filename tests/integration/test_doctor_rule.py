@@ -16,7 +16,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 
 import raftkv
-from raftkv.client.sansio.diagnosis import diagnose
+from raftkv.doctor import diagnose
 from raftkv.errors import NoSpace
 from raftkv.server.transport.tls import TlsContexts, TlsFiles
 from raftkv.wire import builders

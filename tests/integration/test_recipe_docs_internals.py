@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftkv.client.blocking.base_client import Recipes
+from raftkv.api.blocking.base_client import Recipes
 from tests.contract.processes.recipe_snippets import SNIPPETS
 
 pytestmark = pytest.mark.integration

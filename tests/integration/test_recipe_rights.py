@@ -10,7 +10,7 @@ import pytest
 
 import raftkv
 from raftkv import NewJob
-from raftkv.client.blocking.base_client import Recipes
+from raftkv.api.blocking.base_client import Recipes
 from raftkv.errors import RaftKVError
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from tests.support.processes.users import ENVIRONMENT, ROOT, found

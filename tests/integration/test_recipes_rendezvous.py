@@ -13,7 +13,7 @@ from typing import Any, Callable
 import pytest
 
 import raftkv
-from raftkv.client.blocking.rendezvous import Store
+from raftkv.api.blocking.rendezvous import Store
 from raftkv.client.recipes.base.adapter import run
 from raftkv.errors import DeadlineExceeded, InvalidRequest, LockLost, NotANumber, QueueEmpty
 from raftkv.torch.proxy import Proxy

@@ -10,8 +10,8 @@ from contextlib import ExitStack
 import pytest
 
 import raftkv
-from raftkv.client.recipes.rendezvous.torchrun.older import TorchrunRecord
 from raftkv.errors import LockLost
+from raftkv.rendezvous.torchrun.older import TorchrunRecord
 from raftkv.torch.meeting import meet, report_alive
 from tests.support.in_process import raftkv_
 from tests.support.waiting import wait_until

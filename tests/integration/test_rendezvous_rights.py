@@ -7,10 +7,10 @@ from urllib.request import ProxyHandler, Request, build_opener
 import pytest
 
 import raftkv
-from raftkv.client.recipes.rendezvous.round import shared_lease_id
-from raftkv.client.recipes.rendezvous.torchft_quorum import job_prefix
-from raftkv.client.recipes.rendezvous.torchrun.older import TorchrunRecord
 from raftkv.errors import LockLost
+from raftkv.rendezvous.round import shared_lease_id
+from raftkv.rendezvous.torchft_quorum import job_prefix
+from raftkv.rendezvous.torchrun.older import TorchrunRecord
 from raftkv.torch import Lighthouse
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from tests.support.in_process import run_in_process

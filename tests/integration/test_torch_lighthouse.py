@@ -11,9 +11,9 @@ import grpc
 import pytest
 
 import raftkv
-from raftkv.client.recipes.rendezvous.torchft_quorum import LEAD, QUORUM, REPLICA, job_prefix, read_fields, sized
 from raftkv.common.varints import varint
 from raftkv.errors import InvalidRequest
+from raftkv.rendezvous.torchft_quorum import LEAD, QUORUM, REPLICA, job_prefix, read_fields, sized
 from raftkv.torch import Lighthouse
 from raftkv_jepsen.machines.process import RAFTKV, raftkv_environment
 from tests.support.in_process import raftkv_

@@ -6,8 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import raftkv
-from raftkv.client.recipes.rendezvous.round import round_prefix, shared_lease_id
 from raftkv.errors import DeadlineExceeded, InvalidRequest, LockLost
+from raftkv.rendezvous.round import round_prefix, shared_lease_id
 from raftkv.torch import meeting
 from raftkv.torch.meeting import meet, report_alive
 from tests.support.waiting import wait_until

@@ -6,7 +6,7 @@ import aiohttp
 import pytest
 
 import raftkv
-from raftkv.client.recipes.jobs.queries.usage_report import queues_with_usage
+from raftkv.jobs.queries.usage_report import queues_with_usage
 from raftkv_jepsen.testbed import LOGINS
 
 pytestmark = pytest.mark.integration

@@ -10,9 +10,9 @@ import random
 
 import pytest
 
-from raftkv.client.recipes.jobs.model.job import Job
-from raftkv.client.recipes.rendezvous.runs import close_run
 from raftkv.errors import NotAcquired
+from raftkv.jobs.model.job import Job
+from raftkv.rendezvous.runs import close_run
 from raftkv.server import upkeep
 from tests.support.memory_cluster import new_cluster
 from tests.unit.server.upkeep_rig import leader, quiet, write_as_last_release

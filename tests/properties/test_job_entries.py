@@ -5,10 +5,10 @@ from random import Random
 
 import pytest
 
-from raftkv.client.recipes.jobs.model.job import Job, unpack_job
-from raftkv.client.recipes.jobs.storage import keys
-from raftkv.client.recipes.jobs.storage.entries import LEFT_TO_UPKEEP, entries
 from raftkv.errors import FencingTokenStale, JobNotFound, JobState, NotAcquired
+from raftkv.jobs.model.job import Job, unpack_job
+from raftkv.jobs.storage import keys
+from raftkv.jobs.storage.entries import LEFT_TO_UPKEEP, entries
 from tests.support.cases import first_quick
 from tests.support.memory_cluster import new_cluster
 

@@ -15,20 +15,20 @@ from functools import lru_cache, partial
 import pytest
 
 from raftkv.client.recipes.base import claims, entry_choice
-from raftkv.client.recipes.jobs import jobs as job_queue
-from raftkv.client.recipes.jobs.jobs import AsyncJobs
-from raftkv.client.recipes.jobs.model import job as job_model
-from raftkv.client.recipes.jobs.model.job import unpack_job
-from raftkv.client.recipes.jobs.storage import table as job_table
-from raftkv.client.recipes.jobs.storage.table import JobTable
-from raftkv.client.recipes.jobs.upkeep import settling as job_upkeep
-from raftkv.client.recipes.jobs.upkeep.settling import Upkeep
-from raftkv.client.recipes.jobs.worker import choice, job_worker, joining, reporting, starting
-from raftkv.client.recipes.jobs.worker import claim as job_claim
-from raftkv.client.recipes.jobs.worker import registry as job_workers
-from raftkv.client.recipes.jobs.worker import waiting as job_waiting
 from raftkv.client.results import KeyValue
 from raftkv.errors import FencingTokenStale, JobNotFound, JobState, NotAcquired, OutcomeUnknown, Unreachable
+from raftkv.jobs import jobs as job_queue
+from raftkv.jobs.jobs import AsyncJobs
+from raftkv.jobs.model import job as job_model
+from raftkv.jobs.model.job import unpack_job
+from raftkv.jobs.storage import table as job_table
+from raftkv.jobs.storage.table import JobTable
+from raftkv.jobs.upkeep import settling as job_upkeep
+from raftkv.jobs.upkeep.settling import Upkeep
+from raftkv.jobs.worker import choice, job_worker, joining, reporting, starting
+from raftkv.jobs.worker import claim as job_claim
+from raftkv.jobs.worker import registry as job_workers
+from raftkv.jobs.worker import waiting as job_waiting
 from raftkv.server.upkeep import jobs_of
 from raftkv.wire.commands import RANGE, prefix_range_end
 from raftkv.wire.protocol import WAIT

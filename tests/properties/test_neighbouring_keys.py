@@ -12,8 +12,8 @@ from uuid import UUID
 import pytest
 
 import raftkv
-from raftkv.client.recipes.rendezvous.runs import close_run
 from raftkv.errors import NotAcquired
+from raftkv.rendezvous.runs import close_run
 from raftkv.server import upkeep
 from raftkv.torch.retention import begin_lasting_store
 from tests.support.memory_cluster import new_cluster

@@ -7,7 +7,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftkv.client.recipes.rendezvous.torchft_quorum import (
+from raftkv.errors import InvalidRequest
+from raftkv.rendezvous.torchft_quorum import (
     CALL_BYTES,
     Options,
     Quorum,
@@ -18,7 +19,6 @@ from raftkv.client.recipes.rendezvous.torchft_quorum import (
     sized,
     varint,
 )
-from raftkv.errors import InvalidRequest
 
 NAMES = ("a:1", "b:1", "c:1", "d:1", "e:1")
 OPTIONS = Options(min_replicas=2, join_timeout_ms=1_000)

@@ -4,7 +4,7 @@ import pytest
 
 import raftkv
 from raftkv.client.recipes.base.adapter import blocking, run
-from raftkv.client.recipes.rendezvous.runs import show_run
+from raftkv.rendezvous.runs import show_run
 from tests.pytorch.programs import STEPS, output_of
 from tests.support.waiting import wait_until
 

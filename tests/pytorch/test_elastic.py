@@ -12,7 +12,7 @@ import pytest
 
 import raftkv
 from raftkv.client.recipes.base.adapter import blocking, run
-from raftkv.client.recipes.rendezvous.runs import close_run, show_run
+from raftkv.rendezvous.runs import close_run, show_run
 from tests.support.waiting import wait_until
 
 
@@ -130,8 +130,8 @@ def test_rank_0_is_chosen_by_name_and_options_without_effect_are_named(agent, li
 
 def test_agents_of_older_versions_refuse_a_run_until_it_has_ended():
     """They load torch's state, and name a class in it that they do not know."""
-    from raftkv.client.recipes.rendezvous.torchrun.older import TorchrunRecord
-    from raftkv.client.recipes.rendezvous.torchrun.records import ENDED, Run
+    from raftkv.rendezvous.torchrun.older import TorchrunRecord
+    from raftkv.rendezvous.torchrun.records import ENDED, Run
 
     class Refusing(pickle.Unpickler):
         def find_class(self, module, name):

@@ -2,7 +2,7 @@
 
 import json
 
-from raftkv.client.recipes.jobs.worker.result_text import result_text
+from raftkv.jobs.worker.result_text import result_text
 
 
 def test_arrays_and_tensors_are_stored_whole():

@@ -14,7 +14,7 @@ from queue import SimpleQueue
 import pytest
 
 import raftkv
-from raftkv.client.recipes.rendezvous.store import AsyncStore
+from raftkv.rendezvous.store import AsyncStore
 from raftkv.torch.nccl import READ_PAUSE_S
 from raftkv.torch.proxy import Proxy
 from tests.support.waiting import wait_until

@@ -9,7 +9,7 @@ import pytest
 
 import raftkv
 from raftkv.client.recipes.base.adapter import blocking, run
-from raftkv.client.recipes.rendezvous.runs import show_run
+from raftkv.rendezvous.runs import show_run
 from raftkv_jepsen.machines.process import RAFTKV
 from tests.support.waiting import wait_until
 

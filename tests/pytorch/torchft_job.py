@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import raftkv
-from raftkv.client.recipes.rendezvous.torchft_quorum import CALL_BYTES, QUORUM, Quorum, job_prefix
+from raftkv.rendezvous.torchft_quorum import CALL_BYTES, QUORUM, Quorum, job_prefix
 from raftkv_jepsen.machines.process import RAFTKV
 from tests.support.waiting import wait_until
 

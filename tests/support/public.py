@@ -1,10 +1,14 @@
 """The classes and functions that programs use, and so the reference describes."""
 
 import inspect
+from pathlib import Path
 from typing import Any, Iterator
 
 import raftkv
 import raftkv.testing
+
+CLIENT_FOLDERS = [Path(raftkv.__file__).with_name(name) for name in ("api", "jobs", "rendezvous", "locks", "client")]
+"""The code of the client library."""
 
 NOT_FOR_PROGRAMS = {
     "Job": """at_revision begun cancelled failed given_back given_up has_entry is_same moved pack partly_completed

@@ -6,7 +6,7 @@ from typing import Any, Callable
 import pytest
 
 from raftkv import testing
-from raftkv.client.threads_client import Client
+from raftkv.api.threads_client import Client
 from raftkv.common.limits import MIB, Limits
 
 

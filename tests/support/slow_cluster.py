@@ -3,7 +3,7 @@
 import asyncio
 
 from raftkv.client.recipes.base import waiting
-from raftkv.client.recipes.jobs.upkeep import settling as job_upkeep
+from raftkv.jobs.upkeep import settling as job_upkeep
 from tests.support.memory_cluster import new_cluster
 from tests.support.virtual_time import VirtualLoop
 

@@ -21,7 +21,7 @@ def test_the_folder_has_the_twins_and_nothing_else_wherever_their_sources_are(pr
         return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
 
     shutil.copytree(project / "tools", tmp_path / "tools")
-    folder = tmp_path / "raftkv/client/blocking"
+    folder = tmp_path / "raftkv/api/blocking"
     folder.mkdir(parents=True)
     (tmp_path / "raftkv/adapter.py").write_text("\nclass SyncAdapter(): ...\n")
     (tmp_path / "raftkv/prose.py").write_text('"""`blocking/prose.py` is generated from this file."""\n')
@@ -35,7 +35,7 @@ def test_the_folder_has_the_twins_and_nothing_else_wherever_their_sources_are(pr
     (folder / "written.py").write_text("")
     refused = generate("--check")
     assert refused.returncode == 1
-    assert refused.stderr == "raftkv/client/blocking/written.py is the twin of no module: move or delete it\n"
+    assert refused.stderr == "raftkv/api/blocking/written.py is the twin of no module: move or delete it\n"
     for wrong in (source.replace("rewrite", "copy"), "\n" + source):
         (tmp_path / "raftkv/anywhere.py").write_text(wrong)
         assert generate().stderr.startswith("raftkv.anywhere: the first line must be")

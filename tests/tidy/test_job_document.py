@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from raftkv.client.recipes.jobs.model.document import RESERVED_LABELS
+from raftkv.jobs.model.document import RESERVED_LABELS
 
 JSON_TYPES = {str: "string", int: "number", float: "number", bool: "boolean", list: "array", dict: "object"}
 OPTIONS = {"labels": {"run": 7}, "run_limit": 60, "keep": 60, "progress_limit": 60, "tenant": "speech"}

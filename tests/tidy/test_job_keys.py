@@ -5,11 +5,10 @@ import re
 
 import pytest
 
-from raftkv.client.recipes.jobs.storage import keys
+from raftkv.jobs.storage import keys
 
-JOBS = "raftkv/client/recipes/jobs"
-FLEET = "raftkv/fleet"
-READERS = ("raftkv/client/recipes/queue_mark.py", "raftkv/server/console/jobs.py", "raftkv/server/console/workers.py")
+JOBS = "raftkv/jobs"
+READERS = ("raftkv/server/console/jobs.py", "raftkv/server/console/workers.py")
 """These read a queue's keys from outside the package.
 
 server/upkeep.py is exempt: it recognizes the keys by patterns, because a member without queues never loads the recipes.
@@ -30,8 +29,7 @@ def is_known(text):
 
 @pytest.mark.slow
 def test_no_other_file_of_the_queue_or_the_fleet_spells_a_key(project):
-    paths = [*(project / JOBS).rglob("*.py"), *(project / FLEET).rglob("*.py")]
-    files = {path.relative_to(project).as_posix(): path for path in paths}
+    files = {path.relative_to(project).as_posix(): path for path in (project / JOBS).rglob("*.py")}
     spelling = {
         name for name, path in files.items() if any(is_known(text) or ANY_TABLE.match(text) for text in constants(path))
     }

@@ -36,4 +36,4 @@ def test_tools_use_no_private_member_of_a_recipe(pattern):
     paths = sorted(ROOT.glob(pattern))
     assert paths
     found = {str(path): names for path in paths if (names := private_members_in(path.read_text()))}
-    assert not found, "use a public call, or add an operation to the recipe's package, as in recipes/jobs/tooling.py"
+    assert not found, "use a public call, or add an operation to the recipe's package, as in jobs/tooling.py"

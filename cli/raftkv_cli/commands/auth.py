@@ -1,6 +1,6 @@
 """`raftkv auth enable|disable|status`: turns authentication on or off."""
 
-from raftkv.client.sansio.diagnosis import exposed_ports
+from raftkv.doctor import exposed_ports
 from raftkv_cli.call import Call
 from raftkv_cli.connection.connect import is_etcd, status_rows
 from raftkv_cli.output import write_message

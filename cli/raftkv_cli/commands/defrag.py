@@ -2,10 +2,10 @@
 
 from typing import Any, Mapping, cast
 
-from raftkv.client.blocking.pinned import ask_member
-from raftkv.client.sansio.diagnosis import UNREACHABLE
+from raftkv.api.blocking.pinned import ask_member
 from raftkv.client.sansio.requests import DEFRAGMENT_TIMEOUT_S
 from raftkv.client.sansio.status_collector import way_to
+from raftkv.doctor import UNREACHABLE
 from raftkv.errors import RaftKVError, Unreachable
 from raftkv.wire.protocol import DEFRAGMENT
 from raftkv.wire.status import StatusRow

@@ -2,7 +2,7 @@
 
 import os
 
-from raftkv.client.blocking.key_writes import delete_key, revision_is
+from raftkv.api.blocking.key_writes import delete_key, revision_is
 from raftkv.client.results import DeleteResult
 from raftkv.wire.commands import prefix_range_end
 from raftkv_cli import exit_codes

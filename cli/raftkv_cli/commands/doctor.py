@@ -5,9 +5,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
-from raftkv.client.blocking.pinned import ask_member
+from raftkv.api.blocking.pinned import ask_member
 from raftkv.client.results import Member
-from raftkv.client.sansio.diagnosis import (
+from raftkv.client.sansio.status_collector import way_to
+from raftkv.common.certificate import not_after
+from raftkv.common.printable import printable
+from raftkv.doctor import (
     CERTIFICATE_DAYS_MIN,
     KEEP_DATA,
     NOTICE,
@@ -18,9 +21,6 @@ from raftkv.client.sansio.diagnosis import (
     diagnose,
     is_short_of_space,
 )
-from raftkv.client.sansio.status_collector import way_to
-from raftkv.common.certificate import not_after
-from raftkv.common.printable import printable
 from raftkv.errors import ConfigError, Corruption, DataDirectoryInUse, RaftKVError, Unreachable
 from raftkv.wire import causes
 from raftkv.wire.protocol import STATUS, WITH_USAGE

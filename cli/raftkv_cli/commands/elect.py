@@ -6,9 +6,9 @@
 import os
 from functools import partial
 
-from raftkv.client.blocking.election import Election
+from raftkv.api.blocking.election import Election
 from raftkv.client.recipes.base.owners import process_name
-from raftkv.client.recipes.election import Leader
+from raftkv.locks.election import Leader
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.holds.breaking import break_hold

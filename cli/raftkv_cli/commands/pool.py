@@ -6,7 +6,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Iterator, Mapping, Sequence
 
-from raftkv.client.blocking.pool import Grant
+from raftkv.api.blocking.pool import Grant
 from raftkv.client.process.clock import lease_clock
 from raftkv.client.recipes.base.adapter import blocking, run
 from raftkv.client.recipes.pool import (
@@ -347,7 +347,7 @@ def jobs_of_requests(call: Call, requests: Sequence[PoolRequest]) -> dict[str, d
     """The job and the queue of each request of `job work`, by the request's id, as far as the user may read them."""
     if not any(request.id.startswith("job-") for request in requests):
         return {}
-    from raftkv.client.recipes.jobs.queries.pool_requests import jobs_by_request
+    from raftkv.jobs.queries.pool_requests import jobs_by_request
 
     found = run(jobs_by_request(blocking(call.client)))
     return {request: {"job": job_id, "job_queue": readable(queue)} for request, (queue, job_id) in found.items()}

@@ -2,7 +2,7 @@
 
 import os
 
-from raftkv.client.blocking.key_writes import put_key, revision_is
+from raftkv.api.blocking.key_writes import put_key, revision_is
 from raftkv.errors import KeyNotFound
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call, one_row

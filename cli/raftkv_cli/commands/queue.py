@@ -5,7 +5,7 @@
 
 import os
 
-from raftkv.client.blocking.queue import Claim, Queue
+from raftkv.api.blocking.queue import Claim, Queue
 from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.queue import Item
 from raftkv.client.sansio.outcome import CallOutcome

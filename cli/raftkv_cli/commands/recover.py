@@ -9,10 +9,10 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Callable, Sequence
 
+from raftkv.api.threads_client import Client
 from raftkv.client.options import tls_of
-from raftkv.client.sansio.diagnosis import UNREACHABLE, log_end, newest_log
-from raftkv.client.threads_client import Client
 from raftkv.client.tls import Tls
+from raftkv.doctor import UNREACHABLE, log_end, newest_log
 from raftkv.errors import AuthFailed, Corruption, RaftKVError, UserEmpty
 from raftkv.wire import causes
 from raftkv.wire.status import LogEnd, StatusRow

@@ -5,9 +5,9 @@ import os
 import socket
 
 from raftkv.client.recipes.base.adapter import blocking, run
-from raftkv.client.recipes.rendezvous.model import TORCHFT, RendezvousRun
-from raftkv.client.recipes.rendezvous.runs import close_run, list_runs, show_run
 from raftkv.errors import KeyNotFound
+from raftkv.rendezvous.model import TORCHFT, RendezvousRun
+from raftkv.rendezvous.runs import close_run, list_runs, show_run
 from raftkv_cli.call import Call
 from raftkv_cli.output import at_once, readable, write_json, write_line, write_table
 from raftkv_cli.spec import Action, Argument, Option, UsageError, Verb, integer_at_least

@@ -4,7 +4,7 @@ The exit codes are those of `raftkv lock`: the command's own, 4 if the semaphore
 """
 
 from raftkv.client.recipes.base.owners import process_name
-from raftkv.client.recipes.semaphore import Entry
+from raftkv.locks.semaphore import Entry
 from raftkv_cli.call import Call
 from raftkv_cli.holds.breaking import advise_break, break_hold
 from raftkv_cli.holds.holding import TTL_SECONDS, HoldingVerb

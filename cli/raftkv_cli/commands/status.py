@@ -2,7 +2,7 @@
 
 from typing import Any, Mapping
 
-from raftkv.client.sansio.diagnosis import UNREACHABLE, slow_members, slowness_text
+from raftkv.doctor import UNREACHABLE, slow_members, slowness_text
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.connection.connect import status_rows

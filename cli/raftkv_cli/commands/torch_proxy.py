@@ -42,9 +42,9 @@ async def serve(call: Call, host: str, port: int, run_id: str, arguments: dict[s
     import raftkv
     from raftkv.client.recipes.base.outages import raise_if_replaced
     from raftkv.client.recipes.base.waiting import Deadline
-    from raftkv.client.recipes.rendezvous.contact import START_S, when_available
-    from raftkv.client.recipes.rendezvous.round import round_prefix
-    from raftkv.fleet.loops import side_by_side
+    from raftkv.jobs.fleet.loops import side_by_side
+    from raftkv.rendezvous.contact import START_S, when_available
+    from raftkv.rendezvous.round import round_prefix
 
     # The proxy does not need torch. Block the import, which raftkv.torch would attempt in order to register its init
     # method, and which takes seconds.

@@ -6,9 +6,9 @@ from typing import Any, Mapping, Sequence
 
 from raftkv.client.recipes.base.adapter import blocking, run
 from raftkv.client.recipes.base.names import prefix_of
-from raftkv.client.recipes.jobs.queries.usage_report import is_known_queue, queues_with_usage, report
-from raftkv.client.recipes.jobs.storage.usage import Grouping, day_of
 from raftkv.common.durations import plain_number
+from raftkv.jobs.queries.usage_report import is_known_queue, queues_with_usage, report
+from raftkv.jobs.storage.usage import Grouping, day_of
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.output import readable, write_message

@@ -7,8 +7,8 @@ import json
 from base64 import b64encode, urlsafe_b64encode
 from typing import Any, Iterator, Sequence
 
-from raftkv.client.recipes.lock import Holder
 from raftkv.client.tls import TlsConnector
+from raftkv.locks.lock import Holder
 from raftkv_cli.connection.connect import is_etcd
 from raftkv_cli.connection.probe import probe
 from raftkv_cli.connection.settings import Settings

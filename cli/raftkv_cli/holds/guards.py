@@ -11,7 +11,7 @@ from raftkv_cli.spec import Option, UsageError, integer_at_least
 
 if TYPE_CHECKING:
     from raftkv import Client
-    from raftkv.client.blocking.verbs_writes import Guarded
+    from raftkv.api.blocking.verbs_writes import Guarded
 
 
 def parse_guard(text: str) -> tuple[bytes, int]:

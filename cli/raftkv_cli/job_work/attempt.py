@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Callable, Final, Mapping, NamedTuple, Sequence
 
 import raftkv_cli
-from raftkv.client.recipes.jobs import tooling
-from raftkv.client.recipes.jobs.model.job import CANCELLED, RUNNING, Job
 from raftkv.errors import FencingTokenStale, JobNotFound, RaftKVError
-from raftkv.fleet.logs import store_late_lines, store_log
-from raftkv.fleet.machine import Interruption, Started
+from raftkv.jobs import tooling
+from raftkv.jobs.fleet.logs import store_late_lines, store_log
+from raftkv.jobs.fleet.machine import Interruption, Started
+from raftkv.jobs.model.job import CANCELLED, RUNNING, Job
 from raftkv_cli.job_work import launch
 from raftkv_cli.job_work.causes import advice_on_missing_file, cause_of, last_lines
 from raftkv_cli.job_work.state import Held, Record

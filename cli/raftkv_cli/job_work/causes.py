@@ -4,7 +4,7 @@ import re
 import signal
 from typing import Final
 
-from raftkv.client.recipes.jobs.model.job import Job
+from raftkv.jobs.model.job import Job
 from raftkv_cli.job_work.supervisor import Ending
 from raftkv_cli.output import without_colours
 

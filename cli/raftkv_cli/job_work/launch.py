@@ -12,7 +12,7 @@ from raftkv_cli.supervision.held_command import ENVIRONMENT_BYTES_MAX
 from raftkv_cli.supervision.supervisor import MARK_VARIABLE
 
 if TYPE_CHECKING:
-    from raftkv.fleet.machine import Started
+    from raftkv.jobs.fleet.machine import Started
 
 NAME_LETTERS_MAX: Final = 150
 OWN_PREFIXES: Final = ("RAFTKV_", "ETCDCTL_")

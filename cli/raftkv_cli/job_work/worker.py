@@ -16,13 +16,13 @@ import raftkv
 from raftkv.client.recipes.base.names import prefix_of
 from raftkv.client.recipes.base.outages import through_outages
 from raftkv.client.recipes.base.waiting import Deadline
-from raftkv.client.recipes.jobs.model.job import NAME_BYTES_MAX
-from raftkv.client.recipes.jobs.model.options import KNOWS_SIGTERM, RUNS_COMMANDS
 from raftkv.common.printable import printable
 from raftkv.errors import ClusterMismatch, LeaseNotFound, PermissionDenied, RaftKVError
-from raftkv.fleet.log_transfer import LogServer
-from raftkv.fleet.loops import side_by_side
-from raftkv.fleet.machine import Machine, Started
+from raftkv.jobs.fleet.log_transfer import LogServer
+from raftkv.jobs.fleet.loops import side_by_side
+from raftkv.jobs.fleet.machine import Machine, Started
+from raftkv.jobs.model.job import NAME_BYTES_MAX
+from raftkv.jobs.model.options import KNOWS_SIGTERM, RUNS_COMMANDS
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import text_of

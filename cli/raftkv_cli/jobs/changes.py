@@ -3,12 +3,12 @@
 from dataclasses import asdict
 from typing import Sequence, cast
 
-from raftkv.client.blocking.jobs import Jobs
-from raftkv.client.recipes.jobs import tooling
-from raftkv.client.recipes.jobs.model.job import Job
-from raftkv.client.recipes.jobs.storage import bulk
+from raftkv.api.blocking.jobs import Jobs
 from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.errors import JobNotFound, JobState
+from raftkv.jobs import tooling
+from raftkv.jobs.model.job import Job
+from raftkv.jobs.storage import bulk
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.jobs.options import (

@@ -8,12 +8,12 @@ import sys
 from dataclasses import asdict
 from functools import partial
 
-from raftkv.client.blocking.job_claim import JobClaim
-from raftkv.client.blocking.jobs import Jobs
+from raftkv.api.blocking.job_claim import JobClaim
+from raftkv.api.blocking.jobs import Jobs
 from raftkv.client.recipes.base.outages import is_temporary
-from raftkv.client.recipes.jobs import tooling
 from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.errors import FencingTokenStale, JobNotFound, RaftKVError
+from raftkv.jobs import tooling
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr

@@ -5,8 +5,8 @@ import tempfile
 from contextlib import contextmanager
 from typing import Iterator, Mapping
 
-from raftkv.client.blocking.job_claim import JobClaim
-from raftkv.client.blocking.jobs import Jobs
+from raftkv.api.blocking.job_claim import JobClaim
+from raftkv.api.blocking.jobs import Jobs
 from raftkv.errors import JobNotFound
 from raftkv_cli.call import Call
 from raftkv_cli.jobs.options import bytes_of, queue_of

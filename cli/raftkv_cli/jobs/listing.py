@@ -8,12 +8,12 @@ from time import time
 from typing import Any, Sequence
 
 from raftkv.client.recipes.base.adapter import blocking, run
-from raftkv.client.recipes.jobs import tooling
-from raftkv.client.recipes.jobs.model.job import QUEUED, RUNNING, SUBMITTED, Job, State, machine_of
-from raftkv.client.recipes.jobs.model.options import user_resources
-from raftkv.client.recipes.jobs.queries.explain import why_not_queued
-from raftkv.client.recipes.jobs.queries.machine_search import machines_by_queue
 from raftkv.errors import PermissionDenied
+from raftkv.jobs import tooling
+from raftkv.jobs.model.job import QUEUED, RUNNING, SUBMITTED, Job, State, machine_of
+from raftkv.jobs.model.options import user_resources
+from raftkv.jobs.queries.explain import why_not_queued
+from raftkv.jobs.queries.machine_search import machines_by_queue
 from raftkv_cli.call import Call
 from raftkv_cli.jobs import sweep
 from raftkv_cli.jobs.options import (

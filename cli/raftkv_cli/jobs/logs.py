@@ -12,12 +12,12 @@ from raftkv.client.recipes.base.adapter import blocking, run
 from raftkv.client.recipes.base.names import prefix_of
 from raftkv.client.recipes.base.outages import through_outages
 from raftkv.client.recipes.base.waiting import Deadline
-from raftkv.client.recipes.jobs.model.job import Job, run_id
-from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.common.limits import KIB, MIB
 from raftkv.common.printable import printable
 from raftkv.errors import JobNotFound, KeyNotFound
-from raftkv.fleet.log_files import Piece, Wanted, read_piece, token_of
+from raftkv.jobs.fleet.log_files import Piece, Wanted, read_piece, token_of
+from raftkv.jobs.model.job import Job, run_id
+from raftkv.jobs.storage.table import JobTable
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
@@ -81,7 +81,7 @@ class Reader:
         With `waits`, a worker answers only when there is new output, or after a few seconds. Raises RaftKVError.
         """
         # Imported late, so that the other actions do not pay for importing asyncio.
-        from raftkv.fleet.log_transfer import LogUnavailable, fetch_piece
+        from raftkv.jobs.fleet.log_transfer import LogUnavailable, fetch_piece
 
         def get(wanted: Wanted, *, is_first: bool) -> Piece:
             with suppress(OSError):
@@ -259,7 +259,7 @@ def wait_for_log(call: Call, reader: Reader) -> tuple[Job, Log | None]:
 
 def follow_log(call: Call, reader: Reader) -> None:
     """Prints the reader's file until its command has exited."""
-    from raftkv.fleet.log_transfer import is_written
+    from raftkv.jobs.fleet.log_transfer import is_written
 
     job_id, problem = call.arguments["ID"], ""
     while reader.retrying(lambda: run(is_written(reader.table, job_id, reader.log))):

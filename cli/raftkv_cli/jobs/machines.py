@@ -4,24 +4,24 @@ import os
 from contextlib import suppress
 from typing import Any, Final, Iterable, Mapping, NamedTuple, Sequence
 
-from raftkv.client.blocking.jobs import Jobs
+from raftkv.api.blocking.jobs import Jobs
 from raftkv.client.recipes.base.adapter import blocking, run
 from raftkv.client.recipes.base.idle_workers import WAKE_UP_KEY
 from raftkv.client.recipes.base.names import prefix_of
 from raftkv.client.recipes.base.reports import warn
 from raftkv.client.recipes.base.waiting import Deadline
-from raftkv.client.recipes.jobs.model.job import NAME_BYTES_MAX, machine_of, shortened
-from raftkv.client.recipes.jobs.model.options import user_resources
-from raftkv.client.recipes.jobs.placement.amounts import numbers_of, without
-from raftkv.client.recipes.jobs.placement.records import MachineRecord, is_silent, read_machines
-from raftkv.client.recipes.jobs.queries.machine_search import QueueMachines, machines_by_queue, machines_of
-from raftkv.client.recipes.jobs.storage.table import JobTable
-from raftkv.client.recipes.jobs.worker import gone
-from raftkv.client.recipes.jobs.worker.drain import DrainedMachine, machine_named, suggestion, undrained_among
-from raftkv.client.recipes.jobs.worker.registry import Worker
 from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.common.durations import plain_number
 from raftkv.errors import PermissionDenied
+from raftkv.jobs.model.job import NAME_BYTES_MAX, machine_of, shortened
+from raftkv.jobs.model.options import user_resources
+from raftkv.jobs.placement.amounts import numbers_of, without
+from raftkv.jobs.placement.records import MachineRecord, is_silent, read_machines
+from raftkv.jobs.queries.machine_search import QueueMachines, machines_by_queue, machines_of
+from raftkv.jobs.storage.table import JobTable
+from raftkv.jobs.worker import gone
+from raftkv.jobs.worker.drain import DrainedMachine, machine_named, suggestion, undrained_among
+from raftkv.jobs.worker.registry import Worker
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
 from raftkv_cli.exit_codes import Failed

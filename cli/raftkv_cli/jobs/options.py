@@ -6,11 +6,11 @@ import shlex
 from dataclasses import asdict
 from typing import Any, Mapping
 
-from raftkv.client.blocking.jobs import Jobs
+from raftkv.api.blocking.jobs import Jobs
 from raftkv.client.options import variable
-from raftkv.client.recipes.jobs.model.job import NAME_BYTES_MAX, Job
 from raftkv.common.durations import plain_number
 from raftkv.errors import PermissionDenied
+from raftkv.jobs.model.job import NAME_BYTES_MAX, Job
 from raftkv_cli.call import Call
 from raftkv_cli.holds.holding import TTL_SECONDS
 from raftkv_cli.spec import Action, Argument, Failed, OneOf, Option, UsageError, in_seconds, integer_at_least

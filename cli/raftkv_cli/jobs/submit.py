@@ -9,13 +9,13 @@ from time import time
 from typing import Any, Sequence
 
 from raftkv import NewJob
-from raftkv.client.blocking.jobs import Jobs
-from raftkv.client.recipes.jobs import tooling
-from raftkv.client.recipes.jobs.model.job import Job
-from raftkv.client.recipes.jobs.model.options import SIGTERM_CHOICES
-from raftkv.client.recipes.jobs.submitting import HOW_TO_FINISH, Unfinished
+from raftkv.api.blocking.jobs import Jobs
 from raftkv.client.sansio.outcome import is_partial, request_may_have_happened
 from raftkv.errors import InvalidRequest, RaftKVError
+from raftkv.jobs import tooling
+from raftkv.jobs.model.job import Job
+from raftkv.jobs.model.options import SIGTERM_CHOICES
+from raftkv.jobs.submitting import HOW_TO_FINISH, Unfinished
 from raftkv_cli.call import Call
 from raftkv_cli.input import read_text
 from raftkv_cli.jobs import sweep

@@ -7,17 +7,17 @@ from typing import Any, Final, Iterable, Mapping, Sequence
 
 from raftkv.client.recipes.base.adapter import blocking, run
 from raftkv.client.recipes.base.names import prefix_of
-from raftkv.client.recipes.jobs.model.job import Job
-from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS, user_resources
-from raftkv.client.recipes.jobs.model.resources import GPU_MODEL, has_all
-from raftkv.client.recipes.jobs.model.tenants import expected_tenant
-from raftkv.client.recipes.jobs.placement.pool_of_queue import pool_of_queue
-from raftkv.client.recipes.jobs.placement.pool_order import demand_of
-from raftkv.client.recipes.jobs.placement.records import kind_of
-from raftkv.client.recipes.jobs.storage.keys import WORKER_TABLE
-from raftkv.client.recipes.jobs.worker.registry import Worker
 from raftkv.client.recipes.queue_search import find_prefixes
 from raftkv.errors import PermissionDenied, RaftKVError, UserNotFound
+from raftkv.jobs.model.job import Job
+from raftkv.jobs.model.options import RUNS_COMMANDS, user_resources
+from raftkv.jobs.model.resources import GPU_MODEL, has_all
+from raftkv.jobs.model.tenants import expected_tenant
+from raftkv.jobs.placement.pool_of_queue import pool_of_queue
+from raftkv.jobs.placement.pool_order import demand_of
+from raftkv.jobs.placement.records import kind_of
+from raftkv.jobs.storage.keys import WORKER_TABLE
+from raftkv.jobs.worker.registry import Worker
 from raftkv.wire.pool_tenants import exceeded_resource, quota_of
 from raftkv_cli.call import Call
 from raftkv_cli.jobs.options import jobs_of, pairs, queue_of

@@ -11,7 +11,7 @@ from dataclasses import asdict
 from typing import Any, Callable, Mapping, Sequence
 
 from raftkv import JobSummary
-from raftkv.client.blocking.jobs import Jobs
+from raftkv.api.blocking.jobs import Jobs
 from raftkv.errors import RaftKVError
 from raftkv_cli.output import is_terminal, write_message
 from raftkv_cli.spec import Failed

@@ -3,8 +3,8 @@
 import sys
 from dataclasses import asdict
 
-from raftkv.client.recipes.jobs.queries.summary import JobSummary
 from raftkv.errors import JobState, NotAcquired
+from raftkv.jobs.queries.summary import JobSummary
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
 from raftkv_cli.holds.waiting import CONFLICT, WAIT

@@ -96,7 +96,7 @@ class Transacted(NamedTuple):
 
 
 class Lock(Protocol):
-    """A lock of one owner (raftkv.client.recipes.lock)."""
+    """A lock of one owner (raftkv.locks.lock)."""
 
     async def acquire(self, timeout_s: float) -> int:
         """The fencing token. Raises ClientError when the lock was not acquired."""

@@ -50,7 +50,7 @@ class Election(Protocol):
 
 
 class NativeElection:
-    """raftkv.client.recipes.election."""
+    """raftkv.locks.election."""
 
     def __init__(self, kv: Any, name: str, ttl_s: float) -> None:
         self._kv = kv

@@ -200,7 +200,7 @@ class NativeUserConnection:
 
 
 class NativeLock:
-    """raftkv.client.recipes.lock, for one owner."""
+    """raftkv.locks.lock, for one owner."""
 
     def __init__(self, kv: Any, name: str, ttl_s: float) -> None:
         self._lock = kv.lock(name, ttl=ttl_s)

@@ -50,7 +50,7 @@ IMPORTED_BY_COMMANDS = (
     "raftkv_cli.commands.job",
     "raftkv_cli.commands.lock",
     "raftkv_cli.job_work.worker",
-    "raftkv.client.blocking.jobs",
+    "raftkv.api.blocking.jobs",
 )
 
 

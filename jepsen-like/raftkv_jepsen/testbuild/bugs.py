@@ -6,8 +6,8 @@
 import time
 from typing import Any, Callable, Final, Sequence, cast
 
-from raftkv.client.recipes import lock, semaphore
 from raftkv.client.recipes.base.waiting import wait_keys
+from raftkv.locks import lock, semaphore
 from raftkv.server.protocols.etcd import election
 from raftkv.server.replica.groups import Group
 from raftkv.server.replica.lessor import Lessor

@@ -27,7 +27,7 @@ Share: TypeAlias = AsyncSemaphore | AsyncGrant | AsyncLock
 
 
 class Semaphores(Workload):
-    """raftkv.client.recipes.semaphore: clients compute the sum, under a condition that the cluster checks."""
+    """raftkv.locks.semaphore: clients compute the sum, under a condition that the cluster checks."""
 
     name: ClassVar[str] = "semaphore"
     needs: ClassVar[frozenset[str]] = frozenset({RECIPES})
@@ -87,7 +87,7 @@ class Pools(Semaphores):
 
 
 class Readers(Semaphores):
-    """raftkv.client.recipes.lock: a reader has a small share, and a writer all.
+    """raftkv.locks.lock: a reader has a small share, and a writer all.
 
     Writers acquire twice and release once.
     """

@@ -1,4 +1,4 @@
-"""Locks (raftkv.client.recipes.lock): mutual exclusion for owners that may rely on their lock, and fencing for the
+"""Locks (raftkv.locks.lock): mutual exclusion for owners that may rely on their lock, and fencing for the
 others.
 
 On `plain` locks the owners rely on what the library says (`valid_for`), and no two may rely on one lock at the same

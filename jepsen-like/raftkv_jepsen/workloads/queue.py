@@ -14,8 +14,8 @@ from contextlib import suppress
 from typing import Any, Awaitable, ClassVar, Final, Sequence, TypeAlias
 
 from raftkv import AsyncClaim, AsyncJobClaim, AsyncJobs, AsyncQueue, Job
-from raftkv.client.recipes.jobs.model.job import RETURN_PAUSE_MAX_S, SUBMITTED
 from raftkv.errors import RaftKVError
+from raftkv.jobs.model.job import RETURN_PAUSE_MAX_S, SUBMITTED
 from raftkv_jepsen.checkers.locks import HOLD, check_exclusion
 from raftkv_jepsen.checkers.queues import ACKNOWLEDGE, CANCEL, CLAIM, DRAINED, PUT, WRITE, check_queue
 from raftkv_jepsen.checkers.verdict import Verdict
@@ -198,7 +198,7 @@ class Queues(Workload):
 
 
 class Jobs(Queues):
-    """raftkv.client.recipes.jobs.jobs: items are jobs.
+    """raftkv.jobs.jobs: items are jobs.
 
     Acknowledging completes a job, returning it allows another attempt.
     """

@@ -1,4 +1,4 @@
-"""The rendezvous of a training job (raftkv.client.recipes.rendezvous.store, which is behind torch's Store).
+"""The rendezvous of a training job (raftkv.rendezvous.store, which is behind torch's Store).
 
 A round is one job. `add` gives every worker a number, `set` and `multi_get` exchange addresses, and a barrier waits for
 all. A worker that gives up leaves its round, and the next round begins.

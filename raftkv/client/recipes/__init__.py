@@ -1,4 +1,7 @@
-"""Recipes: locks, elections, queues and the like. They run in the client, mostly on transactions, leases and waits.
+"""The small recipes: barriers, counters, groups, queues of items, pools and `follow`. Start with counter.py.
+
+A recipe runs in the client, mostly on transactions, leases and waits. Jobs, rendezvous and locks are recipes too, with
+packages of their own in raftkv/. base/ has what all recipes share, and the following applies to all of them.
 
 Recipes also use private methods of the client. Pools and the rendezvous store send commands of their own through
 `_read`, `_write` and `_wait`. All recipes that hold something read `_timeout_s`, call `_check_loop`, and manage their

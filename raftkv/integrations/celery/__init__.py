@@ -6,7 +6,7 @@ Programs select them with a `raftkv://` URL in `broker_url` and `result_backend`
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from raftkv.client.blocking.verbs_writes import Guarded
+    from raftkv.api.blocking.verbs_writes import Guarded
 
 
 def guard(task: Any) -> "Guarded":

@@ -5,8 +5,8 @@ import time
 from typing import Any, Final, cast
 
 from raftkv.client.results import member as member_of
-from raftkv.client.sansio.diagnosis import PROBLEM, UNREACHABLE, Finding, diagnose
 from raftkv.common.units import NodeId
+from raftkv.doctor import PROBLEM, UNREACHABLE, Finding, diagnose
 from raftkv.errors import InvalidRequest
 from raftkv.server.api.reports import MemberReport
 from raftkv.server.console.call import Json, RouteCall, readable

@@ -3,9 +3,9 @@
 import time
 from typing import Final, cast
 
-from raftkv.client.recipes.jobs.queries.usage_report import report
-from raftkv.client.recipes.jobs.storage.usage import DAY_S, Grouping, day_of
 from raftkv.errors import InvalidRequest
+from raftkv.jobs.queries.usage_report import report
+from raftkv.jobs.storage.usage import DAY_S, Grouping, day_of
 from raftkv.server.console.call import Json, RouteCall, may_read
 from raftkv.server.console.catalog import JOBS
 from raftkv.wire.commands import prefix_range_end

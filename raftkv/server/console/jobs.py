@@ -14,8 +14,14 @@ from typing import Final, Sequence
 
 from raftkv.client.recipes.base.idle_workers import WAKE_UP_KEY
 from raftkv.client.recipes.base.paging import ranges_of
-from raftkv.client.recipes.jobs.jobs import AsyncJobs
-from raftkv.client.recipes.jobs.model.job import (
+from raftkv.client.recipes.pool import AsyncPool
+from raftkv.client.results import KeyValue, RangeResult, range_result
+from raftkv.client.sansio.txn import Range
+from raftkv.errors import InvalidRequest, JobNotFound, KeyNotFound, PermissionDenied, PoolNotFound
+from raftkv.jobs.fleet.log_files import PIECE_BYTES, Wanted
+from raftkv.jobs.fleet.log_transfer import LogUnavailable, fetch_piece, is_written
+from raftkv.jobs.jobs import AsyncJobs
+from raftkv.jobs.model.job import (
     FAILED,
     QUEUED,
     RETRYABLE,
@@ -28,31 +34,25 @@ from raftkv.client.recipes.jobs.model.job import (
     shortened,
     unpack_job,
 )
-from raftkv.client.recipes.jobs.model.tenants import expected_tenant, tenant_of
-from raftkv.client.recipes.jobs.older_clients.indexes import Snapshot
-from raftkv.client.recipes.jobs.placement.pool_of_queue import pool_of_queue
-from raftkv.client.recipes.jobs.placement.pool_order import demand_of
-from raftkv.client.recipes.jobs.placement.records import kind_of
-from raftkv.client.recipes.jobs.queries.explain import reason, short_reasons, why_not_queued
-from raftkv.client.recipes.jobs.storage.entries import INDEXED_STATES
-from raftkv.client.recipes.jobs.storage.keys import (
+from raftkv.jobs.model.tenants import expected_tenant, tenant_of
+from raftkv.jobs.older_clients.indexes import Snapshot
+from raftkv.jobs.placement.pool_of_queue import pool_of_queue
+from raftkv.jobs.placement.pool_order import demand_of
+from raftkv.jobs.placement.records import kind_of
+from raftkv.jobs.queries.explain import reason, short_reasons, why_not_queued
+from raftkv.jobs.storage.entries import INDEXED_STATES
+from raftkv.jobs.storage.keys import (
     CLAIM_TABLE,
     DOCUMENT_TABLE,
     LAST_UPKEEP_KEY,
     QUEUED_TABLE,
     RUNNING_TABLE,
 )
-from raftkv.client.recipes.jobs.storage.listing import Listing
-from raftkv.client.recipes.jobs.storage.search import hints_for
-from raftkv.client.recipes.jobs.storage.selection import order_of
-from raftkv.client.recipes.jobs.storage.table import JobTable
-from raftkv.client.recipes.jobs.upkeep.cron import next_run_text
-from raftkv.client.recipes.pool import AsyncPool
-from raftkv.client.results import KeyValue, RangeResult, range_result
-from raftkv.client.sansio.txn import Range
-from raftkv.errors import InvalidRequest, JobNotFound, KeyNotFound, PermissionDenied, PoolNotFound
-from raftkv.fleet.log_files import PIECE_BYTES, Wanted
-from raftkv.fleet.log_transfer import LogUnavailable, fetch_piece, is_written
+from raftkv.jobs.storage.listing import Listing
+from raftkv.jobs.storage.search import hints_for
+from raftkv.jobs.storage.selection import order_of
+from raftkv.jobs.storage.table import JobTable
+from raftkv.jobs.upkeep.cron import next_run_text
 from raftkv.server.console import queue_items
 from raftkv.server.console.call import (
     COUNT_TIMEOUT_S,

@@ -11,10 +11,10 @@ from contextlib import suppress
 from typing import Final, Iterator, Sequence
 
 from raftkv.client.recipes.base.key_queue import mark_of, oldest_entries, read_entries
-from raftkv.client.recipes.lock import queue_entries, queue_order
-from raftkv.client.recipes.semaphore import Entry, semaphore_status
 from raftkv.client.results import KeyValue, LeaseInfo, RangeResult
 from raftkv.errors import InvalidRequest, KeyNotFound, RaftKVError
+from raftkv.locks.lock import queue_entries, queue_order
+from raftkv.locks.semaphore import Entry, semaphore_status
 from raftkv.server.console.call import (
     ALL_KEYS,
     PAGE_S,

@@ -6,8 +6,6 @@ from collections import Counter, defaultdict
 from contextlib import suppress
 from typing import Final
 
-from raftkv.client.recipes.jobs.placement.pool_of_queue import pool_of_queue
-from raftkv.client.recipes.jobs.storage.keys import QUEUED_TABLE
 from raftkv.client.recipes.pool import (
     AsyncPool,
     PoolInfo,
@@ -20,6 +18,8 @@ from raftkv.client.recipes.pool import (
     pool_rows,
 )
 from raftkv.errors import PoolNotFound, PoolRequestNotFound
+from raftkv.jobs.placement.pool_of_queue import pool_of_queue
+from raftkv.jobs.storage.keys import QUEUED_TABLE
 from raftkv.server.console.call import Json, RouteCall, from_id, may_read, page, readable, to_id
 from raftkv.server.console.catalog import JOBS
 from raftkv.wire.commands import prefix_range_end

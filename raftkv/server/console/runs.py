@@ -2,12 +2,12 @@
 
 import asyncio
 
-from raftkv.client.recipes.rendezvous.model import TORCHFT, TORCHRUN, FoundRun, RendezvousRun
-from raftkv.client.recipes.rendezvous.round import round_prefix
-from raftkv.client.recipes.rendezvous.runs import find_runs, read_run, show_run
-from raftkv.client.recipes.rendezvous.torchft_quorum import job_prefix
-from raftkv.client.recipes.rendezvous.torchrun.records import STATE_PREFIX
 from raftkv.errors import KeyNotFound
+from raftkv.rendezvous.model import TORCHFT, TORCHRUN, FoundRun, RendezvousRun
+from raftkv.rendezvous.round import round_prefix
+from raftkv.rendezvous.runs import find_runs, read_run, show_run
+from raftkv.rendezvous.torchft_quorum import job_prefix
+from raftkv.rendezvous.torchrun.records import STATE_PREFIX
 from raftkv.server.console.call import Json, RouteCall, from_id, page, to_id
 
 

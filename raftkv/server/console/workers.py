@@ -10,14 +10,14 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Iterable
 
 from raftkv.client.recipes.base.names import prefix_of
-from raftkv.client.recipes.jobs.placement.amounts import Amounts, numbers_of, without
-from raftkv.client.recipes.jobs.placement.records import MachineRecord, is_silent, read_machines
-from raftkv.client.recipes.jobs.storage.table import JobTable
-from raftkv.client.recipes.jobs.worker.drain import DrainedMachine, drain, end_drain, read_drained
-from raftkv.client.recipes.jobs.worker.failing_machines import FailureTable
-from raftkv.client.recipes.jobs.worker.registry import Worker, WorkerTable
 from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.errors import InvalidRequest, KeyNotFound
+from raftkv.jobs.placement.amounts import Amounts, numbers_of, without
+from raftkv.jobs.placement.records import MachineRecord, is_silent, read_machines
+from raftkv.jobs.storage.table import JobTable
+from raftkv.jobs.worker.drain import DrainedMachine, drain, end_drain, read_drained
+from raftkv.jobs.worker.failing_machines import FailureTable
+from raftkv.jobs.worker.registry import Worker, WorkerTable
 from raftkv.server.console.call import Json, RouteCall, from_id, may_read, page, readable, to_id
 from raftkv.server.console.catalog import JOBS
 from raftkv.wire.commands import prefix_range_end

@@ -24,7 +24,7 @@ from raftkv.wire.identity import MEMBER
 
 if TYPE_CHECKING:
     from raftkv.client.recipes.celery_queues import CeleryQueue
-    from raftkv.client.recipes.jobs.queries.gauges import QueueFigures
+    from raftkv.jobs.queries.gauges import QueueFigures
 
 log = logging.getLogger("raftkv.daemon.metrics")
 
@@ -98,7 +98,7 @@ class _Reading(Generic[T]):
 
 
 class _JobReading(_Reading["QueueFigures"]):
-    module = "raftkv.client.recipes.jobs.queries.gauges"
+    module = "raftkv.jobs.queries.gauges"
 
     async def _find(self, code: Any, kv: Any) -> Sequence[bytes]:
         return list(await code.find_queues(kv))

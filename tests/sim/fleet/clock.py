@@ -15,7 +15,7 @@ from itertools import count
 from random import Random
 from typing import Any, Callable, Iterator
 
-from raftkv.client.client import AsyncClient
+from raftkv.api.client import AsyncClient
 from raftkv.errors import DeadlineExceeded, Unreachable
 from raftkv.testing import Cluster
 from raftkv.testing import cluster as cluster_module

@@ -51,9 +51,9 @@ from dataclasses import dataclass, field
 from itertools import product
 from typing import Iterable, Iterator, Mapping
 
-from raftkv.client.recipes.jobs.model.job import Job, unpack_job
-from raftkv.client.recipes.jobs.storage.keys import DOCUMENT_TABLE, MACHINE_FAILURE_TABLE, SET_ASIDE_TABLE, FleetKeys
 from raftkv.client.results import KeyValue
+from raftkv.jobs.model.job import Job, unpack_job
+from raftkv.jobs.storage.keys import DOCUMENT_TABLE, MACHINE_FAILURE_TABLE, SET_ASIDE_TABLE, FleetKeys
 from tests.sim.fleet.world import (
     BROKEN,
     FAULTY,

@@ -6,19 +6,19 @@ from dataclasses import replace
 import pytest
 
 from raftkv.client.process.clock import time
-from raftkv.client.recipes.jobs.model.job import Job, machine_of
-from raftkv.client.recipes.jobs.placement.avoidance import Failures
-from raftkv.client.recipes.jobs.placement.pool_order import PoolOrder, demand_of, precedence_in_pool
-from raftkv.client.recipes.jobs.placement.reason import why_not_placed
-from raftkv.client.recipes.jobs.queries import explain
-from raftkv.client.recipes.jobs.storage import usage
-from raftkv.client.recipes.jobs.storage.runs import read_runs
-from raftkv.client.recipes.jobs.upkeep import cron, settling
-from raftkv.client.recipes.jobs.worker import failing_machines, gone
-from raftkv.client.recipes.jobs.worker.claim import AsyncJobClaim
-from raftkv.client.recipes.jobs.worker.failing_machines import Period
-from raftkv.fleet import grants, placer
-from raftkv.fleet.starting import Started
+from raftkv.jobs.fleet import grants, placer
+from raftkv.jobs.fleet.starting import Started
+from raftkv.jobs.model.job import Job, machine_of
+from raftkv.jobs.placement.avoidance import Failures
+from raftkv.jobs.placement.pool_order import PoolOrder, demand_of, precedence_in_pool
+from raftkv.jobs.placement.reason import why_not_placed
+from raftkv.jobs.queries import explain
+from raftkv.jobs.storage import usage
+from raftkv.jobs.storage.runs import read_runs
+from raftkv.jobs.upkeep import cron, settling
+from raftkv.jobs.worker import failing_machines, gone
+from raftkv.jobs.worker.claim import AsyncJobClaim
+from raftkv.jobs.worker.failing_machines import Period
 from tests.sim.fleet.promises import FAILURES, PRIORITY, PROGRESS, REASONS, RECURRING, ROOM, STOPS, TENANTS, Broken
 from tests.sim.fleet.week import HOUR_S, Week, simulate
 from tests.sim.fleet.world import PEOPLE, Host, Spec

@@ -13,9 +13,9 @@ from typing import Awaitable, Callable, Iterable, Sequence
 import pytest
 
 from raftkv.client.process import clock
-from raftkv.client.recipes.jobs.upkeep import cron
 from raftkv.client.sansio import requests
-from raftkv.fleet import placer
+from raftkv.jobs.fleet import placer
+from raftkv.jobs.upkeep import cron
 from raftkv.testing import Cluster
 from raftkv.testing import cluster as cluster_module
 from tests.sim.fleet.clock import Loop

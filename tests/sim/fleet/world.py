@@ -17,11 +17,11 @@ from typing import Any, Callable, Sequence
 
 import pytest
 
-from raftkv.client.client import AsyncClient
-from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
+from raftkv.api.client import AsyncClient
 from raftkv.errors import LeaseNotFound
-from raftkv.fleet import machine as machine_module
-from raftkv.fleet.machine import Machine, Started
+from raftkv.jobs.fleet import machine as machine_module
+from raftkv.jobs.fleet.machine import Machine, Started
+from raftkv.jobs.model.options import RUNS_COMMANDS
 from raftkv.testing import Cluster
 from raftkv.wire.pools import pool_key
 from raftkv.wire.users import ROOT

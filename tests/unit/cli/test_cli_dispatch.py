@@ -6,8 +6,8 @@ from unittest.mock import AsyncMock
 import pytest
 
 import raftkv
-from raftkv.client.recipes.jobs.model.job import Job, machine_of
-from raftkv.client.recipes.jobs.storage.table import JobTable
+from raftkv.jobs.model.job import Job, machine_of
+from raftkv.jobs.storage.table import JobTable
 from raftkv_cli.jobs.dispatch import directives, squeue
 from raftkv_cli.jobs.dispatch.executor import ExecutorError, Unusable, output_of
 from raftkv_cli.jobs.dispatch.loop import BEHIND, Dispatcher, Limits

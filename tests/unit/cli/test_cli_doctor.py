@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 import raftkv
+from raftkv import doctor
 from raftkv.client.results import Member
-from raftkv.client.sansio import diagnosis
-from raftkv.client.sansio.diagnosis import diagnose
+from raftkv.doctor import diagnose
 from raftkv.errors import AuthFailed, PermissionDenied, ProtocolError, UserEmpty
 from raftkv.server.storage import json_files
 from raftkv.server.support.repairs import user_name
@@ -207,7 +207,7 @@ def test_a_client_that_is_refused_is_not_told_to_remove_the_member(cause, repair
 def test_without_a_quorum_no_member_can_be_removed():
     found = diagnose([row(1, **SILENT), row(2, **SILENT), row(3, "candidate")], MEMBERS)
     assert "raftkv recover" in found[0].repair
-    assert [finding.repair for finding in found[1:]] == [diagnosis.START_AGAIN] * 2
+    assert [finding.repair for finding in found[1:]] == [doctor.START_AGAIN] * 2
 
 
 WAITS = unreachable(causes.WAITS_TO_JOIN, f"{WAITS_TO_JOIN}: n3:2379: no quorum")
@@ -447,7 +447,7 @@ def test_files_of_another_user(cli, tmp_path, monkeypatch):
     assert f"chown -R {user_name(tmp_path.stat().st_uid)} {tmp_path}".encode() in stdout
 
 
-COMMANDS = sorted(set(re.findall(r"`(raftkv [^`]*)`", re.sub(r'"\n *f?"', "", Path(diagnosis.__file__).read_text()))))
+COMMANDS = sorted(set(re.findall(r"`(raftkv [^`]*)`", re.sub(r'"\n *f?"', "", Path(doctor.__file__).read_text()))))
 
 
 @pytest.mark.parametrize("command", COMMANDS)
@@ -607,7 +607,7 @@ def test_a_slow_leader_that_times_out_is_not_blamed_on_a_firewall():
 
 
 def test_a_slow_member_that_has_exited_is_reported_as_down():
-    assert any(diagnosis.START_AGAIN in found.repair for found in diagnose(with_slow_n3("cpu", **SILENT), MEMBERS))
+    assert any(doctor.START_AGAIN in found.repair for found in diagnose(with_slow_n3("cpu", **SILENT), MEMBERS))
 
 
 @pytest.mark.parametrize(("resource", "is_about_quota"), [("cpu", []), ("disk", [True]), ("link", [False, True])])

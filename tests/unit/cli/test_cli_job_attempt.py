@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.fleet.machine import Machine
+from raftkv.jobs.fleet.machine import Machine
 from raftkv.testing import Cluster
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM

@@ -3,9 +3,9 @@
 import pytest
 
 from raftkv.client.recipes.base.adapter import run
-from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
-from raftkv.client.recipes.jobs.placement.records import MachineRecord, pack
-from raftkv.client.recipes.jobs.storage.keys import FleetKeys
+from raftkv.jobs.model.options import RUNS_COMMANDS
+from raftkv.jobs.placement.records import MachineRecord, pack
+from raftkv.jobs.storage.keys import FleetKeys
 
 
 def test_a_machine_whose_presence_has_ended_is_not_answering(cli, recording_cluster):

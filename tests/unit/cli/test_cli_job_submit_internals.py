@@ -2,10 +2,10 @@
 
 import pytest
 
-from raftkv.client.recipes.jobs.model.job import Job
-from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
-from raftkv.client.recipes.jobs.placement.records import MachineRecord, pack
-from raftkv.client.recipes.jobs.storage.keys import FleetKeys
+from raftkv.jobs.model.job import Job
+from raftkv.jobs.model.options import RUNS_COMMANDS
+from raftkv.jobs.placement.records import MachineRecord, pack
+from raftkv.jobs.storage.keys import FleetKeys
 from raftkv_cli.job_work.causes import advice_on_missing_file
 from raftkv_cli.job_work.supervisor import Ending
 from tests.contract.cli import workers

@@ -10,7 +10,7 @@ import pytest
 import raftkv
 from raftkv.client.tls import Tls
 from raftkv.errors import InvalidRequest
-from raftkv.fleet.logs import LOGS_MAX, with_log
+from raftkv.jobs.fleet.logs import LOGS_MAX, with_log
 from raftkv_cli.connection.settings import Settings
 from raftkv_cli.job_work import hardware, launch, state, supervisor
 from raftkv_cli.job_work.causes import cause_of, last_lines

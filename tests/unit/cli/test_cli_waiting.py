@@ -5,10 +5,10 @@ from typing import Any
 import pytest
 
 from raftkv.client.recipes.base.waiting import OutageLog
-from raftkv.client.recipes.lock import Holder
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.debug_log import warn
 from raftkv.errors import NoQuorum, NotAcquired, PermissionDenied, RaftKVError, Unreachable
+from raftkv.locks.lock import Holder
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
 from raftkv_cli.connection import console

@@ -10,8 +10,8 @@ from zlib import crc32
 
 import pytest
 
+from raftkv.api.blocking import backup
 from raftkv.client.backup import AsyncDownload
-from raftkv.client.blocking import backup
 from raftkv.errors import (
     ClusterMismatch,
     ConfigError,

@@ -17,11 +17,11 @@ import pytest
 import raftkv
 from raftkv import NewJob
 from raftkv.client.recipes.base.outages import as_one_write
-from raftkv.client.recipes.jobs import submitting
-from raftkv.client.recipes.jobs.storage import bulk
 from raftkv.client.sansio import retry
 from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.errors import DeadlineExceeded, NoSpace, NotAcquired, Overloaded, RaftKVError
+from raftkv.jobs import submitting
+from raftkv.jobs.storage import bulk
 from raftkv.testing import cluster as in_memory
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM, CLIENT_WRITES

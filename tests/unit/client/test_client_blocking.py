@@ -32,7 +32,7 @@ def test_a_connection_is_kept_between_calls(fake_cluster):
 
 
 def test_a_value_warns_of_a_comparison_with_text_in_dev_mode(fake_cluster, monkeypatch):
-    monkeypatch.setattr("raftkv.client.blocking.verbs_reads.DEV_MODE", True)
+    monkeypatch.setattr("raftkv.api.blocking.verbs_reads.DEV_MODE", True)
     with raftkv.Client(fake_cluster.endpoints) as kv:
         kv.put("state", "ready")
         state = kv.get("state")

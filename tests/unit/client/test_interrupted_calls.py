@@ -13,16 +13,15 @@ import sys
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from pathlib import Path
 
 import pytest
 
 import raftkv
-import raftkv.client
 from raftkv.client.recipes.base.claims import SharedLease
 from raftkv.client.threads.watch import NativeWatch
+from tests.support.public import CLIENT_FOLDERS
 
-LIBRARY = str(Path(raftkv.client.__file__).parent)
+LIBRARY = tuple(map(str, CLIENT_FOLDERS))
 
 # A socket that is interrupted while it is made is closed by its destructor.
 pytestmark = pytest.mark.filterwarnings("ignore:unclosed <socket:ResourceWarning")

@@ -11,8 +11,8 @@ from random import Random
 
 from raftkv.client.process import clock
 from raftkv.client.recipes.base import claim_watch
-from raftkv.fleet import machine as machine_module
-from raftkv.fleet.machine import Machine
+from raftkv.jobs.fleet import machine as machine_module
+from raftkv.jobs.fleet.machine import Machine
 from tests.support.memory_cluster import new_cluster
 from tests.support.virtual_time import run_in_virtual_time
 from tests.support.waiting import eventually

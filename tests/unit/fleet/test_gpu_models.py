@@ -5,9 +5,9 @@ import json
 
 import pytest
 
-from raftkv.client.recipes.jobs.model import options
-from raftkv.client.recipes.jobs.placement.records import MachineRecord, pack, unpack_offer
-from raftkv.client.recipes.jobs.storage.keys import FleetKeys
+from raftkv.jobs.model import options
+from raftkv.jobs.placement.records import MachineRecord, pack, unpack_offer
+from raftkv.jobs.storage.keys import FleetKeys
 
 from .simulated import in_virtual_time, live
 

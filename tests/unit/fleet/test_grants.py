@@ -7,10 +7,10 @@ from random import Random
 
 import pytest
 
-from raftkv.client.recipes.jobs.placement.pool_order import ASKING_MAX
-from raftkv.client.recipes.jobs.queries.explain import short_reasons
-from raftkv.client.recipes.jobs.queries.pool_requests import jobs_by_request
-from raftkv.client.recipes.jobs.storage.table import JobTable
+from raftkv.jobs.placement.pool_order import ASKING_MAX
+from raftkv.jobs.queries.explain import short_reasons
+from raftkv.jobs.queries.pool_requests import jobs_by_request
+from raftkv.jobs.storage.table import JobTable
 from tests.support.cases import first_quick
 
 from .machines import GPUS, job, with_machines

@@ -6,10 +6,10 @@ import os
 
 import pytest
 
-from raftkv.client.recipes.jobs.storage.keys import LogKeys
-from raftkv.fleet import log_files
-from raftkv.fleet.log_files import Wanted, read_piece
-from raftkv.fleet.log_transfer import LogServer, LogUnavailable, fetch_piece
+from raftkv.jobs.fleet import log_files
+from raftkv.jobs.fleet.log_files import Wanted, read_piece
+from raftkv.jobs.fleet.log_transfer import LogServer, LogUnavailable, fetch_piece
+from raftkv.jobs.storage.keys import LogKeys
 from raftkv.testing import Cluster
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM

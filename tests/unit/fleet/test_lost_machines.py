@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
-from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
-from raftkv.client.recipes.jobs.queries.explain import short_reasons
 from raftkv.errors import JobState
-from raftkv.fleet.log_transfer import LogServer
+from raftkv.jobs.fleet.log_transfer import LogServer
+from raftkv.jobs.model.options import RUNS_COMMANDS
+from raftkv.jobs.queries.explain import short_reasons
 from tests.support.outages import set_full
 from tests.unit.fleet.machines import GPUS, job, with_machines
 from tests.unit.fleet.simulated import in_virtual_time, live

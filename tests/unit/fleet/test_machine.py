@@ -6,11 +6,11 @@ import re
 import pytest
 
 from raftkv import InvalidRequest, PoolNotFound
-from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
-from raftkv.client.recipes.jobs.placement.records import read_machines
 from raftkv.errors import JobState, NotAcquired
-from raftkv.fleet.lingering_offers import KEPT_S
-from raftkv.fleet.machine import Machine
+from raftkv.jobs.fleet.lingering_offers import KEPT_S
+from raftkv.jobs.fleet.machine import Machine
+from raftkv.jobs.model.options import RUNS_COMMANDS
+from raftkv.jobs.placement.records import read_machines
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM
 from tests.unit.client.recipes.faults import FAULTS, TTL_S, at_each_request

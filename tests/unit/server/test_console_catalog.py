@@ -5,8 +5,8 @@ from itertools import pairwise
 from types import SimpleNamespace
 from unittest import mock
 
-from raftkv.client.recipes.jobs.model import job as job_model
-from raftkv.client.recipes.jobs.model.options import NewJob
+from raftkv.jobs.model import job as job_model
+from raftkv.jobs.model.options import NewJob
 from raftkv.server.console import catalog
 from raftkv.server.console.catalog import LOCK, Catalog, Name
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace

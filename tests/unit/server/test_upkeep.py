@@ -8,10 +8,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.client.recipes.jobs.jobs import AsyncJobs
-from raftkv.client.recipes.jobs.storage import delays
-from raftkv.client.recipes.jobs.storage.leases import grant_for
 from raftkv.client.recipes.queue import AsyncQueue
+from raftkv.jobs.jobs import AsyncJobs
+from raftkv.jobs.storage import delays
+from raftkv.jobs.storage.leases import grant_for
 from raftkv.server import upkeep
 from raftkv.server.upkeep import JobUpkeep, jobs_of
 from tests.support.memory_cluster import new_cluster

@@ -3,8 +3,8 @@
 from types import SimpleNamespace
 
 from raftkv.client.recipes.base.idle_workers import MARK
-from raftkv.client.recipes.jobs.storage.keys import INDEXED
 from raftkv.errors import Overloaded
+from raftkv.jobs.storage.keys import INDEXED
 from raftkv.server.upkeep import JobUpkeep
 from raftkv.wire.commands import GET, error_of
 from raftkv.wire.identity import MEMBER_USER

@@ -6,9 +6,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.client.recipes.rendezvous.round import CLOSED_PREFIX, RECORD_TTL_S, close_round, shared_lease_id
-from raftkv.client.recipes.rendezvous.runs import close_run, list_runs, show_run
-from raftkv.client.recipes.rendezvous.torchft_quorum import (
+from raftkv.errors import LockLost, RaftKVError, Unsupported
+from raftkv.rendezvous.round import CLOSED_PREFIX, RECORD_TTL_S, close_round, shared_lease_id
+from raftkv.rendezvous.runs import close_run, list_runs, show_run
+from raftkv.rendezvous.torchft_quorum import (
     LEAD,
     Options,
     Quorum,
@@ -17,7 +18,6 @@ from raftkv.client.recipes.rendezvous.torchft_quorum import (
     read_fields,
     sized,
 )
-from raftkv.errors import LockLost, RaftKVError, Unsupported
 from raftkv.torch import lighthouse_host
 from raftkv.torch.lighthouse_calls import QUORUM
 from raftkv.torch.lighthouse_host import JOB_TTL_S, JobHost

@@ -9,8 +9,8 @@ from typing import Any, Sequence, cast
 
 import pytest
 
-from raftkv.client.recipes.rendezvous.store import AsyncStore
 from raftkv.errors import NoQuorum
+from raftkv.rendezvous.store import AsyncStore
 from raftkv.torch.proxy import (
     BARRIER,
     LIST_KEYS,

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftkv.client.recipes.rendezvous.runs import show_run
+from raftkv.rendezvous.runs import show_run
 from raftkv.torch import proxy
 from raftkv.torch.proxy_waits import NOTICES_MAX
 from tests.unit.torch.proxy_ranks import CANCEL, NO, YES, Rank, with_ranks

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
 from raftkv.errors import ConfigError
+from raftkv.rendezvous.torchrun.settings import Settings
 from raftkv.torch.rdzv_conf import known_options, read_conf
 
 BASE = Settings("job", 1, 2, "10.0.0.7")

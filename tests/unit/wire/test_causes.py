@@ -8,8 +8,6 @@ import ssl
 import pytest
 
 from raftkv.client.backup import is_of_another_cluster
-from raftkv.client.recipes.rendezvous.round import round_ended
-from raftkv.client.recipes.rendezvous.torchrun.rules import read_note
 from raftkv.client.sansio.retry import (
     connect_error,
     is_starting_here,
@@ -18,6 +16,8 @@ from raftkv.client.sansio.retry import (
     timeout_error,
 )
 from raftkv.errors import ClusterMismatch, PermissionDenied, RaftKVError, UserEmpty, base
+from raftkv.rendezvous.round import round_ended
+from raftkv.rendezvous.torchrun.rules import read_note
 from raftkv.server.store.keyspace.page_sums import damage
 from raftkv.server.support.repairs import without_repair
 from raftkv.server.wal.segment import corruption

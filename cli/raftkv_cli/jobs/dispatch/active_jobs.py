@@ -5,9 +5,9 @@ from collections import deque
 from contextlib import suppress
 from typing import Iterator
 
-from raftkv.client.blocking.jobs import Jobs
-from raftkv.client.recipes.jobs.model.job import QUEUED, RUNNING, Job
+from raftkv.api.blocking.jobs import Jobs
 from raftkv.errors import JobNotFound
+from raftkv.jobs.model.job import QUEUED, RUNNING, Job
 
 
 class ActiveJobs:

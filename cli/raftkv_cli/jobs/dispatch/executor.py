@@ -9,7 +9,7 @@ import time
 from contextlib import suppress
 from typing import Final, Hashable, Mapping, NamedTuple, Protocol
 
-from raftkv.client.recipes.jobs.model.job import Job
+from raftkv.jobs.model.job import Job
 from raftkv_cli.jobs.dispatch.rule import Launch
 from raftkv_cli.jobs.options import bytes_of, pairs
 

@@ -11,7 +11,7 @@ import math
 import re
 from typing import Any, Final, Hashable, Mapping
 
-from raftkv.client.recipes.jobs.model.job import Job
+from raftkv.jobs.model.job import Job
 from raftkv_cli.jobs.dispatch.executor import (
     Assignment,
     ExecutorError,

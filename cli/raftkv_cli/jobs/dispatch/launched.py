@@ -8,10 +8,10 @@ import time
 from contextlib import contextmanager, suppress
 from typing import Final, Iterator
 
-from raftkv.client.blocking.job_claim import JobClaim
-from raftkv.client.recipes.jobs import tooling
-from raftkv.client.recipes.jobs.model.job import NAME_BYTES_MAX, Job
+from raftkv.api.blocking.job_claim import JobClaim
 from raftkv.errors import FencingTokenStale, NotAcquired
+from raftkv.jobs import tooling
+from raftkv.jobs.model.job import NAME_BYTES_MAX, Job
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.holds.holding import TTL_SECONDS, rules_of

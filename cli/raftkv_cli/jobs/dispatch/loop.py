@@ -10,10 +10,10 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Callable, Final, Hashable, Iterator, Mapping, NamedTuple
 
-from raftkv.client.blocking.jobs import Jobs
-from raftkv.client.recipes.jobs import tooling
-from raftkv.client.recipes.jobs.model.job import QUEUED, RUNNING, TEXT_BYTES_MAX, Job, shortened, waiting_text
+from raftkv.api.blocking.jobs import Jobs
 from raftkv.errors import InvalidRequest, JobNotFound, JobState, NoSpace, PreconditionFailed
+from raftkv.jobs import tooling
+from raftkv.jobs.model.job import QUEUED, RUNNING, TEXT_BYTES_MAX, Job, shortened, waiting_text
 from raftkv_cli.jobs.dispatch.active_jobs import ActiveJobs
 from raftkv_cli.jobs.dispatch.executor import Executor, ExecutorError, Unusable, last_line
 from raftkv_cli.jobs.dispatch.rule import Launch, Situation, Step, decide, launch_id_of, unused_launches

@@ -7,7 +7,7 @@
 
 from typing import Final, Literal, NamedTuple, Sequence
 
-from raftkv.client.recipes.jobs.model.job import QUEUED, RUNNING, Job
+from raftkv.jobs.model.job import QUEUED, RUNNING, Job
 
 State = Literal["pending", "starting", "stuck", "running", "leaving", "missing", "ended"]
 """A pending launch has no node yet. A stuck one will probably never start. A leaving one is being stopped."""

@@ -11,7 +11,7 @@ import sys
 from typing import Callable, Final, Hashable, Mapping, Sequence
 from urllib.parse import quote, unquote
 
-from raftkv.client.recipes.jobs.model.job import Job, machine_of
+from raftkv.jobs.model.job import Job, machine_of
 from raftkv_cli.jobs.dispatch import directives, squeue
 from raftkv_cli.jobs.dispatch.directives import Directive, directive, value_of
 from raftkv_cli.jobs.dispatch.executor import (

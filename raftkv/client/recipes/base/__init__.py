@@ -1,1 +1,1 @@
-"""What several recipes share: waiting, holding, queues of keys, claims and paging."""
+"""What all recipes share: waiting, holding, queues of keys, claims and paging. Start with holding.py."""

@@ -28,6 +28,11 @@ HOLDS_MAX: Final = 10_000
 """A hold that is never released stays listed. So the list starts again at this length, which only costs a warning."""
 BLOCKS_MAX: Final = 32
 """How many enclosing blocks a context remembers. One that ends in another context is not removed."""
+BETWEEN_PROGRAM_AND_RECIPE: Final = (
+    *(f"raftkv.{package}." for package in ("api", "jobs", "rendezvous", "locks", "client")),
+    "contextlib",
+)
+"""The modules whose frames can lie between a program's `with` statement and the code of a recipe."""
 
 _holds: dict[bytes, dict[bytes, tuple[int, Any]]] = {}
 """The process id and the owner of each hold, by the recipe's prefix and the key."""
@@ -133,7 +138,7 @@ def stack(frame: FrameType | None = None) -> Iterator[FrameType]:
 def program_frame() -> FrameType | None:
     """The innermost frame of the program. At the start and at the end of a block, it has the `with` statement."""
     for frame in stack():
-        if not str(frame.f_globals.get("__name__")).startswith(("raftkv.client.", "contextlib")):
+        if not str(frame.f_globals.get("__name__")).startswith(BETWEEN_PROGRAM_AND_RECIPE):
             return frame
     return None
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.client.blocking.lanes import Lane
-from raftkv.client.blocking.take import Take
+from raftkv.api.blocking.lanes import Lane
+from raftkv.api.blocking.take import Take
 from raftkv.client.etcd.idempotency import TTL_S
 from raftkv.client.etcd.retry import EtcdRetry, Send
 from raftkv.client.etcd.rpcs import COMPACT, LEASE_REVOKE, Rpc

@@ -7,11 +7,13 @@ from types import SimpleNamespace
 import pytest
 
 import raftkv
-from raftkv.client.recipes import group, pool, queue, semaphore
-from raftkv.client.recipes.jobs import jobs
+from raftkv.client.recipes import group, pool, queue
 from raftkv.errors import InvalidRequest
+from raftkv.jobs import jobs
+from raftkv.locks import semaphore
 from tests.contract.snippets import PROJECT
 from tests.support.memory_cluster import queued
+from tests.support.public import CLIENT_FOLDERS
 
 ALIASES = [
     (
@@ -66,7 +68,7 @@ async def test_both_names_at_once_are_refused(gpus):
 
 
 def test_the_reference_lists_all_older_names():
-    source = "".join(path.read_text() for path in (PROJECT / "raftkv/client").rglob("*.py"))
+    source = "".join(path.read_text() for folder in CLIENT_FOLDERS for path in folder.rglob("*.py"))
     current = set(re.findall(r"[Tt]he older name of `(\w+)`", source))
     assert current == set(
         re.findall(r"^\| `\w+` \| `(\w+)`", (PROJECT / "docs/reference/api/index.md").read_text(), re.MULTILINE)

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 import raftkv
-from raftkv.client.blocking.base_client import Recipes
+from raftkv.api.blocking.base_client import Recipes
 from raftkv.client.recipes.base.adapter import Blocking
 
 TWINS = {name.removeprefix("Async") for name in dir(raftkv) if re.match("Async[A-Z]", name)}

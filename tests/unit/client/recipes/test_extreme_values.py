@@ -8,19 +8,19 @@ from itertools import pairwise
 
 import pytest
 
-from raftkv.client.recipes.jobs.model.job import Job, find_job
-from raftkv.client.recipes.jobs.queries.explain import reason
-from raftkv.client.recipes.jobs.queries.usage_report import report
-from raftkv.client.recipes.jobs.storage import usage
-from raftkv.client.recipes.jobs.storage.entries import entry_changes
-from raftkv.client.recipes.rendezvous.model import UNSEEN_LISTED_MAX
-from raftkv.client.recipes.rendezvous.runs import show_run
-from raftkv.client.recipes.rendezvous.torchft_quorum import Options, Quorum, job_prefix, read_member
-from raftkv.client.recipes.rendezvous.torchrun.older import TorchrunRecord
-from raftkv.client.recipes.rendezvous.torchrun.records import Run
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Delete, Put
 from raftkv.errors import InvalidRequest
+from raftkv.jobs.model.job import Job, find_job
+from raftkv.jobs.queries.explain import reason
+from raftkv.jobs.queries.usage_report import report
+from raftkv.jobs.storage import usage
+from raftkv.jobs.storage.entries import entry_changes
+from raftkv.rendezvous.model import UNSEEN_LISTED_MAX
+from raftkv.rendezvous.runs import show_run
+from raftkv.rendezvous.torchft_quorum import Options, Quorum, job_prefix, read_member
+from raftkv.rendezvous.torchrun.older import TorchrunRecord
+from raftkv.rendezvous.torchrun.records import Run
 
 HUGE = 10**15
 DAY = date(2031, 1, 1)

@@ -5,10 +5,10 @@ by name.
 import pytest
 
 from raftkv.client.recipes.barrier import AsyncDoubleBarrier
-from raftkv.client.recipes.jobs.jobs import AsyncJobs
 from raftkv.client.recipes.queue import AsyncQueue
-from raftkv.client.recipes.semaphore import AsyncSemaphore
 from raftkv.errors import InvalidRequest
+from raftkv.jobs.jobs import AsyncJobs
+from raftkv.locks.semaphore import AsyncSemaphore
 
 
 async def capacity(kv, number):

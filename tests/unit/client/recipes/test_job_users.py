@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from raftkv.client.recipes.jobs.model.job import DOCUMENT_BYTES_MAX, NO_WORKER, Job
-from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.tls import Tls, TlsConnector
+from raftkv.jobs.model.job import DOCUMENT_BYTES_MAX, NO_WORKER, Job
+from raftkv.jobs.storage.table import JobTable
 from tests.unit.client.recipes.user_queues import jobs_of
 
 

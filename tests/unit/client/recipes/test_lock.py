@@ -4,9 +4,9 @@ and the entry that each waits for.
 
 import pytest
 
-from raftkv.client.recipes.lock import AsyncLock, queue_entries, queue_order
 from raftkv.client.results import KeyValue
 from raftkv.errors import NotAcquired
+from raftkv.locks.lock import AsyncLock, queue_entries, queue_order
 
 
 def entry(key, created):

@@ -1,6 +1,6 @@
 """More on the subject of test_pickling.py of tests/contract: the tests that need internals."""
 
-from raftkv.client.blocking.base_client import Recipes
+from raftkv.api.blocking.base_client import Recipes
 from tests.contract.recipes.arguments import MADE
 
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 import raftkv
-from raftkv.client.recipes import publishing
 from raftkv.errors import InvalidRequest, LockLost, OutcomeUnknown, PreconditionFailed
+from raftkv.locks import publishing
 
 
 class Killed(BaseException):

@@ -5,9 +5,9 @@ import re
 import pytest
 
 import raftkv
-from raftkv.client.blocking.base_client import Recipes
-from raftkv.client.recipes.lock import AsyncLock
+from raftkv.api.blocking.base_client import Recipes
 from raftkv.client.recipes.queue import AsyncQueue
+from raftkv.locks.lock import AsyncLock
 
 
 @pytest.mark.parametrize("client", [raftkv.Client, raftkv.AsyncClient])

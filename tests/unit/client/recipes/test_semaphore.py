@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from raftkv.client.recipes.semaphore import blockers, semaphore_status
 from raftkv.client.results import KeyValue, RangeResult
 from raftkv.errors import LockLost
+from raftkv.locks.semaphore import blockers, semaphore_status
 
 
 def status(*entries, limit=5):

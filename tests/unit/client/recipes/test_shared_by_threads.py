@@ -7,14 +7,14 @@ import pytest
 from raftkv import testing
 from raftkv.client.recipes import queue
 from raftkv.client.recipes.base import entry_choice, key_queue, names, waiting
-from raftkv.client.recipes.jobs import jobs as job_queue
-from raftkv.client.recipes.jobs.jobs import AsyncJobs
-from raftkv.client.recipes.jobs.storage import table
-from raftkv.client.recipes.jobs.worker import choice, job_worker, starting
-from raftkv.client.recipes.jobs.worker import claim as job_claim
-from raftkv.client.recipes.jobs.worker import waiting as job_waiting
 from raftkv.client.recipes.queue import AsyncQueue
 from raftkv.errors import NotAcquired
+from raftkv.jobs import jobs as job_queue
+from raftkv.jobs.jobs import AsyncJobs
+from raftkv.jobs.storage import table
+from raftkv.jobs.worker import choice, job_worker, starting
+from raftkv.jobs.worker import claim as job_claim
+from raftkv.jobs.worker import waiting as job_waiting
 from tests.support.memory_cluster import new_cluster
 from tests.unit.client.recipes.interleaving import Interleaving
 

@@ -5,10 +5,10 @@ import threading
 import pytest
 
 from raftkv.client.recipes.base.owners import Thread
-from raftkv.client.recipes.election import AsyncElection
-from raftkv.client.recipes.lock import AsyncLock
-from raftkv.client.recipes.semaphore import AsyncSemaphore
 from raftkv.errors import LockLost
+from raftkv.locks.election import AsyncElection
+from raftkv.locks.lock import AsyncLock
+from raftkv.locks.semaphore import AsyncSemaphore
 
 
 def test_threads_are_told_apart_even_if_one_has_the_number_of_an_earlier_one():

@@ -5,8 +5,8 @@ import logging
 
 import pytest
 
-from raftkv.client.sansio.diagnosis import diagnose
 from raftkv.common.limits import Limits
+from raftkv.doctor import diagnose
 from raftkv.server.api.reports import WRITERS
 from raftkv.server.raft.messages import ENTRY_COMMANDS, Entry
 from raftkv.server.replica.writers import WINDOW_S, WRITERS_MAX, Writers

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 import raftkv
-from raftkv.client.recipes.jobs.queries import gauges
+from raftkv.jobs.queries import gauges
 from raftkv.server.metrics import metrics, work_metrics
 from tests.unit.server.metrics.scraping import scrape
 

@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from raftkv.client.blocking.key_writes import put_key, revision_is
+from raftkv.api.blocking.key_writes import put_key, revision_is
 from raftkv.common.limits import Limits
 from raftkv.errors import InvalidRequest, OutcomeUnknown, TooManyLeases, Unsupported
 from raftkv.wire import builders, users

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftkv.client.blocking.key_ttl import remaining_seconds
+from raftkv.api.blocking.key_ttl import remaining_seconds
 from raftkv.server.api.limit_use import near_limits
 from raftkv.wire import builders
 from raftkv.wire.commands import LEASE_TTL, OK

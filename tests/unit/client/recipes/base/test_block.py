@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from raftkv.client.recipes.jobs.jobs import AsyncJobs
 from raftkv.client.recipes.pool import AsyncPool
 from raftkv.client.recipes.queue import AsyncQueue
 from raftkv.errors import NotAcquired
+from raftkv.jobs.jobs import AsyncJobs
 
 
 async def test_an_item(kv):

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from raftkv.client.recipes.base import claim_watch
-from raftkv.client.recipes.jobs.jobs import AsyncJobs
 from raftkv.client.recipes.queue import AsyncQueue
+from raftkv.jobs.jobs import AsyncJobs
 
 
 @pytest.fixture(autouse=True)

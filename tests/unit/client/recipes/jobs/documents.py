@@ -2,8 +2,8 @@
 
 from dataclasses import replace
 
-from raftkv.client.recipes.jobs.model.job import Job, find_job, queue_name
 from raftkv.client.sansio.txn import Put
+from raftkv.jobs.model.job import Job, find_job, queue_name
 
 
 async def write_as_old_client(kv, jobs):

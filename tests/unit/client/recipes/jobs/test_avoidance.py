@@ -5,10 +5,10 @@ from contextlib import suppress
 import pytest
 
 from raftkv import NewJob
-from raftkv.client.recipes.jobs.jobs import AsyncJobs
-from raftkv.client.recipes.jobs.queries.explain import short_reasons
-from raftkv.client.recipes.jobs.worker import failing_machines
 from raftkv.errors import JobState, NotAcquired
+from raftkv.jobs.jobs import AsyncJobs
+from raftkv.jobs.queries.explain import short_reasons
+from raftkv.jobs.worker import failing_machines
 
 SWEEP = {"sweep": "lr"}
 

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 import raftkv
-from raftkv.client.recipes.jobs.worker.read_ahead import Partition
+from raftkv.jobs.worker.read_ahead import Partition
 from raftkv.wire.commands import READ_TXN, TXN
 from tests.support.memory_cluster import new_cluster
 from tests.support.outages import intercept

@@ -6,13 +6,13 @@ from random import Random
 
 import pytest
 
-from raftkv.client.recipes.jobs.model.options import NewJob
-from raftkv.client.recipes.jobs.model.resources import has_all
-from raftkv.client.recipes.jobs.storage.table import Change, batches
-from raftkv.client.recipes.jobs.worker import choice
-from raftkv.client.recipes.jobs.worker.choice import JobChoice
-from raftkv.client.recipes.jobs.worker.registry import BACK_S
 from raftkv.errors import NotAcquired
+from raftkv.jobs.model.options import NewJob
+from raftkv.jobs.model.resources import has_all
+from raftkv.jobs.storage.table import Change, batches
+from raftkv.jobs.worker import choice
+from raftkv.jobs.worker.choice import JobChoice
+from raftkv.jobs.worker.registry import BACK_S
 from tests.contract.recipes.jobs.workers import enter
 
 GPU = {"gpu": 1}

@@ -6,7 +6,7 @@ from itertools import product
 import pytest
 
 from raftkv import NewJob
-from raftkv.client.recipes.jobs.worker.claim_state import CUT_SHORT
+from raftkv.jobs.worker.claim_state import CUT_SHORT
 
 STEPS = {
     "complete": (lambda claim: claim.complete("own"), ("succeeded", 1, "own")),

@@ -10,10 +10,6 @@ import pytest
 
 from raftkv import NewJob
 from raftkv.client.process import clock
-from raftkv.client.recipes.jobs.model import timetable
-from raftkv.client.recipes.jobs.model.job import Job, run_of
-from raftkv.client.recipes.jobs.model.timetable import Timetable, in_zone
-from raftkv.client.recipes.jobs.upkeep import cron
 from raftkv.errors import (
     FencingTokenStale,
     InvalidRequest,
@@ -23,6 +19,10 @@ from raftkv.errors import (
     RaftKVError,
     Unreachable,
 )
+from raftkv.jobs.model import timetable
+from raftkv.jobs.model.job import Job, run_of
+from raftkv.jobs.model.timetable import Timetable, in_zone
+from raftkv.jobs.upkeep import cron
 from raftkv.testing import Cluster
 from tests.support.cases import first_quick
 from tests.support.virtual_time import use_clock_of

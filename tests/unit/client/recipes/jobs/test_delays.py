@@ -5,9 +5,9 @@ from random import Random
 
 import pytest
 
-from raftkv.client.recipes.jobs.model import job as job_model
-from raftkv.client.recipes.jobs.storage import delays, leases
-from raftkv.client.recipes.jobs.storage import table as job_table
+from raftkv.jobs.model import job as job_model
+from raftkv.jobs.storage import delays, leases
+from raftkv.jobs.storage import table as job_table
 from raftkv.testing import Cluster
 from raftkv.wire.commands import LEASE_TTL, OK
 from raftkv.wire.protocol import MEMBERS

@@ -9,12 +9,12 @@ from dataclasses import asdict, fields, replace
 
 import pytest
 
-from raftkv.client.recipes.jobs.model.document import FIELDS_LABEL, FIRST_FIELDS, RESERVED_LABELS
-from raftkv.client.recipes.jobs.model.job import CODEC, Job, find_job, replaced, size_bytes_max, unpack_job
-from raftkv.client.recipes.jobs.model.options import NewJob
-from raftkv.client.recipes.jobs.older_clients.documents import LATER_FIELDS
 from raftkv.client.results import KeyValue
 from raftkv.errors import InvalidRequest
+from raftkv.jobs.model.document import FIELDS_LABEL, FIRST_FIELDS, RESERVED_LABELS
+from raftkv.jobs.model.job import CODEC, Job, find_job, replaced, size_bytes_max, unpack_job
+from raftkv.jobs.model.options import NewJob
+from raftkv.jobs.older_clients.documents import LATER_FIELDS
 
 UNKNOWN = '{"deadline": 7, "näme": ["x"]}'
 PLAIN = (
@@ -111,7 +111,7 @@ def test_known_fields_share_their_label_with_whatever_else_it_has(text, sigterm)
 
 def test_the_job_queue_does_not_copy_jobs_in_a_way_that_drops_unknown_fields(project):
     uses_replace = re.compile(r"from dataclasses import .*\breplace\b|dataclasses\.replace\(")
-    sources = [*(project / "raftkv/client/recipes/jobs").rglob("*.py"), *(project / "raftkv/fleet").rglob("*.py")]
+    sources = [*(project / "raftkv/jobs").rglob("*.py")]
     assert sources and [path.name for path in sources if uses_replace.search(path.read_text())] == []
 
 

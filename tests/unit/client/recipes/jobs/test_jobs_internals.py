@@ -4,14 +4,14 @@ import json
 
 import pytest
 
-from raftkv.client.recipes.jobs.model import job as job_model
-from raftkv.client.recipes.jobs.model import options as job_options
-from raftkv.client.recipes.jobs.model.job import DOCUMENT_BYTES_MAX
-from raftkv.client.recipes.jobs.storage import table
 from raftkv.client.recipes.queue import CLAIMS_BEFORE_DEMOTION, ITEMS_READ, AsyncQueue
 from raftkv.errors import (
     InvalidRequest,
 )
+from raftkv.jobs.model import job as job_model
+from raftkv.jobs.model import options as job_options
+from raftkv.jobs.model.job import DOCUMENT_BYTES_MAX
+from raftkv.jobs.storage import table
 from raftkv.wire.commands import READ_TXN, TXN
 from tests.contract.recipes.jobs.queue_tools import count_requests, work_off
 

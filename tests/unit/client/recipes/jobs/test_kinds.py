@@ -6,16 +6,16 @@ from random import Random
 
 import pytest
 
-from raftkv.client.recipes.jobs.model.job import id_of_queue_name, queue_name
-from raftkv.client.recipes.jobs.model.options import NewJob
-from raftkv.client.recipes.jobs.model.resources import has_all
-from raftkv.client.recipes.jobs.storage import kinds, needs_index
-from raftkv.client.recipes.jobs.storage.kinds import QueuedKinds
-from raftkv.client.recipes.jobs.worker import choice
-from raftkv.client.recipes.jobs.worker.read_ahead import ReadAhead
-from raftkv.client.recipes.jobs.worker.registry import WorkerTable
 from raftkv.client.sansio.txn import Delete, Put
 from raftkv.errors import NoSpace
+from raftkv.jobs.model.job import id_of_queue_name, queue_name
+from raftkv.jobs.model.options import NewJob
+from raftkv.jobs.model.resources import has_all
+from raftkv.jobs.storage import kinds, needs_index
+from raftkv.jobs.storage.kinds import QueuedKinds
+from raftkv.jobs.worker import choice
+from raftkv.jobs.worker.read_ahead import ReadAhead
+from raftkv.jobs.worker.registry import WorkerTable
 from tests.contract.recipes.jobs.workers import enter
 
 GPU, DISK = {"gpu": 1}, {"disk": "ssd"}

@@ -9,14 +9,14 @@ from random import Random
 
 import pytest
 
-from raftkv.client.recipes.jobs.model.job import STATES, Job
-from raftkv.client.recipes.jobs.older_clients import indexes
-from raftkv.client.recipes.jobs.older_clients.indexes import StateIndexRepair
-from raftkv.client.recipes.jobs.storage import listing
-from raftkv.client.recipes.jobs.storage.entries import INDEXED_STATES
-from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.sansio.txn import Put
 from raftkv.errors import InvalidRequest, JobState, NoSpace, NotAcquired, PermissionDenied
+from raftkv.jobs.model.job import STATES, Job
+from raftkv.jobs.older_clients import indexes
+from raftkv.jobs.older_clients.indexes import StateIndexRepair
+from raftkv.jobs.storage import listing
+from raftkv.jobs.storage.entries import INDEXED_STATES
+from raftkv.jobs.storage.table import JobTable
 from raftkv.wire.commands import RANGE, TXN
 from tests.unit.client.recipes.jobs.documents import numbered, stored, submitted_at, write_as_old_client
 

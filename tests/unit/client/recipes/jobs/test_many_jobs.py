@@ -5,8 +5,8 @@ from random import Random
 
 import pytest
 
-from raftkv.client.recipes.jobs.model.options import NewJob
 from raftkv.errors import InvalidRequest, JobNotFound, JobState, NoSpace, NotAcquired
+from raftkv.jobs.model.options import NewJob
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM, INCREMENT, READ_TXN, TXN
 from tests.support.cases import first_quick

@@ -6,7 +6,9 @@ from dataclasses import FrozenInstanceError
 
 import pytest
 
-from raftkv.client.recipes.jobs.model.job import (
+from raftkv.client.results import KeyValue
+from raftkv.errors import InvalidRequest, JobState
+from raftkv.jobs.model.job import (
     CANCELLED,
     ENDED,
     FAILED,
@@ -21,9 +23,7 @@ from raftkv.client.recipes.jobs.model.job import (
     queue_name,
     unpack_job,
 )
-from raftkv.client.recipes.jobs.model.options import NewJob
-from raftkv.client.results import KeyValue
-from raftkv.errors import InvalidRequest, JobState
+from raftkv.jobs.model.options import NewJob
 
 
 def job(**changes: object) -> Job:

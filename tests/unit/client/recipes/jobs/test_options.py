@@ -6,10 +6,10 @@ from inspect import signature
 
 import pytest
 
-from raftkv.client.recipes.jobs.jobs import AsyncJobs
-from raftkv.client.recipes.jobs.model.job import CODEC, STATUS_FIELDS, Job, replaced
-from raftkv.client.recipes.jobs.model.options import NewJob
 from raftkv.errors import InvalidRequest
+from raftkv.jobs.jobs import AsyncJobs
+from raftkv.jobs.model.job import CODEC, STATUS_FIELDS, Job, replaced
+from raftkv.jobs.model.options import NewJob
 
 DEFAULTS = {each.name: each.default for each in fields(NewJob) if each.kw_only}
 NOT_COMPARED = {"job_id", "hold", "after"}

@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 
 from raftkv import NewJob
-from raftkv.client.recipes.jobs.model.job import DOCUMENT_BYTES_MAX, HISTORY_MAX, SHORT_HISTORY, unpack_job
 from raftkv.client.results import KeyValue
 from raftkv.errors import InvalidRequest
+from raftkv.jobs.model.job import DOCUMENT_BYTES_MAX, HISTORY_MAX, SHORT_HISTORY, unpack_job
 from tests.unit.client.recipes.user_queues import jobs_of
 
 

@@ -5,9 +5,9 @@ from contextlib import suppress
 
 import pytest
 
-from raftkv.client.recipes.jobs.model.job import unpack_job
-from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.errors import FencingTokenStale, NoSpace, NotAcquired, OutcomeUnknown, Unsupported
+from raftkv.jobs.model.job import unpack_job
+from raftkv.jobs.storage.table import JobTable
 from raftkv.wire.commands import RESERVED, TXN
 from tests.support.cases import first_quick
 from tests.support.memory_cluster import lose_lease

@@ -10,11 +10,11 @@ from random import Random
 import pytest
 
 from raftkv.client.recipes.base.paging import page
-from raftkv.client.recipes.jobs.model.job import Job, find_job, is_excluded
-from raftkv.client.recipes.jobs.model.options import NewJob
-from raftkv.client.recipes.jobs.storage import listing, search
-from raftkv.client.recipes.jobs.storage.selection import before_all_jobs
 from raftkv.errors import InvalidRequest
+from raftkv.jobs.model.job import Job, find_job, is_excluded
+from raftkv.jobs.model.options import NewJob
+from raftkv.jobs.storage import listing, search
+from raftkv.jobs.storage.selection import before_all_jobs
 from raftkv.wire.commands import RANGE
 from raftkv.wire.hints import HINTS_FIELD
 from tests.support.cases import first_quick

@@ -8,8 +8,8 @@ from itertools import product
 from typing import NamedTuple
 from xml.etree import ElementTree
 
-from raftkv.client.recipes.jobs.model.job import STATES, Job
 from raftkv.errors import JobState
+from raftkv.jobs.model.job import STATES, Job
 
 NEW = "not yet submitted"
 

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.interpreter
 
 @pytest.mark.parametrize("how", ["stop", "cancelled task", "cancelled job"])
 async def test_a_handler_of_asyncio_is_cancelled_and_can_clean_up(kv, monkeypatch, how):
-    monkeypatch.setattr("raftkv.client.recipes.jobs.worker.work_loop.WATCHED_AFTER_S", 0)
+    monkeypatch.setattr("raftkv.jobs.worker.work_loop.WATCHED_AFTER_S", 0)
     jobs, stop, begun, seen = kv.jobs("x", **LONG), asyncio.Event(), asyncio.Event(), []
     await jobs.submit("x", job_id="a", attempts=1)
 
@@ -40,7 +40,7 @@ async def test_a_handler_of_asyncio_is_cancelled_and_can_clean_up(kv, monkeypatc
 
 @pytest.mark.parametrize("how", ["stop", "cancelled task", "cancelled job"])
 async def test_a_job_is_kept_until_the_threads_of_its_cancelled_handler_have_ended(kv, monkeypatch, how):
-    monkeypatch.setattr("raftkv.client.recipes.jobs.worker.work_loop.WATCHED_AFTER_S", 0)
+    monkeypatch.setattr("raftkv.jobs.worker.work_loop.WATCHED_AFTER_S", 0)
     jobs, stop, is_cancelled = kv.jobs("x", **LONG), asyncio.Event(), asyncio.Event()
     begun, may_end, has_ended, told = threading.Event(), threading.Event(), threading.Event(), []
     await jobs.submit("x", job_id="a", attempts=1)
@@ -78,7 +78,7 @@ async def test_a_job_is_kept_until_the_threads_of_its_cancelled_handler_have_end
 
 
 async def test_a_cancelled_handler_can_still_complete_its_job(kv, monkeypatch):
-    monkeypatch.setattr("raftkv.client.recipes.jobs.worker.work_loop.WATCHED_AFTER_S", 0)
+    monkeypatch.setattr("raftkv.jobs.worker.work_loop.WATCHED_AFTER_S", 0)
     jobs, stop = kv.jobs("x", **LONG), asyncio.Event()
     await jobs.submit("x", job_id="a")
 

@@ -5,8 +5,8 @@ import itertools
 
 import pytest
 
-from raftkv.client.recipes.jobs.model.options import NewJob
 from raftkv.errors import DeadlineExceeded, NoSpace
+from raftkv.jobs.model.options import NewJob
 from raftkv.wire.commands import INCREMENT, TXN
 
 TEXTS = ["", "x", '100% "id": "" "when": 1 %(id)s \\', "ä\n\0\udc80😀"]

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from raftkv import JobSummary, NewJob
-from raftkv.client.recipes.jobs.storage import label_waits
 from raftkv.errors import Unreachable
+from raftkv.jobs.storage import label_waits
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM
 from tests.contract.recipes.jobs import sweeps

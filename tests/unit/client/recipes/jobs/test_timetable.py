@@ -6,8 +6,8 @@ from zoneinfo import ZoneInfo, available_timezones
 
 import pytest
 
-from raftkv.client.recipes.jobs.model.timetable import Timetable, in_zone
 from raftkv.errors import InvalidRequest
+from raftkv.jobs.model.timetable import Timetable, in_zone
 from tests.support.cases import first_quick
 
 MINUTE, HOUR, DAY = 60, 3600, 86_400

@@ -5,12 +5,12 @@ from itertools import pairwise
 
 import pytest
 
-from raftkv.client.recipes.jobs.jobs import AsyncJobs
-from raftkv.client.recipes.jobs.model import job as job_model
-from raftkv.client.recipes.jobs.storage import delays
-from raftkv.client.recipes.jobs.storage import table as job_table
-from raftkv.client.recipes.jobs.upkeep import settling as job_upkeep
 from raftkv.errors import NotAcquired
+from raftkv.jobs.jobs import AsyncJobs
+from raftkv.jobs.model import job as job_model
+from raftkv.jobs.storage import delays
+from raftkv.jobs.storage import table as job_table
+from raftkv.jobs.upkeep import settling as job_upkeep
 
 
 @pytest.fixture

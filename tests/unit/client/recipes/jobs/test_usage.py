@@ -10,10 +10,10 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.client.recipes import queue_search
-from raftkv.client.recipes.jobs.model.tenants import chosen_field
-from raftkv.client.recipes.jobs.queries.usage_report import queues_with_usage, report
-from raftkv.client.recipes.jobs.storage import usage
 from raftkv.errors import InvalidRequest, RaftKVError
+from raftkv.jobs.model.tenants import chosen_field
+from raftkv.jobs.queries.usage_report import queues_with_usage, report
+from raftkv.jobs.storage import usage
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM
 from raftkv_cli.job_work.attempt import Attempt, Setup

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from raftkv.client.recipes.base.paging import ranges_of, read_since
-from raftkv.client.recipes.jobs.model.options import NewJob
 from raftkv.client.sansio.txn import Get
+from raftkv.jobs.model.options import NewJob
 from raftkv.wire.commands import READ_TXN, SERIALIZABLE, TXN
 from tests.support.cluster_steps import settle
 

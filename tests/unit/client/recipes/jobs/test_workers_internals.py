@@ -2,7 +2,7 @@
 
 import asyncio
 
-from raftkv.client.recipes.jobs.model.resources import DEMAND, has_all
+from raftkv.jobs.model.resources import DEMAND, has_all
 
 
 def test_a_worker_matches_only_if_it_meets_every_requirement():

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.client.recipes.rendezvous.round import Round
 from raftkv.errors import LockLost
+from raftkv.rendezvous.round import Round
 
 
 class Leases:

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from raftkv.client.recipes.rendezvous.round import Round, RoundIncarnation
-from raftkv.client.recipes.rendezvous.store import OPERATIONS_PER_TXN, AsyncStore
 from raftkv.errors import DeadlineExceeded, LeaseNotFound, LockLost, RaftKVError
+from raftkv.rendezvous.round import Round, RoundIncarnation
+from raftkv.rendezvous.store import OPERATIONS_PER_TXN, AsyncStore
 
 
 class FailingClient:

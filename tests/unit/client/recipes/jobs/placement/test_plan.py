@@ -7,10 +7,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.client.recipes.jobs.model.resources import has_all
-from raftkv.client.recipes.jobs.placement.amounts import fits, numbers_of, used_by, without
-from raftkv.client.recipes.jobs.placement.plan import BLOCKED_KINDS_MAX, Candidate, Fleet, JobOrder, plan
-from raftkv.client.recipes.jobs.placement.pool_order import (
+from raftkv.client.recipes.pool import PoolInfo
+from raftkv.jobs.model.resources import has_all
+from raftkv.jobs.placement.amounts import fits, numbers_of, used_by, without
+from raftkv.jobs.placement.plan import BLOCKED_KINDS_MAX, Candidate, Fleet, JobOrder, plan
+from raftkv.jobs.placement.pool_order import (
     Answer,
     AnswerState,
     PoolOrder,
@@ -18,8 +19,7 @@ from raftkv.client.recipes.jobs.placement.pool_order import (
     kept_precedence,
     precedence_in_pool,
 )
-from raftkv.client.recipes.jobs.placement.records import PRECEDENCE_START, Kind, MachineRecord, Offer
-from raftkv.client.recipes.pool import PoolInfo
+from raftkv.jobs.placement.records import PRECEDENCE_START, Kind, MachineRecord, Offer
 
 SIZES = [{"cpu": 8}, {"cpu": 16, "gpu": 4, "model": "t4"}, {"cpu": 64, "gpu": 8, "model": "a100"}]
 WISHES = [{}, {"cpu": 6}, {"gpu": 1}, {"gpu": 4, "cpu": 8}, {"gpu": 8}, {"gpu": 2, "model": "t4"}, {"gpu": 16}]

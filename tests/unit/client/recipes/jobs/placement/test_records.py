@@ -1,6 +1,6 @@
 """The stored form of an offer, which placers and machines of different releases exchange."""
 
-from raftkv.client.recipes.jobs.placement.records import Offer, pack
+from raftkv.jobs.placement.records import Offer, pack
 
 
 def test_offer_is_stored_with_the_released_field_names():

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.client.process import clock
-from raftkv.client.recipes.rendezvous.torchrun import agent
 from raftkv.client.sansio import requests
+from raftkv.rendezvous.torchrun import agent
 from tests.support.memory_cluster import new_cluster
 from tests.support.virtual_time import run_in_virtual_time
 from tests.unit.client.recipes.faults import Fault, World

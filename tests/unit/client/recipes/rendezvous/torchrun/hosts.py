@@ -2,12 +2,12 @@
 
 import asyncio
 
-from raftkv.client.recipes.rendezvous.runs import show_run
-from raftkv.client.recipes.rendezvous.torchrun.agent import Agent, NoRound, NotNeeded, RunEnded, Unconfirmed
-from raftkv.client.recipes.rendezvous.torchrun.node import Program
-from raftkv.client.recipes.rendezvous.torchrun.record_copy import Refused
-from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
 from raftkv.errors import AuthFailed, RaftKVError
+from raftkv.rendezvous.runs import show_run
+from raftkv.rendezvous.torchrun.agent import Agent, NoRound, NotNeeded, RunEnded, Unconfirmed
+from raftkv.rendezvous.torchrun.node import Program
+from raftkv.rendezvous.torchrun.record_copy import Refused
+from raftkv.rendezvous.torchrun.settings import Settings
 from tests.support.waiting import eventually
 
 TRAIN = Program("train.py", "1")

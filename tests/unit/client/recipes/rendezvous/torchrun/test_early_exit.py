@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftkv.client.recipes.rendezvous.runs import close_run
+from raftkv.rendezvous.runs import close_run
 
 from .hosts import Job
 from .scenarios import running, scenario

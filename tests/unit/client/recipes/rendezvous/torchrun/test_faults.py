@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftkv.client.recipes.rendezvous.runs import close_run
+from raftkv.rendezvous.runs import close_run
 from tests.unit.client.recipes.faults import FAULTS, LONG_S, Fault, at_each_request
 
 from .hosts import Job

@@ -4,7 +4,7 @@ from math import inf
 
 import pytest
 
-from raftkv.client.recipes.rendezvous.torchrun.finishing import Facts, Finishing, Phase, Verdict
+from raftkv.rendezvous.torchrun.finishing import Facts, Finishing, Phase, Verdict
 
 BEGUN = Finishing(finished_at=0, barrier_s=300, settle_s=17, join_s=600, leave_at=300, stay_until=inf)
 LIMITED = BEGUN._replace(stay_until=400)

@@ -2,9 +2,9 @@
 
 import pytest
 
-from raftkv.client.recipes.rendezvous.awaited import Awaited, describe
-from raftkv.client.recipes.rendezvous.torchrun.hosts import read_hosts
-from raftkv.client.recipes.rendezvous.torchrun.records import AGENTS_STORE, Run
+from raftkv.rendezvous.awaited import Awaited, describe
+from raftkv.rendezvous.torchrun.hosts import read_hosts
+from raftkv.rendezvous.torchrun.records import AGENTS_STORE, Run
 
 RUN = Run(1, 2, 2, round_name="name", names=("a (pid 1)", "b (pid 2)"))
 KEYS = [b"0//cpu//0/1", b"0//cpu//0/2", b"0//cpu//0/9", b"0//cpu//0/10", b"0//3//cpu//0/1"]

@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from raftkv.client.recipes.rendezvous.runs import close_run
-from raftkv.client.recipes.rendezvous.torchrun.node import Node, State, unpack_node
+from raftkv.rendezvous.runs import close_run
+from raftkv.rendezvous.torchrun.node import Node, State, unpack_node
 from tests.support.cases import first_quick
 
 from .hosts import Job

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftkv.client.recipes.rendezvous.torchrun.node import UNKNOWN_PROGRAM, Program
+from raftkv.rendezvous.torchrun.node import UNKNOWN_PROGRAM, Program
 
 from .hosts import TRAIN, Job
 from .scenarios import running, scenario, states

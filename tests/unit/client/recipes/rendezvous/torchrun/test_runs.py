@@ -7,8 +7,8 @@ from unittest import mock
 import pytest
 
 from raftkv.client.recipes.base.waiting import WAIT_S_MAX
-from raftkv.client.recipes.rendezvous.runs import close_run
-from raftkv.client.recipes.rendezvous.torchrun.older import TorchrunRecord
+from raftkv.rendezvous.runs import close_run
+from raftkv.rendezvous.torchrun.older import TorchrunRecord
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM
 from tests.support.cases import first_quick

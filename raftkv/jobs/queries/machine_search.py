@@ -1,0 +1,59 @@
+"""Finds the queues that a machine works for, in order to drain it. Each queue knows only its own workers."""
+
+from contextlib import suppress
+from typing import NamedTuple
+
+from raftkv.client.recipes.base.idle_workers import WAKE_UP_KEY
+from raftkv.client.recipes.base.operations import ClientOperations
+from raftkv.client.recipes.base.paging import page, pages, read
+from raftkv.client.recipes.queue_search import find_prefixes
+from raftkv.errors import PermissionDenied
+from raftkv.jobs.storage.keys import DOCUMENT_TABLE, MACHINE_FAILURE_TABLE, WORKER_TABLE
+from raftkv.jobs.storage.table import JobTable
+from raftkv.jobs.worker.drain import read_drained
+from raftkv.jobs.worker.failing_machines import failures_in
+from raftkv.jobs.worker.registry import WorkerTable
+
+
+class QueueMachines(NamedTuple):
+    """The names of the machines that one queue knows."""
+
+    working: set[str]
+    """The machines that have a worker."""
+    drained: set[str]
+    failing: set[str]
+    """The machines for which failures are counted."""
+    other_queues: dict[str, set[bytes]]
+    """The prefixes of the other queues of each machine of `job work`, whether or not the user may read them."""
+
+    @property
+    def known(self) -> set[str]:
+        return self.working | self.drained | self.failing
+
+
+async def machines_of(kv: ClientOperations, prefix: bytes) -> QueueMachines:
+    """Read the machines of the queue with this prefix."""
+    table, counts = JobTable(kv, prefix), prefix + MACHINE_FAILURE_TABLE
+    failing = [entry.key async for found in pages(kv, counts) for entry in found if failures_in(entry)]
+    workers = WorkerTable(table, None)
+    return QueueMachines(
+        {worker.machine for worker in await workers.list()},
+        set(await read_drained(table)),
+        {key.removeprefix(counts).decode(errors="replace") for key in failing},
+        await workers.other_queues(),
+    )
+
+
+async def machines_by_queue(kv: ClientOperations) -> dict[bytes, QueueMachines]:
+    """Read the machines of every queue that the user may read and that has a job or a machine.
+
+    Returns them by the queue's prefix. Raises the errors of `find_prefixes`.
+    """
+    found = {}
+    # The first job or drain writes the wake-up key. Until then, a queue can be found only by its workers (`v/`).
+    for prefix in sorted({*await find_prefixes(kv, WAKE_UP_KEY), *await find_prefixes(kv, WORKER_TABLE)}):
+        with suppress(PermissionDenied):
+            machines = await machines_of(kv, prefix)
+            if machines.known or (await read(kv, page(prefix + DOCUMENT_TABLE, limit=1, keys_only=True)))[0].kvs:
+                found[prefix] = machines
+    return found

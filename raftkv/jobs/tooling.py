@@ -1,0 +1,145 @@
+"""What the command line needs of a job queue beyond its public interface. Programs must not rely on this module.
+
+The functions that send requests block, and take the queue or the claim of a blocking client.
+"""
+
+from typing import AsyncIterator, Callable, Iterator, Mapping, Protocol, Sequence
+
+from raftkv.client.recipes.base.adapter import iterate, run
+from raftkv.client.recipes.base.paging import pages
+from raftkv.common.units import Revision
+from raftkv.jobs.jobs import AsyncJobs
+from raftkv.jobs.model.job import Job, State, as_id, with_cause
+from raftkv.jobs.queries import explain
+from raftkv.jobs.storage.bulk import Action
+from raftkv.jobs.storage.keys import AT_WORK_TABLE
+from raftkv.jobs.storage.selection import before_all_jobs
+from raftkv.jobs.submitting import Unfinished
+from raftkv.jobs.worker.claim import AsyncJobClaim
+
+
+class BlockingJobs(Protocol):
+    """`Jobs` of the blocking client, which stands above the recipes and cannot be imported here."""
+
+    _async: AsyncJobs
+
+
+class BlockingClaim(Protocol):
+    """`JobClaim` of the blocking client."""
+
+    _async: AsyncJobClaim
+
+
+def set_account(jobs: BlockingJobs, account: str) -> None:
+    """Name a local account in the history of the jobs that `jobs` submits without a login.
+
+    That tells people apart in a cluster without users.
+    """
+    jobs._async._submitter.account = account
+
+
+def unfinished_submit(jobs: BlockingJobs) -> Unfinished:
+    """What the latest submit that has failed or was interrupted has written."""
+    return jobs._async._submitter.unfinished
+
+
+def scan_by_id_prefix(jobs: BlockingJobs, id_prefix: str) -> Iterator[Job]:
+    """Yield the jobs whose ids begin with `id_prefix`, without reading any other job. Raises RaftKVError."""
+    table = jobs._async._table
+    for documents in iterate(pages(table.kv, table.job_key(id_prefix))):
+        yield from filter(None, map(table.job_of, documents))
+
+
+def page_start(jobs: BlockingJobs, after_id: str) -> Job:
+    """The `after` of `list` for the page that follows an id, or for the first page. Raises JobNotFound, RaftKVError."""
+    return run(jobs._async._listing.find_placed(after_id)) if after_id else before_all_jobs()
+
+
+def explain_briefly(jobs: BlockingJobs, active: Sequence[Job]) -> dict[str, str]:
+    """Say in a few words what holds up these queued or running jobs, by id. Raises RaftKVError."""
+    return run(explain.short_reasons(jobs._async._table, active))
+
+
+def silent_workers(jobs: BlockingJobs, job: Job) -> list[str]:
+    """The workers of a job that runs under `job work` which do not answer. Raises RaftKVError."""
+    return run(explain.silent_workers(jobs._async._table, [job])).get(job.id, [])
+
+
+def change_where(
+    jobs: BlockingJobs,
+    action: Action,
+    is_chosen: Callable[[Job], bool],
+    *,
+    state: State | None = None,
+    labels: Mapping[str, str] | None = None,
+    owner: str | None = None,
+) -> Sequence[str]:
+    """Like `change_all`, but skip the jobs for which `is_chosen` is false. Raises RaftKVError."""
+
+    async def chosen() -> AsyncIterator[Job]:
+        async for job in jobs._async.scan(state=state, labels=labels, owner=owner):
+            if is_chosen(job):
+                yield job
+
+    return run(jobs._async._change_chosen(action, chosen))
+
+
+def expect_worker_back(jobs: BlockingJobs, job_id: str, token: Revision) -> None:
+    """Keep counting the worker of this claim for a short time after its process has exited.
+
+    A worker that is a shell loop has no process between two jobs.
+    """
+    run(jobs._async._workers.expect_back(job_id, token))
+
+
+def leave_to_heartbeats(claim: BlockingClaim) -> None:
+    """Renew the lease of a worker's only claim a last time, and let it outlive this process. Raises RaftKVError.
+
+    Unlike with `detach`, the worker stays registered, and the job may have several workers.
+    """
+    run(claim._async.heartbeat())
+    claim._async._lease.kept._disown()
+
+
+def announce_stop(claim: BlockingClaim) -> None:
+    """Call this before a stopped worker signals its command. A failure of another worker then does not count."""
+    run(claim._async._announce_stop())
+
+
+def holders(jobs: BlockingJobs, job_id: str = "") -> dict[str, str]:
+    """Map each job, or only this one, to a worker that has not stopped, even after a cancel. Raises RaftKVError."""
+    table = jobs._async._table
+    prefix = table.prefix + AT_WORK_TABLE
+    found = {}
+    for entries in iterate(pages(table.kv, table.at_work_prefix(job_id) if job_id else prefix)):
+        for entry in entries:
+            held_id = as_id(entry.key[len(prefix) :].partition(b"/")[0])
+            if entry.lease and entry.key.startswith(table.at_work_prefix(held_id)):
+                found[held_id] = entry.value.decode(errors="replace")
+    return found
+
+
+def finish_notifications(jobs: BlockingJobs) -> None:
+    """Queue the jobs that wait for one whose worker has exited before it could notify them. Raises RaftKVError."""
+    run(jobs._async._upkeep.finish_notifications())
+
+
+def add_cause(jobs: BlockingJobs, job_id: str, worker_suffix: str, cause: str) -> None:
+    """Record why an attempt has ended, if only its executor knows that. Raises RaftKVError."""
+    run(jobs._async._table.change(job_id, lambda job: with_cause(job, worker_suffix, cause)))
+
+
+def give_back(claim: BlockingClaim, why: str) -> None:
+    """Like `nack`, with a reason for the job's history. Raises RaftKVError."""
+    own = claim._async
+    run(own._end(own._reporter.give_back(own.id, own.token, 0.0, own._known, why)))
+
+
+def delays_next_attempt(claim: BlockingClaim) -> bool:
+    """Whether the worker's lease is certainly valid. Even after a cancel, the job's next attempt then waits."""
+    return claim._async._lease.valid_for > 0
+
+
+def note_work_finished(claim: AsyncJobClaim) -> None:
+    """Record the present time as the end of the attempt, however late its report is sent."""
+    claim._on_work_ended()
