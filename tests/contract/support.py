@@ -8,7 +8,7 @@ hide a change of public behaviour here.
 from pathlib import Path
 
 import raftkv_cli
-from raftkv_cli.job_work.attempt import SUPERVISOR
+from raftkv_cli.jobs.work.attempt import SUPERVISOR
 from raftkv_cli.main import main
 from raftkv_cli.supervision.supervisor import MARK_VARIABLE, Supervisor, read_processes, send_each
 from raftkv_cli.supervision.terminal import HANG_UP_SECONDS

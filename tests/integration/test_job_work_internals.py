@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from raftkv_cli.job_work.state import Held, Record
+from raftkv_cli.jobs.work.state import Held, Record
 from tests.contract.processes import job_site
 
 site = job_site.site

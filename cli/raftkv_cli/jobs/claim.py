@@ -70,7 +70,7 @@ def work_on_machine(call: Call) -> None:
     if sys.platform == "win32":
         raise Failed("work needs Linux or macOS: use `raftkv job claim -- COMMAND` in a loop")
     # Imported late, so that the other actions do not pay for importing asyncio.
-    from raftkv_cli.job_work import worker
+    from raftkv_cli.jobs.work import worker
 
     named = call.text("--queue") if "--queue" in call.options else default_queue(call)
     worker.work(call, list(dict.fromkeys(split_list(named))), resources(call))

@@ -49,7 +49,7 @@ IMPORTED_BY_COMMANDS = (
     "raftkv_cli.commands.doctor",
     "raftkv_cli.commands.job",
     "raftkv_cli.commands.lock",
-    "raftkv_cli.job_work.worker",
+    "raftkv_cli.jobs.work.worker",
     "raftkv.api.blocking.jobs",
 )
 

@@ -25,9 +25,9 @@ from raftkv.jobs.model.options import RUNS_COMMANDS
 from raftkv.testing import Cluster
 from raftkv.wire.pools import pool_key
 from raftkv.wire.users import ROOT
-from raftkv_cli.job_work import attempt as attempt_module
-from raftkv_cli.job_work.attempt import Attempt, Setup
-from raftkv_cli.job_work.supervisor import Ending
+from raftkv_cli.jobs.work import attempt as attempt_module
+from raftkv_cli.jobs.work.attempt import Attempt, Setup
+from raftkv_cli.jobs.work.supervisor import Ending
 from tests.sim.fleet.clock import Loop
 
 POOL = "gpus"

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from raftkv_cli.exit_codes import Failed, UsageError
-from raftkv_cli.job_work import gpus as gpus_module
-from raftkv_cli.job_work import hardware
+from raftkv_cli.jobs.work import gpus as gpus_module
+from raftkv_cli.jobs.work import hardware
 
 CUDA, HIP = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"
 

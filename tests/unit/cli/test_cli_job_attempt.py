@@ -11,10 +11,10 @@ from raftkv.jobs.fleet.machine import Machine
 from raftkv.testing import Cluster
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM
-from raftkv_cli.job_work import attempt as attempt_module
-from raftkv_cli.job_work import worker
-from raftkv_cli.job_work.attempt import Attempt, Setup
-from raftkv_cli.job_work.supervisor import Ending
+from raftkv_cli.jobs.work import attempt as attempt_module
+from raftkv_cli.jobs.work import worker
+from raftkv_cli.jobs.work.attempt import Attempt, Setup
+from raftkv_cli.jobs.work.supervisor import Ending
 
 
 @pytest.mark.parametrize(("code", "state"), [(0, "succeeded"), (3, "failed")])
@@ -88,7 +88,7 @@ async def test_an_order_that_meets_the_exit_of_the_supervisor_logs_no_error(tmp_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("missing", ["raftkv_cli.job_work.attempt.SUPERVISOR", "sys.executable"])
+@pytest.mark.parametrize("missing", ["raftkv_cli.jobs.work.attempt.SUPERVISOR", "sys.executable"])
 async def test_a_worker_pauses_while_no_supervisor_starts_but_a_killed_one_counts(tmp_path, monkeypatch, missing):
     probes = asyncio.Queue()
 

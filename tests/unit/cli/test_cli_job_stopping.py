@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import pytest
 
-from raftkv_cli.job_work import stopping
+from raftkv_cli.jobs.work import stopping
 from raftkv_cli.supervision import supervisor as supervision
 from tests.support.waiting import wait_until
 

@@ -6,8 +6,8 @@ from raftkv.jobs.model.job import Job
 from raftkv.jobs.model.options import RUNS_COMMANDS
 from raftkv.jobs.placement.records import MachineRecord, pack
 from raftkv.jobs.storage.keys import FleetKeys
-from raftkv_cli.job_work.causes import advice_on_missing_file
-from raftkv_cli.job_work.supervisor import Ending
+from raftkv_cli.jobs.work.causes import advice_on_missing_file
+from raftkv_cli.jobs.work.supervisor import Ending
 from tests.contract.cli import workers
 
 with_workers = workers.with_workers

@@ -12,10 +12,10 @@ from raftkv.client.tls import Tls
 from raftkv.errors import InvalidRequest
 from raftkv.jobs.fleet.logs import LOGS_MAX, with_log
 from raftkv_cli.connection.settings import Settings
-from raftkv_cli.job_work import hardware, launch, state, supervisor
-from raftkv_cli.job_work.causes import cause_of, last_lines
-from raftkv_cli.job_work.supervisor import Ending
-from raftkv_cli.job_work.worker import messages
+from raftkv_cli.jobs.work import hardware, launch, state, supervisor
+from raftkv_cli.jobs.work.causes import cause_of, last_lines
+from raftkv_cli.jobs.work.supervisor import Ending
+from raftkv_cli.jobs.work.worker import messages
 from raftkv_cli.supervision.deadlines import deadlines_of
 from tests.support.cases import first_quick
 

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from raftkv_cli.job_work.supervisor import Order
+from raftkv_cli.jobs.work.supervisor import Order
 from raftkv_cli.supervision.stop_report import StopReport
 from raftkv_cli.supervision.supervisor import NEVER, Process, Supervisor
 from tests.support.systems import needs_linux
@@ -78,7 +78,7 @@ def supervised(log, script):
     """Runs the script as a job, and returns the two lines of the supervisor."""
     command = ["sh", "-c", f"printf result; {script}"]
     order = Order(command, "", dict(os.environ), str(log), grace_for(script), (NEVER, NEVER), -1, "")
-    words = [sys.executable, "-c", "from raftkv_cli.job_work.supervisor import main; main()"]
+    words = [sys.executable, "-c", "from raftkv_cli.jobs.work.supervisor import main; main()"]
     with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as supervisor:
         print(json.dumps(order), file=supervisor.stdin, flush=True)
         return json.loads(supervisor.stdout.readline()), json.loads(supervisor.stdout.readline())

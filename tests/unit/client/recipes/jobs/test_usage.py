@@ -16,8 +16,8 @@ from raftkv.jobs.queries.usage_report import queues_with_usage, report
 from raftkv.jobs.storage import usage
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM
-from raftkv_cli.job_work.attempt import Attempt, Setup
-from raftkv_cli.job_work.supervisor import Ending
+from raftkv_cli.jobs.work.attempt import Attempt, Setup
+from raftkv_cli.jobs.work.supervisor import Ending
 from tests.support.cases import first_quick
 from tests.support.outages import outage, until_state
 from tests.unit.client.recipes.faults import TTL_S, Fault, at_each_request

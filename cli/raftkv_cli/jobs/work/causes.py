@@ -5,7 +5,7 @@ import signal
 from typing import Final
 
 from raftkv.jobs.model.job import Job
-from raftkv_cli.job_work.supervisor import Ending
+from raftkv_cli.jobs.work.supervisor import Ending
 from raftkv_cli.output import without_colours
 
 LINES_MAX: Final = 20

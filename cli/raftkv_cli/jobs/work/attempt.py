@@ -15,14 +15,14 @@ from raftkv.jobs import tooling
 from raftkv.jobs.fleet.logs import store_late_lines, store_log
 from raftkv.jobs.fleet.machine import Interruption, Started
 from raftkv.jobs.model.job import CANCELLED, RUNNING, Job
-from raftkv_cli.job_work import launch
-from raftkv_cli.job_work.causes import advice_on_missing_file, cause_of, last_lines
-from raftkv_cli.job_work.state import Held, Record
-from raftkv_cli.job_work.supervisor import Ending, Order
+from raftkv_cli.jobs.work import launch
+from raftkv_cli.jobs.work.causes import advice_on_missing_file, cause_of, last_lines
+from raftkv_cli.jobs.work.state import Held, Record
+from raftkv_cli.jobs.work.supervisor import Ending, Order
 from raftkv_cli.supervision.deadlines import RENEWAL_POLL_SECONDS, Deadlines, deadlines_of, update_seconds
 from raftkv_cli.supervision.supervisor import MARK_VARIABLE, lease_clock, with_mark
 
-SUPERVISOR: Final = "import sys; sys.path.append(sys.argv[1]); from raftkv_cli.job_work.supervisor import main; main()"
+SUPERVISOR: Final = "import sys; sys.path.append(sys.argv[1]); from raftkv_cli.jobs.work.supervisor import main; main()"
 ENDING_BYTES_MAX: Final = 1024 * 1024
 RANKS_LISTED_MAX: Final = 8
 """Higher ranks store the path of their log only after a failure, because all ranks write to the same key."""

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final, Iterator, NamedTuple, Sequence
 
 from raftkv_cli.exit_codes import Failed
-from raftkv_cli.job_work.supervisor import identity_of
+from raftkv_cli.jobs.work.supervisor import identity_of
 from raftkv_cli.supervision.supervisor import Supervisor
 
 RESULT_BYTES_MAX: Final = 1024 * 1024

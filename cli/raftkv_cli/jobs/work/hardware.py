@@ -8,7 +8,7 @@ from typing import Final, Mapping, Sequence
 from raftkv.server.host.control_group import Read, folders_of, read_memory
 from raftkv.server.host.proc_files import read_text
 from raftkv_cli.exit_codes import UsageError
-from raftkv_cli.job_work.gpus import Gpus, find_gpus
+from raftkv_cli.jobs.work.gpus import Gpus, find_gpus
 
 GIB: Final = 2**30
 

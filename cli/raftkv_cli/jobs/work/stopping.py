@@ -17,7 +17,7 @@ from contextlib import suppress
 from enum import Enum, auto
 from typing import Final, Mapping, NamedTuple, Sequence
 
-from raftkv_cli.job_work.pipes import readers_of
+from raftkv_cli.jobs.work.pipes import readers_of
 from raftkv_cli.supervision.supervisor import (
     NEVER,
     POLL_SECONDS,

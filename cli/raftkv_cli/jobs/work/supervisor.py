@@ -18,7 +18,7 @@ import time
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from raftkv_cli.job_work.stopping import supervisor_for
+from raftkv_cli.jobs.work.stopping import supervisor_for
 from raftkv_cli.supervision.adoption import adopt_orphans
 from raftkv_cli.supervision.deadlines import CLOCK_POLL_SECONDS, Deadlines
 from raftkv_cli.supervision.stop_report import StopReport

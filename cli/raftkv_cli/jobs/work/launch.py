@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final, Mapping
 from urllib.parse import quote, unquote
 
 from raftkv_cli.connection.settings import Settings
-from raftkv_cli.job_work.gpus import CUDA_VARIABLE, HIP_VARIABLE
+from raftkv_cli.jobs.work.gpus import CUDA_VARIABLE, HIP_VARIABLE
 from raftkv_cli.supervision.held_command import ENVIRONMENT_BYTES_MAX
 from raftkv_cli.supervision.supervisor import MARK_VARIABLE
 

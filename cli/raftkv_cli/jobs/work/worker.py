@@ -28,9 +28,9 @@ from raftkv_cli.call import Call
 from raftkv_cli.client_log import text_of
 from raftkv_cli.connection.connect import client_arguments, is_etcd
 from raftkv_cli.exit_codes import Failed, UsageError
-from raftkv_cli.job_work import guards, hardware, launch, state
-from raftkv_cli.job_work.attempt import Attempt, Setup, can_supervise
-from raftkv_cli.job_work.gpus import Gpus
+from raftkv_cli.jobs.work import guards, hardware, launch, state
+from raftkv_cli.jobs.work.attempt import Attempt, Setup, can_supervise
+from raftkv_cli.jobs.work.gpus import Gpus
 from raftkv_cli.stop_signals import STOPPING, should_count
 from raftkv_cli.supervision.adoption import prctl
 
