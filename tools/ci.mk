@@ -73,7 +73,8 @@ test-newest: newest
 test-other:
 	@echo "the client's tests and the main job on $$($(OTHER)/bin/python -VV)"
 	$(OTHER)/bin/pytest $(PYTEST_OPTIONS) $(CLIENTS) $(CI_TIERS) $(ON_NEWEST) \
-		$(addprefix tests/unit/,client common server/replica wire) $(addprefix tests/contract/,client recipes)
+		$(addprefix tests/unit/,api jobs rendezvous locks client common server/replica wire) \
+		$(addprefix tests/contract/,client recipes)
 	$(OTHER)/bin/python examples/main_job.py
 
 # The paths are those of the last release.

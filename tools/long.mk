@@ -145,7 +145,8 @@ test-lowest: $(DEV)
 	$(BIN)/python tools/lowest_versions.py > $(VENV)/lowest/requirements.txt
 	$(VENV)/lowest/bin/pip install --quiet -r $(VENV)/lowest/requirements.txt -e . \
 		pytest pytest-asyncio hypothesis trustme h2 opentelemetry-sdk mypy
-	$(VENV)/lowest/bin/python -m pytest $(PYTEST_OPTIONS) $(CI_TIERS) $(addprefix tests/unit/,server wire client integrations) \
+	$(VENV)/lowest/bin/python -m pytest $(PYTEST_OPTIONS) $(CI_TIERS) \
+		$(addprefix tests/unit/,server wire api jobs rendezvous locks client integrations) \
 		$(addprefix tests/contract/,client recipes cli/test_cli_cert.py) \
 		tests/integration/test_celery*.py $(addprefix tests/contract/processes/test_,filelock.py opentelemetry.py)
 

@@ -37,6 +37,7 @@ MARKERS_OF_PATH = {
     "integration/test_kill.py": (),  # It has the killed leader of `make test`, and marks its other tests itself.
     # CI repeats these on the newest Python.
     "contract/client": ("interpreter",),
+    "unit/api": ("interpreter",),
     "unit/client": ("interpreter",),
     "unit/client/recipes": (),
     "unit/common": ("interpreter",),

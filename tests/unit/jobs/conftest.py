@@ -1,8 +1,13 @@
-"""In this folder, `worker` makes workers of the queue "jobs" on the cluster in memory."""
+"""In this folder, `kv` is an asyncio client of the cluster in memory. `worker` makes workers of its queue "jobs"."""
 
 import pytest
 
 from tests.contract.recipes.jobs.workers import worker  # noqa: F401 (fixtures)
+
+
+@pytest.fixture
+def kv(memory_cluster):
+    return memory_cluster.connect()
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@
 from functools import wraps
 from inspect import Parameter, signature
 
-from tests.unit.client.recipes.rendezvous.torchrun.hosts import Job
+from tests.unit.rendezvous.torchrun.hosts import Job
 
 
 def scenario(test):

@@ -9,8 +9,8 @@ from raftkv.jobs.fleet.log_transfer import LogServer
 from raftkv.jobs.model.options import RUNS_COMMANDS
 from raftkv.jobs.queries.explain import short_reasons
 from tests.support.outages import set_full
-from tests.unit.fleet.machines import GPUS, job, with_machines
-from tests.unit.fleet.simulated import in_virtual_time, live
+from tests.unit.jobs.fleet.machines import GPUS, job, with_machines
+from tests.unit.jobs.fleet.simulated import in_virtual_time, live
 
 
 async def start(site, *names):

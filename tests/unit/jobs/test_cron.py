@@ -401,7 +401,7 @@ async def test_a_job_whose_run_can_never_be_written_does_not_hold_up_the_others(
 
 
 def test_the_example_of_the_manual(raftkv_cluster, capsys):
-    page = Path(__file__).resolve().parents[5] / "docs" / "sweeps.md"
+    page = Path(__file__).resolve().parents[3] / "docs" / "sweeps.md"
     exec(page.read_text().partition("## Recurring jobs")[2].split("```python\n")[1].split("```")[0], {})
     assert "06:00 Europe/Berlin." in capsys.readouterr().out
 

@@ -19,7 +19,7 @@ from raftkv.wire.commands import RANGE
 from raftkv.wire.hints import HINTS_FIELD
 from tests.support.cases import first_quick
 from tests.support.outages import intercept
-from tests.unit.client.recipes.jobs.documents import numbered, stored, submitted_at, write_as_old_client
+from tests.unit.jobs.documents import numbered, stored, submitted_at, write_as_old_client
 
 TEXTS = ["a", "", "7", "true", "null", "é", 'a "b" \\', "\n", "\U0001f680", "[1]", "x" * 99, "y" + "x" * 99]
 

@@ -18,7 +18,7 @@ from raftkv.jobs.storage import listing
 from raftkv.jobs.storage.entries import INDEXED_STATES
 from raftkv.jobs.storage.table import JobTable
 from raftkv.wire.commands import RANGE, TXN
-from tests.unit.client.recipes.jobs.documents import numbered, stored, submitted_at, write_as_old_client
+from tests.unit.jobs.documents import numbered, stored, submitted_at, write_as_old_client
 
 OLD_STATES = (*INDEXED_STATES, "succeeded")
 

@@ -14,7 +14,7 @@ from raftkv.jobs.placement.records import read_machines
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM
 from tests.unit.client.recipes.faults import FAULTS, TTL_S, at_each_request
-from tests.unit.fleet.simulated import live
+from tests.unit.jobs.fleet.simulated import live
 
 from .machines import GPUS, job, with_machines
 from .simulated import Site, in_virtual_time, use_virtual_ports

@@ -7,7 +7,7 @@ import pytest
 from raftkv.client.tls import Tls, TlsConnector
 from raftkv.jobs.model.job import DOCUMENT_BYTES_MAX, NO_WORKER, Job
 from raftkv.jobs.storage.table import JobTable
-from tests.unit.client.recipes.user_queues import jobs_of
+from tests.unit.jobs.user_queues import jobs_of
 
 
 async def test_each_entry_has_the_user_who_wrote_it(memory_cluster):

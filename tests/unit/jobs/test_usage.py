@@ -21,7 +21,7 @@ from raftkv_cli.jobs.work.supervisor import Ending
 from tests.support.cases import first_quick
 from tests.support.outages import outage, until_state
 from tests.unit.client.recipes.faults import TTL_S, Fault, at_each_request
-from tests.unit.fleet.simulated import in_virtual_time
+from tests.unit.jobs.fleet.simulated import in_virtual_time
 
 DAY = date(2023, 11, 14)
 UNTIL_MIDNIGHT_S = 6400

@@ -8,7 +8,7 @@ from raftkv import NewJob
 from raftkv.client.results import KeyValue
 from raftkv.errors import InvalidRequest
 from raftkv.jobs.model.job import DOCUMENT_BYTES_MAX, HISTORY_MAX, SHORT_HISTORY, unpack_job
-from tests.unit.client.recipes.user_queues import jobs_of
+from tests.unit.jobs.user_queues import jobs_of
 
 
 @pytest.fixture
