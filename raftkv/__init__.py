@@ -7,6 +7,7 @@
 `jobs`. Errors derive from RaftKVError (see `raftkv.errors`). `raftkv dev` in a shell starts a cluster to try them on.
 """
 
+import sys as _sys
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -153,6 +154,21 @@ if not TYPE_CHECKING:
             raise AttributeError(f"module 'raftkv' has no attribute {name!r}")
         globals()[name] = value
         return value
+
+
+class _FormerModules:
+    """Finds the modules that the pickles of earlier releases name. Python asks it only after all other finders."""
+
+    @staticmethod
+    def find_spec(name: str, path: object = None, target: object = None) -> Any:
+        if not name.startswith(("raftkv.client.", "raftkv.errors.", "raftkv.recipes")):
+            return None
+        from raftkv.former_modules import spec_of
+
+        return spec_of(name)
+
+
+_sys.meta_path.append(_FormerModules)
 
 
 def __dir__() -> list[str]:

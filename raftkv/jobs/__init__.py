@@ -1,6 +1,8 @@
-"""The job queue. Start with jobs.py, the interface. docs/contributing/architecture.md follows one job through these
-folders.
+"""Job state: the queue behind `kv.jobs` and `raftkv job`. Start with jobs.py, the interface.
 
+docs/contributing/architecture.md follows one job through these folders.
+
+    fleet/          the machines of `raftkv job work`, and the placer that offers jobs to them
     tooling.py      what the command line needs beyond the interface
     jobs.py         the interface
     submitting.py   writes new jobs
@@ -11,10 +13,6 @@ folders.
     storage/        the keys and indexes of a queue, and the transaction behind each change
     model/          a job as a value, with its state changes and options
 
-Each imports only what stands below it. older_clients/ has what serves only clients of earlier releases.
-The machines of `raftkv job work` use this package from outside: see raftkv/fleet/.
+Each imports only what stands below it. older_clients/ has what serves only clients of earlier releases. The commands
+of jobs are started by the command line: see cli/raftkv_cli/jobs/.
 """
-
-from raftkv.jobs.older_clients.pickles import register_former_modules
-
-register_former_modules()

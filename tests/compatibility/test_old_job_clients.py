@@ -16,6 +16,7 @@ from raftkv.jobs.storage import delays
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from tests.support.waiting import wait_until
 from tests.upgrade import old_version
+from tests.upgrade.installation import unpacked
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -76,14 +77,7 @@ def release(request):
 @pytest.fixture(scope="module")
 def sources(release, tmp_path_factory):
     """The library of that release."""
-    try:
-        commit = old_version.find_commit(release)
-    except old_version.NotInHistory as error:
-        pytest.skip(str(error))
-    folder = tmp_path_factory.mktemp("release")
-    archive = old_version.git("archive", commit, "raftkv").stdout
-    subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
-    return folder
+    return unpacked(release, tmp_path_factory.mktemp("release"), "raftkv")
 
 
 @pytest.fixture(scope="module")

@@ -17,9 +17,12 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 CONSTRAINTS = REPOSITORY / "constraints.txt"
 VERSIONS = (REPOSITORY / ".venv" / "versions").resolve()  # as /proc shows it
 FIRST_RELEASE = "25f5eab"
+RELEASE_0_2_0 = "dc8e53d3"
 RELEASE_0_3_0 = "4482de43"
+RELEASE_0_4_0 = "00ba2312"
 RELEASE_0_5_0 = "d0f3b0e6"  # its product is that of 0.5.0, which had no tests/contract yet
 RELEASE_0_6_0 = "916bfca3"
+RELEASE_0_7_0 = "4e67491d"
 RELEASE_0_8_0 = "a3a187dd"
 LAST_RELEASE = "394327b2"  # 0.9.0
 EXTRAS = "server,etcd,celery"  # pip only warns about one that a version does not have
@@ -67,10 +70,8 @@ def install(name):
 
 def build(commit, folder):
     subprocess.run([sys.executable, "-m", "venv", str(folder)], check=True)
-    archive = git("archive", commit)
-    archive.check_returncode()
     with tempfile.TemporaryDirectory() as source:
-        subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
+        unpack(commit, source)
         pip = [str(folder / "bin" / "pip"), "install", "--quiet", "--disable-pip-version-check"]
         words = [*pip, "--constraint", str(CONSTRAINTS), f"{source}[{EXTRAS}]"]
         if isinstance(tomllib.loads(Path(source, "pyproject.toml").read_text())["project"].get("license"), dict):
@@ -79,6 +80,13 @@ def build(commit, folder):
             subprocess.run([*pip, "setuptools>=70.1,<77"], check=True, timeout=INSTALL_SECONDS_MAX)
             words.append("--no-build-isolation")
         subprocess.run(words, check=True, timeout=INSTALL_SECONDS_MAX)
+
+
+def unpack(name, folder, *packages):
+    """Put a version into a folder, or only these packages of it, without installing it. Raises NotInHistory."""
+    archive = git("archive", find_commit(name), *packages)
+    archive.check_returncode()
+    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
 
 
 def git(*words):

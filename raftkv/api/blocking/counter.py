@@ -2,6 +2,7 @@
 
 from raftkv.client.recipes.base.adapter import Blocking, run
 from raftkv.client.recipes.counter import AsyncCounter
+from raftkv.former_modules import keep_released_name
 
 
 class Counter(Blocking):
@@ -56,3 +57,6 @@ class Counter(Blocking):
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         run(self._async.set(number, timeout=timeout))
+
+
+keep_released_name(__name__)

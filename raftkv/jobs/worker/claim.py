@@ -22,6 +22,7 @@ from raftkv.errors import (
     JobNotFound,
     RaftKVError,
 )
+from raftkv.former_modules import keep_released_name
 from raftkv.jobs.model.job import Job, detached
 from raftkv.jobs.worker.claim_state import (
     CLOSED,
@@ -376,3 +377,6 @@ class AsyncJobClaim(AsyncClaimBase):
             self._own.become(
                 RETURNED, self._reporter.success(self.job.id, self.token, result, self._known, frees_slot=True)
             )
+
+
+keep_released_name(__name__)

@@ -1,0 +1,140 @@
+"""The pickles of each release load in this version, and those of this version load in the last release.
+
+Both directions are needed while a fleet is upgraded. The other release runs from its source in git, in a new process.
+"""
+
+import inspect
+import os
+import pickle
+import subprocess
+import sys
+import typing
+from functools import reduce
+from importlib import import_module
+from pathlib import Path
+
+import msgpack
+import pytest
+
+import raftkv
+from raftkv.former_modules import FORMER_NAMES
+from tests.support.public import public_objects
+from tests.upgrade import old_version
+from tests.upgrade.installation import unpacked
+
+from . import pickles_program
+from .record_surface import running_member
+from .record_values import content, values
+
+RELEASES = {
+    "0.1": old_version.FIRST_RELEASE,
+    "0.2": old_version.RELEASE_0_2_0,
+    "0.3": old_version.RELEASE_0_3_0,
+    "0.4": old_version.RELEASE_0_4_0,
+    "0.5": old_version.RELEASE_0_5_0,
+    "0.6": old_version.RELEASE_0_6_0,
+    "0.7": old_version.RELEASE_0_7_0,
+    "0.8": old_version.RELEASE_0_8_0,
+    "last": old_version.LAST_RELEASE,
+}
+LOAD_AND_PICKLE_AGAIN = """
+import pickle, sys
+loaded = pickle.load(sys.stdin.buffer)
+assert sys.modules["raftkv"].__file__.startswith(sys.argv[1])
+pickle.dump(loaded, sys.stdout.buffer)
+"""
+
+
+def run(sources, *words, stdin=b""):
+    """The result of a program that imports raftkv from `sources`, and prints one pickle."""
+    # Without -S, the finder of an editable installation would supply the modules that the other release lacks.
+    command = [sys.executable, "-S", "-P", *words]
+    environment = {**os.environ, "PYTHONPATH": f"{sources}{os.pathsep}{Path(msgpack.__file__).parents[1]}"}
+    done = subprocess.run(command, env=environment, input=stdin, capture_output=True, timeout=120)
+    assert done.returncode == 0, done.stderr.decode()
+    return pickle.loads(done.stdout)
+
+
+def has_copied_internals(release, type_name):
+    """These had no support for pickling yet. Python copied their private state, which no other release can use."""
+    if release == "0.1":
+        return type_name.startswith("Async")
+    return release in ("0.2", "0.3") and type_name in ("Store", "AsyncStore")
+
+
+@pytest.fixture(scope="module")
+def endpoint():
+    with running_member() as address:
+        yield address
+
+
+@pytest.mark.slow
+@pytest.mark.integration
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_pickles_of_a_release_load_and_can_be_used(release, endpoint, tmp_path):
+    sources = unpacked(RELEASES[release], tmp_path, "raftkv")
+    loaded = {}
+    for type_name, fields, pickled in run(sources, pickles_program.__file__, endpoint, f"from-{release}"):
+        if has_copied_internals(release, type_name):
+            with pytest.raises(ImportError):
+                pickle.loads(pickled)
+            continue
+        value = loaded[type_name] = pickle.loads(pickled)
+        assert type(value).__name__ == type_name
+        assert {name: getattr(value, name) for name in fields} == fields
+    assert {"Job", "Holder", "Event", "Put", "Compare"} <= loaded.keys()
+
+    with raftkv.Client(endpoint, timeout=60) as kv:
+        kv.delete("k")
+        assert not kv.txn().if_(loaded["Compare"]).then(loaded["Get"]).else_(loaded["Put"]).commit().succeeded
+        assert kv.get("k") == b"v"
+    if release not in ("0.1", "0.2"):  # A guard of 0.2 is a copy of private state too, although it loads.
+        with loaded["Guarded"]._client, pytest.raises(raftkv.FencingTokenStale):  # Its lock was released.
+            loaded["Guarded"].put("k", "stale")
+
+
+@pytest.mark.slow
+@pytest.mark.integration
+def test_the_pickles_of_this_version_load_in_the_last_release(endpoint, tmp_path):
+    made = [pickle.loads(pickled) for *_, pickled in pickles_program.pickles(endpoint, "from-today")]
+    returned = values()
+    # cloudpickle sends a function with references to the classes that it uses.
+    classes = [value for value in public_objects().values() if inspect.isclass(value)]
+    sources = unpacked(old_version.LAST_RELEASE, tmp_path, "raftkv")
+    back = run(sources, "-c", LOAD_AND_PICKLE_AGAIN, str(sources), stdin=pickle.dumps((made, returned, classes)))
+    assert {"Client", "AsyncClient", "Guarded", "Jobs", "Lock", "Store"} <= {type(value).__name__ for value in made}
+    assert [*map(type, back[0])] == [*map(type, made)]
+    assert content(back[1]) == content(returned)
+    assert back[2] == classes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "former",
+    ["client.threads_client Client", "client.recipes.jobs.model Job", "recipes.lock Lock"],
+)
+def test_a_pickle_loads_in_a_process_that_has_not_imported_raftkv(project, former):
+    module, name = former.split()
+    reference = f"craftkv.{module}\n{name}\n.".encode()
+    assert run(project, "-c", LOAD_AND_PICKLE_AGAIN, str(project), stdin=reference) is getattr(raftkv, name)
+
+
+def test_each_former_name_can_be_imported_and_no_other():
+    for present, names in FORMER_NAMES.items():
+        for name in (present, *names.split()):
+            import_module(f"raftkv.{name}")
+    with pytest.raises(ModuleNotFoundError):
+        import_module("raftkv.client.recipes.jobs.never")
+    assert not hasattr(import_module("raftkv.recipes.lock"), "Never")
+
+
+@pytest.mark.parametrize("name", ["Client", "AsyncClient", "Job", "NewJob", "Jobs", "Holder", "stoppable"])
+def test_tools_find_a_moved_class_by_the_name_of_its_module(name):
+    cls = getattr(raftkv, name)
+    assert reduce(getattr, cls.__module__.split(".")[1:], raftkv) is inspect.getmodule(cls)
+    assert vars(inspect.getmodule(cls))[name] is cls
+    assert f"class {name}" in inspect.getsource(cls)
+
+
+def test_the_annotations_of_a_moved_class_can_be_resolved():
+    assert typing.get_type_hints(raftkv.Job)["id"] is str
