@@ -49,7 +49,7 @@ class RendezvousRun(NamedTuple):
         size_max: The largest number of participants, or 0 if unknown.
         participants: The participants, including the missing ones. Of those that have never come, 4,096 at most.
         cause: Why the round began or is awaited, or who closed the run. For torchft, why replicas wait and for whom.
-            With torchrun or a proxy, also the keys for which ranks have waited for 10 s, and the ranks that owe them.
+            With torchrun or a proxy, also the keys for which ranks have waited for 10 s, and the ranks yet to set them.
         keys: The number of keys, if the run is a store.
     """
 

@@ -431,7 +431,7 @@ class _ProxyConnection:
         await self._writer.drain()
 
     @property
-    def _owes_answer(self) -> bool:
+    def _has_pending_answer(self) -> bool:
         """torch awaits each answer before its next request. Other clients must get their answers in order."""
         return any(request.will_answer for request in self._backlog)
 
@@ -590,7 +590,7 @@ class _ProxyConnection:
 
     async def _is_absent_signal(self, key: bytes) -> bool:
         """Whether a check of this key is a poll of NCCL that can be answered with "no" ahead of the backlog."""
-        if not SIGNAL_KEY.fullmatch(key) or self._owes_answer:
+        if not SIGNAL_KEY.fullmatch(key) or self._has_pending_answer:
             return False
         if key not in self._checked_signals:  # a program that asks only once needs a current answer
             self._checked_signals.add(key)
@@ -669,7 +669,7 @@ class _ProxyConnection:
         """
         keys, deletions = asked.keys, self._proxy._deletions
         is_trace = len(keys) == 1 and keys[0].endswith(_TRACE)
-        if (is_trace or not self._short_wait.has_passed) and not self._owes_answer:
+        if (is_trace or not self._short_wait.has_passed) and not self._has_pending_answer:
             with suppress(RaftKVError, TimeoutError):
                 async with asyncio.timeout(CANCEL_S):
                     for finished in self._pending.earlier(None if is_trace else keys):

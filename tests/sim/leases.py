@@ -3,8 +3,8 @@ promised.
 
 A promise is a moment of virtual time: when the request was sent, plus the time that was answered, by the fastest clock
 that a leader may have. A lease that ends before it, by anything but its owner's revoke, breaks the promise (etcd#9888,
-#15247 are of this kind). At the end no lease may be left. Worlds with leases have no clocks that leap: those owe nobody
-anything.
+#15247 are of this kind). At the end no lease may be left. Worlds with leases have no clocks that leap, because no
+promise about leases holds with such clocks.
 """
 
 from dataclasses import replace

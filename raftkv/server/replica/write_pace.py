@@ -26,12 +26,12 @@ MEASURED_SHARE_MIN: Final = 0.25
 """An entry that has taken less of the allowed time proves little, so the limit then moves by GROWTH_MAX or DECAY."""
 GROWTH_MAX: Final = 8
 DECAY: Final = 0.875
-OWED_PER_EXCESS: Final = 3
+DEFICIT_PER_EXCESS: Final = 3
 """Plain puts have no limit, so their entries can take far longer than those of the writes that wait because of it.
 
 Those writes then get this many times the excess, and so about three quarters of the leader's time.
 """
-OWED_MS_MAX: Final = 1_000
+DEFICIT_MS_MAX: Final = 1_000
 MEASUREMENT_AGE_MS_MAX: Final = 1_000
 ENTRIES_KEPT: Final = 8
 ENTRIES_MIN: Final = 3
@@ -44,7 +44,7 @@ class WritePace:
     def __init__(self) -> None:
         self.is_backlogged = False
         """Whether writes were left in the queue when the last entry was proposed."""
-        self.owed_ms: Milliseconds = 0
+        self.deficit_ms: Milliseconds = 0
         """For how long the deferred writes go before newer ones, instead of taking turns with them."""
         self._writes_max = FIRST_WRITES_MAX
         self._measured_ms: Milliseconds = 0
@@ -74,10 +74,10 @@ class WritePace:
         """Whether the client of a write that was just applied should slow down. `queued` writes still wait.
 
         On slow disks, a write that has missed one entry takes hardly longer than any other. A backlog is over if
-        its rest fits into one more entry. And while time is owed, the puts of other clients have caused it.
+        its rest fits into one more entry. And while there is a deficit, the puts of other clients have caused it.
         """
         is_delayed = took_ms >= COMMITS_WITHOUT_BACKLOG * self._commit_ms
-        return self.is_backlogged and is_delayed and queued > self._applied_writes and not self.owed_ms
+        return self.is_backlogged and is_delayed and queued > self._applied_writes and not self.deficit_ms
 
     def write_ms(self) -> float:
         """The time per write during the present backlog, or 0 while it is not known."""
@@ -109,20 +109,20 @@ class WritePace:
         operations = [command[0] for group in groups for command in group.commands]
         writes = len(operations)
         self._applied_writes = writes
-        allowed_ms = max(APPLY_MS_MAX, APPLY_PER_COMMIT * max(self._commit_ms, took_ms - apply_ms))
+        alldeficit_ms = max(APPLY_MS_MAX, APPLY_PER_COMMIT * max(self._commit_ms, took_ms - apply_ms))
         if self.is_backlogged:
             self._entries.append((took_ms, writes))
-            has_excess = apply_ms > allowed_ms and writes > self._writes_max
-            owed_ms = self.owed_ms + (OWED_PER_EXCESS * (apply_ms - allowed_ms) if has_excess else -took_ms)
-            self.owed_ms = min(max(owed_ms, 0), OWED_MS_MAX)
+            has_excess = apply_ms > alldeficit_ms and writes > self._writes_max
+            deficit_ms = self.deficit_ms + (DEFICIT_PER_EXCESS * (apply_ms - alldeficit_ms) if has_excess else -took_ms)
+            self.deficit_ms = min(max(deficit_ms, 0), DEFICIT_MS_MAX)
         elif self._entries:
             self._entries.clear()
-            self.owed_ms = 0
+            self.deficit_ms = 0
         if OF_UNKNOWN_COST.isdisjoint(operations):
             return
         self._measured_ms = now_ms
-        fitting = max(1, writes * allowed_ms // max(1, apply_ms))
-        if apply_ms > MEASURED_SHARE_MIN * allowed_ms:
+        fitting = max(1, writes * alldeficit_ms // max(1, apply_ms))
+        if apply_ms > MEASURED_SHARE_MIN * alldeficit_ms:
             self._writes_max = fitting
         else:
             # A limit that is not used falls back to the first.
