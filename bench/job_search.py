@@ -2,8 +2,8 @@
 
     python bench/job_search.py [--jobs 60000] [--base COMMIT] [--rounds 5]
 
-A figure is the CPU time of the client and the server together, as the median of rounds in which the products take
-turns. raftkv has one member, because one member answers a read. Each sweep has 100 jobs, and all jobs are queued.
+A figure is the CPU time of the client and the server together, as the median of rounds in which the products
+alternate. raftkv has one member, because one member answers a read. Each sweep has 100 jobs, and all jobs are queued.
 PostgreSQL has the same documents in a table with and in one without indexes, and uses no parallel workers.
 """
 

@@ -2,7 +2,7 @@
 
     python bench/jobs.py --peers-python PATH [--short] [--without procrastinate] [--output FILE]
 
-raftkv has three members, and PostgreSQL two standbys of which one confirms each commit. The products take turns in each
+raftkv has three members, and PostgreSQL two standbys of which one confirms each commit. The products alternate in each
 round, so that a change of the machine's load meets all of them. A figure is the median of the rounds, and a ratio the
 median of the rounds' ratios, each with its 90 % interval. `make bench-jobs` installs the peers and runs this.
 """

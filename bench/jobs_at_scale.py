@@ -4,7 +4,7 @@
 
 Both clusters have three members, users, and idle workers. A tenth as many jobs as are kept are delayed, and another
 tenth expires in the last row. A cost is the CPU time of the members and the clients together, for one call. The
-clusters take turns, because the speed of a shared machine can halve within a minute. bench/README.md says when the
+clusters alternate, because the speed of a shared machine can halve within a minute. bench/README.md says when the
 exit code is 1.
 """
 
@@ -119,14 +119,14 @@ async def fill(cluster: Cluster, kept: int) -> list[int]:
     def copies() -> Iterator[Copy]:
         """The jobs of each lease are spread over the whole table, as they are with random ids."""
         for number in range(count):
-            turn, place = divmod(number, count // tenth)
+            block, place = divmod(number, count // tenth)
             job_id = f"{number * (2**48 // count):012x}"
             if place == 0:
-                yield Copy(delayed_jobs[turn % len(delayed_jobs)], job_id, first + number, 0)
+                yield Copy(delayed_jobs[block % len(delayed_jobs)], job_id, first + number, 0)
             elif place == 1:
-                yield Copy(kept_job, job_id, first + number, expiring[turn % len(expiring)])
+                yield Copy(kept_job, job_id, first + number, expiring[block % len(expiring)])
             else:
-                yield Copy(kept_job, job_id, first + number, staying[(10 * turn + place) % len(staying)])
+                yield Copy(kept_job, job_id, first + number, staying[(10 * block + place) % len(staying)])
 
     # The first member commits its store. The others run on for a moment, so that their logs have all that is in it.
     source, *others = cluster.members
@@ -156,9 +156,9 @@ def ranges_read(member: Member) -> int:
 class Meter:
     """Measures the rows of one cluster."""
 
-    def __init__(self, cluster: Cluster, turn: asyncio.Lock) -> None:
-        """`turn` is shared with the other cluster. It serves its waiters in order, so their rounds alternate."""
-        self._turn = turn
+    def __init__(self, cluster: Cluster, round_lock: asyncio.Lock) -> None:
+        """`round_lock` is shared with the other cluster. It serves its waiters in order, so their rounds alternate."""
+        self._round_lock = round_lock
         self._members = cluster.members
         self._steps = [LongestStep(steps_file(member)) for member in cluster.members]
         self.rows: dict[str, Figures] = {}
@@ -177,7 +177,7 @@ class Meter:
         cpu_ms, size = [], math.ceil(calls / ROUNDS_MAX)
         for first in range(0, calls, size):
             numbers = range(first, min(first + size, calls))
-            async with self._turn:
+            async with self._round_lock:
                 before_s = self._cpu_s()
                 for number in numbers:
                     await call(number)
@@ -252,12 +252,12 @@ async def list_and_restart(cluster: Cluster, meter: Meter, kept: int) -> Member:
 
 async def measure_both(clusters: list[tuple[Cluster, int]], workers: int) -> list[dict[str, Figures]]:
     """The rows of each cluster, given with its number of kept jobs."""
-    turn, prepared = asyncio.Lock(), []
+    round_lock, prepared = asyncio.Lock(), []
     for cluster, kept in clusters:  # this blocks the event loop, so it comes before any worker starts
         print(f"{kept:,} kept jobs", file=sys.stderr)
         await add_users(cluster)
         expiring = await fill(cluster, kept)
-        meter = Meter(cluster, turn)
+        meter = Meter(cluster, round_lock)
         prepared.append((cluster, meter, expiring, await list_and_restart(cluster, meter, kept)))
     together = asyncio.Barrier(len(prepared))
     return await asyncio.gather(*(measure(*each, workers, together) for each in prepared))

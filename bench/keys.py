@@ -3,7 +3,7 @@
     python bench/keys.py [TREE ...] [--rounds 70] [--seconds 0.1] [--only LOAD ...]
 
 A TREE is another checkout, which runs its own members and its own client. Plain puts are compared only with trees.
-All clusters run all the time, and their clients take turns in short bursts.
+All clusters run all the time, and their clients alternate in short bursts.
 """
 
 import argparse

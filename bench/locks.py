@@ -3,7 +3,7 @@
     python bench/locks.py --peers-python PATH [--rounds 15] [--seconds 0.5]
 
 Each product has three durable members. The clients block, talk to the leader, and do nothing while they hold the lock.
-All clusters run all the time, and take turns in each round. `make bench-locks` installs the peers and runs this.
+All clusters run all the time, and alternate in each round. `make bench-locks` installs the peers and runs this.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""Measurements that take turns, and the table of their ratios.
+"""Measurements that alternate, and the table of their ratios.
 
 The control is a second measurement of the subject in the same round. Its ratio to the first is the machine's noise.
 """

@@ -12,7 +12,7 @@ same, address by address, as backends without such lists do it.
 answer. `rpc` and `gloo`: real workers of torch call `init_rpc` or `init_process_group`, with `tcp://` or `raftkv://`
 (drivers/torch_workers.py).
 
-The sides take turns, each with fresh servers. TCPStore (libuv) is one process without anything else in it; raftkv is
+The sides alternate, each with fresh servers. TCPStore (libuv) is one process without anything else in it; raftkv is
 three members that write to disk; torch-proxy has one proxy in front of them, as torchrun has. Ranks are bare clients
 with a connection each (drivers/ranks.py), in a few processes on the same cores: their share of the time is told by its
 CPU. `raftkv-library` is raftkv's own client, one connection per process.

@@ -2,7 +2,7 @@
 
     python bench/transactions.py [--rounds 5] [TREE ...]
 
-A TREE is a checkout or an installed build (default: this checkout). Several take turns in each round, and each is
+A TREE is a checkout or an installed build (default: this checkout). Several alternate in each round, and each is
 compared with the first. The time is that of the leader's validation and encoding, and three times that of apply and
 commit on LMDB. The transactions have a session, and nested ones of four operations each, as those of the job queue.
 """

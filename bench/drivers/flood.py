@@ -93,7 +93,7 @@ class Flood:
         gc.disable()  # With tens of thousands of waiting calls, collections would take much of the generator's time.
 
     async def connect(self, work: str, clients: int) -> None:
-        """Make the clients that take turns at "puts", "transactions" or "scans"."""
+        """Make the clients that send "puts", "transactions" or "scans" round-robin."""
         calls = [
             await _etcd_call(*self._leader, work) if is_etcd(self._endpoints) else _raftkv_call(self._endpoints, work)
             for _ in range(clients)

@@ -68,8 +68,8 @@ def self_test(given: argparse.Namespace) -> int:
         missed.append(f"a healthy cluster was not valid, see {out / 'healthy'}")
     for case in CASES:
         found = None
-        for turn in range(TRIES):
-            result = run_case(case, seed + turn, out / f"{case.bug}-{case.workloads[0]}-{turn}", given)
+        for attempt in range(TRIES):
+            result = run_case(case, seed + attempt, out / f"{case.bug}-{case.workloads[0]}-{attempt}", given)
             found = failure_message(result, case)
             if found:
                 break

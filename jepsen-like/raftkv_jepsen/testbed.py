@@ -218,8 +218,8 @@ class Testbed:
     def make_client(self, number: int, session: bool) -> Client:
         """Each client begins at a different member."""
         endpoints, addresses = self._client_addresses()
-        turn = number % len(endpoints)
-        endpoints = endpoints[turn:] + endpoints[:turn]
+        first = number % len(endpoints)
+        endpoints = endpoints[first:] + endpoints[:first]
         if self._options.engine != NATIVE:
             from raftkv_jepsen.clients.etcd import EtcdClient  # only these engines need grpcio
 

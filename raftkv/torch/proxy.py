@@ -210,7 +210,7 @@ class Proxy:
         self._key_lists: deque[_KeyList] = deque(maxlen=KEY_LISTS_MAX)
         self._signals = Signals(lambda: self._start(self._signals.read(lambda: self._store)))
         self._pending = PendingWrites(self._store)
-        self._pop_turns: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()  # by queue
+        self._pop_locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()  # by queue
         self._exposure: Exposure | None = None  # an agent sets it if the job has other proxies
         self._long_waits = LongWaits(store, self._start)
         self._timed_out: deque[int] = deque(maxlen=KEY_LISTS_MAX)  # hashes of the key lists whose timeout was logged
@@ -728,7 +728,7 @@ class _ProxyConnection:
         async def pop() -> bytes:
             try:
                 # Of simultaneous pops only one succeeds and all others try again, which would take quadratic time.
-                async with self._proxy._pop_turns.setdefault(key, asyncio.Lock()):
+                async with self._proxy._pop_locks.setdefault(key, asyncio.Lock()):
                     return _I64.pack(1) + _encoded([await self._store.queue_pop(key, block=False)])
             except QueueEmpty:
                 self._note_exposed("pops from the empty queue", key)

@@ -14,7 +14,7 @@ from tests.support.waiting import wait_until
 from . import common
 from .stored import QUICK_REFUSAL, Opened, cluster_key, folders_with, stored_cluster
 
-TURN_DEADLINE_S = 120.0
+LOCK_DEADLINE_S = 120.0
 
 
 @pytest.fixture(scope="module")
@@ -26,18 +26,18 @@ def addresses() -> Iterator[None]:
     """
     if not IS_LINUX:
         pytest.skip("needs Linux: an abstract socket reserves the stored addresses")
-    turn = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+    lock = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
 
     def taken() -> bool:
         try:
-            turn.bind("\0raftkv-test-old-data")  # the kernel frees the name when this process ends
+            lock.bind("\0raftkv-test-old-data")  # the kernel frees the name when this process ends
         except OSError:
             return False
         return True
 
-    wait_until(taken, "another run of these tests to end", deadline_s=TURN_DEADLINE_S)
+    wait_until(taken, "another run of these tests to end", deadline_s=LOCK_DEADLINE_S)
     yield
-    turn.close()
+    lock.close()
 
 
 @pytest.fixture(scope="module", params=folders_with("cluster.json"))

@@ -153,13 +153,13 @@ def test_priorities_eta_revoke_and_remote_control(tasks, kv):
     assert pong == {"first@test": {"ok": "pong"}}
 
 
-def test_queues_take_turns_and_a_rejected_message_keeps_its_place(healthy):
+def test_queues_alternate_and_a_rejected_message_keeps_its_place(healthy):
     import kombu
 
     import raftkv.integrations.celery.alias  # noqa: F401
 
     queues, received = [kombu.Queue(name) for name in "ab"], []
-    with kombu.Connection(f"raftkv://{healthy.endpoints}/turns") as connection:
+    with kombu.Connection(f"raftkv://{healthy.endpoints}/alternating") as connection:
         producer = connection.Producer()
         for name, number in product("ab", range(3)):
             producer.publish([f"{name}{number}", "x" * 200_000], routing_key=name)

@@ -105,7 +105,7 @@ def test_free_pages_are_reused_and_the_command_line_gives_them_back(shrunk):
         fill(shrunk.endpoints)
         empty(shrunk)
     # Two more fills without any reuse would make it three times as large. How much of the last one is free already when
-    # the next begins depends on the turn of commits: 1.0 to 1.4 were seen.
+    # the next begins depends on the timing of commits: 1.0 to 1.4 were seen.
     assert max(after / size for after, size in zip(sizes(shrunk), before, strict=True)) < 2
 
     rows = defrag("--all", "--endpoints", shrunk.nodes[1].client_endpoint)
@@ -179,13 +179,13 @@ def test_killed_in_the_middle_it_is_the_old_file_or_the_new_one(make_cluster):
     cluster = make_cluster(environment={**SMALL_LOG, **ENVIRONMENT}).start()
     fill(cluster.endpoints)
     with LibraryWorkload(cluster.endpoints, writers=3) as workload:
-        for turn in range(4):
-            node = cluster.nodes[turn % 3]
+        for step in range(4):
+            node = cluster.nodes[step % 3]
             workload.wait_acknowledged(50)
             inode = store_of(node).stat().st_ino
             thread = defragment_in_a_thread(node)
             wait_until(lambda: leftovers(node) or not thread.is_alive(), "a copy", interval_s=0.001)  # noqa: B023
-            if turn >= 2:
+            if step >= 2:
                 wait_until(lambda: store_of(node).stat().st_ino != inode, "the name", interval_s=0.0005)  # noqa: B023
             node.kill()
             thread.join(25)

@@ -223,14 +223,14 @@ def disk(tmp_path):
 def test_a_store_that_fills_its_disk_says_so_however_the_write_was_cut(disk):
     """LMDB reports a partial write as an I/O error, which must not stop the member."""
     source = random.Random(7)
-    for turn in range(10):
-        keyspace = LmdbKeyspace(str(disk.path / f"store{turn}"), 1 << 30)
+    for attempt in range(10):
+        keyspace = LmdbKeyspace(str(disk.path / f"store{attempt}"), 1 << 30)
         with pytest.raises(NoSpace):
             commit_until_full(keyspace, source)
         keyspace.renew()
         assert keyspace.get(HEAD, b"0-0") is not None
         keyspace.close()
-        os.unlink(disk.path / f"store{turn}")
+        os.unlink(disk.path / f"store{attempt}")
 
 
 def test_a_disk_that_has_room_again_right_after_a_partial_write_has_not_failed(disk, monkeypatch):

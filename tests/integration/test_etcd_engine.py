@@ -219,7 +219,7 @@ def test_watches_and_waits(kv: raftkv.Client) -> None:
 
 
 async def test_asyncio(endpoints: str) -> None:
-    async with raftkv.connect(endpoints, timeout=60) as kv:  # fifty increments take turns in the time of one call
+    async with raftkv.connect(endpoints, timeout=60) as kv:  # fifty increments run in turn, in the time of one call
         numbers = await asyncio.gather(*(kv.increment("many/n") for _ in range(50)))
         assert sorted(numbers) == list(range(1, 51))
         async with kv.watch(prefix="many/") as watch:

@@ -12,7 +12,7 @@ from raftkv.errors import RaftKVError
 from raftkv_jepsen.machines.etcd_program import binary
 from tests.support.etcd import OverEtcd
 from tests.support.processes.faults import LeaderKilled, LeaderStopped, kill_and_pause_leaders
-from tests.support.processes.recipe_workloads import TURNS, run_patiently, run_workloads
+from tests.support.processes.recipe_workloads import PROGRESS_OPERATIONS, run_patiently, run_workloads
 
 pytestmark = [
     pytest.mark.integration,
@@ -42,7 +42,7 @@ def etcd_cluster():
 
 
 @pytest.mark.crowd
-@pytest.mark.parametrize("name", [name for name in TURNS if name != "pool"])
+@pytest.mark.parametrize("name", [name for name in PROGRESS_OPERATIONS if name != "pool"])
 async def test_recipe(etcd_cluster, name, tmp_path):
     await run_workloads(
         [name], [LeaderStoppedAndRestarted(etcd_cluster), LeaderKilled(etcd_cluster)], tmp_path, clients=20

@@ -330,7 +330,7 @@ def test_thousands_of_leases_end_together(leaseless):
                         await kv.put(f"many/{number}", "", lease=granted.id)
                     except LeaseNotFound:
                         assert time.monotonic() >= asked_s + TTL_S, "ended before its time"
-                        ended += 1  # before its turn to write came: that is what all shall do
+                        ended += 1  # before it could write: that is what all shall do
 
             await asyncio.gather(*(one(number) for number in range(3000)))
 

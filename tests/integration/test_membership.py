@@ -224,7 +224,7 @@ def test_joining_is_refused_in_one_line(healthy):
 
 
 def test_changes_that_are_asked_for_at_once_are_done_one_after_the_other(healthy, new_closed_address):
-    """One at a time (4.1); the others' clients wait for their turn instead of being refused."""
+    """One at a time (4.1); the others' clients wait instead of being refused."""
     cluster = healthy
     names = [f"x{number}" for number in range(6)]
     with contextlib.ExitStack() as stack:

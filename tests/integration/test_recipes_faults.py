@@ -10,7 +10,7 @@ import pytest
 
 from raftkv_jepsen.workloads.locks import TTL_S
 from tests.support.processes.faults import ClientsCutOff, LeaderCutOff, LeaderKilled, LeaderStopped
-from tests.support.processes.recipe_workloads import TURNS, run_patiently, run_workloads
+from tests.support.processes.recipe_workloads import PROGRESS_OPERATIONS, run_patiently, run_workloads
 
 pytestmark = [pytest.mark.integration, pytest.mark.crowd]
 
@@ -33,7 +33,7 @@ def faults(network, separated):
 
 @pytest.mark.netns
 async def test_all_recipes_under_one_fault_after_the_other(faults, tmp_path):
-    await run_workloads(TURNS, faults, tmp_path)
+    await run_workloads(PROGRESS_OPERATIONS, faults, tmp_path)
 
 
 @pytest.mark.netns
@@ -43,6 +43,6 @@ async def test_patient_clients_notice_nothing(faults):
 
 @pytest.mark.long
 @pytest.mark.netns
-@pytest.mark.parametrize(("name", "clients"), [*dict.fromkeys(TURNS, 40).items(), *HUNDREDS.items()])
+@pytest.mark.parametrize(("name", "clients"), [*dict.fromkeys(PROGRESS_OPERATIONS, 40).items(), *HUNDREDS.items()])
 async def test_a_recipe_with_many_clients(faults, tmp_path, name, clients):
     await run_workloads([name], faults, tmp_path, clients=clients)

@@ -96,9 +96,9 @@ def test_leadership_moves_around_under_load(stable, is_timed):
     """Asked for, six times in a row: each transfer is one election, without a pause worth the name."""
     with LibraryWorkload(stable.endpoints) as workload:
         workload.wait_acknowledged(100)
-        for turn in range(6):
+        for step in range(6):
             leader = stable.leader()
-            target = stable.others(leader)[turn % 2]
+            target = stable.others(leader)[step % 2]
             with one_transfer(stable):
                 asked_at_s = wait_until(lambda: asked_to_hand_over(leader, target), f"{target.name} to take over")  # noqa: B023 - used at once
             assert stable.leader() is target

@@ -280,8 +280,8 @@ def test_disk_of_the_log_stays_bounded(small):
     term.
     """
     with raftkv.Client(small.endpoints) as kv:
-        for turn in range(4):
+        for step in range(4):
             leader = small.leader()
-            write_bulk(leader, b"turn")
+            write_bulk(leader, b"step")
             leader.wait_compacted(MIB)
-            move_leader(kv, small.others(leader)[turn % 2].name)
+            move_leader(kv, small.others(leader)[step % 2].name)

@@ -55,13 +55,13 @@ def test_a_mix_of_faults_breaks_no_promise(tmp_path, machines, nemesis, time_s):
 
 
 def test_the_same_harness_finds_stale_reads(tmp_path):
-    for turn in range(TRIES):
+    for attempt in range(TRIES):
         options = Options(
             time_s=STALE.time_s,
-            seed=turn,
+            seed=attempt,
             nemesis=STALE.nemesis,
             workloads=STALE.workloads,
-            out=tmp_path / str(turn),
+            out=tmp_path / str(attempt),
             clients=8,
             bug=STALE.bug,
         )

@@ -25,7 +25,7 @@ def test_a_reset_from_the_leader_starts_a_pre_vote_at_once_and_once_per_reset() 
 @pytest.mark.parametrize(
     ("leader", "size", "before"), [(2, 2, 0), (3, 3, 0), (2, 3, 1), (5, 5, 0), (4, 5, 1), (2, 5, 3)]
 )
-def test_members_take_turns_a_heartbeat_apart_around_the_ring_of_ids(leader: int, size: int, before: int) -> None:
+def test_members_campaign_a_heartbeat_apart_around_the_ring_of_ids(leader: int, size: int, before: int) -> None:
     """Our addition to 3.4: `before` others come between the leader that is gone and this member, which is number 1."""
     solo = Solo(size, fast_failover=True)
     solo.step(solo.heartbeat(1, source=leader))
@@ -47,8 +47,8 @@ def test_a_follower_that_voted_after_a_reset_waits_a_full_election_timeout() -> 
 
 
 def test_a_pre_vote_just_before_the_reset_is_granted_at_the_reset() -> None:
-    """Our addition to 4.2.3: the first in turn saw the reset a moment sooner; its pre-vote is answered, so that its
-    turn is not lost.
+    """Our addition to 4.2.3: the first in order saw the reset a moment sooner; its pre-vote is answered, so that its
+    election is not lost.
     """
     solo = Solo(fast_failover=True)
     solo.step(solo.heartbeat(1, source=3))
@@ -61,8 +61,8 @@ def test_a_pre_vote_just_before_the_reset_is_granted_at_the_reset() -> None:
     assert first_tick(solo) == HEARTBEAT, "it is number 1, the first after 3, but another member was faster"
 
 
-def test_a_turn_that_is_in_vain_brings_the_next_one_forward() -> None:
-    """Our addition to 3.4: the first in turn lacks what the leader sent only to the second, which does not wait."""
+def test_an_election_that_is_in_vain_brings_the_next_one_forward() -> None:
+    """Our addition to 3.4: the first in order lacks what the leader sent only to the second, which does not wait."""
     for is_early in (False, True):
         solo = Solo(terms=[1], fast_failover=True)
         solo.step(solo.heartbeat(1))
@@ -80,7 +80,7 @@ def test_a_turn_that_is_in_vain_brings_the_next_one_forward() -> None:
         assert len(of_kind(RequestVote, asked)) == 2
 
 
-def test_a_turn_that_goes_well_is_given_its_time() -> None:
+def test_an_election_that_goes_well_is_given_its_time() -> None:
     """Our addition to 3.4: its vote may have to wait for a disk."""
     solo = Solo(fast_failover=True)
     solo.step(solo.heartbeat(1))
@@ -157,7 +157,7 @@ def test_the_first_leader_is_elected_soon_and_without_a_split_vote(size: int) ->
     assert cluster.leaders == {1: 1}
 
 
-def test_the_next_voter_takes_its_turn_when_the_first_one_is_not_there_yet() -> None:
+def test_the_next_voter_campaigns_when_the_first_one_is_not_there_yet() -> None:
     """Our addition to 3.4."""
     cluster = Cluster(3, fast_failover=True)
     cluster.crash(1)

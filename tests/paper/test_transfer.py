@@ -266,7 +266,7 @@ def test_a_member_that_stops_starts_no_election() -> None:
     assert solo.raft.role == "follower"
 
 
-def test_equal_members_take_turns() -> None:
+def test_equal_members_are_chosen_round_robin() -> None:
     """Our addition to 3.10.
 
     Members are often restarted in the order of their names: always the first one would be the next to stop.

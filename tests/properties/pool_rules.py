@@ -11,7 +11,7 @@ NEVER_MS = 1 << 62
 
 
 class Rules:
-    """One decision. `granted`: the machines by request. `kinds`: why each request waits. `turns`: their order."""
+    """One decision. `granted`: the machines by request. `kinds`: why each request waits. `order`: their order."""
 
     def __init__(self, pools: dict[str, Pool], requests: list[Request], now_ms: int, *, has_teams: bool) -> None:
         self.pools, self.now_ms, self.has_teams = pools, now_ms, has_teams
@@ -22,10 +22,10 @@ class Rules:
         self.starts_ms: dict[str, int] = {}
         self.granted: dict[str, dict[str, str]] = {}
         self.kinds: dict[str, str] = {}
-        self.turns: list[str] = []
+        self.order: list[str] = []
         while rest := [one for one in self.waiting if one.id not in self.kinds]:
-            request = min(rest, key=self.turn)
-            self.turns.append(request.id)
+            request = min(rest, key=self.sort_key)
+            self.order.append(request.id)
             self.kinds[request.id] = self.judge(request)
         self.promoted = {one.id for one in self.blocked if has_teams and self.gets_promoted(one)}
 
@@ -78,7 +78,7 @@ class Rules:
         pool = self.pools[name]
         return -pool.classes.get(request.klass, 0) * pool.share, -self.weight(request, name), request.order
 
-    def turn(self, request: Request) -> tuple[Any, ...]:
+    def sort_key(self, request: Request) -> tuple[Any, ...]:
         if not self.has_teams:
             return -weight_milli(request, self.pools, self.now_ms), request.order
         name = self.lane(request)

@@ -1,7 +1,7 @@
 """Jobs under any course of events: every change of a state is described in docs/reference/jobs.md, and caused
 by those who may.
 
-Workers, submitters and an operator act at random, and their requests take turns at random. Workers lose their leases in
+Workers, submitters and an operator act at random, and their requests interleave at random. Workers lose their leases in
 the middle of their work, answers of the cluster get lost, and clocks differ. After each write to the store, all jobs
 and their indexes are checked. The workers are tasks, or threads that share one object and can be interrupted at any
 line.

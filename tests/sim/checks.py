@@ -347,7 +347,7 @@ class Checks:
 
     @staticmethod
     def _is_durable_vote(observed: ObservedMember, term: Term, candidate: NodeId) -> bool:
-        """A sync may make this vote and a later term durable together; then this one was durable in its turn."""
+        """A sync may make this vote and a later term durable together; then this one was durable at its time."""
         return observed.durable_term > term or (observed.durable_term, observed.durable_vote) == (term, candidate)
 
     def _count_vote(self, observed: ObservedMember, term: Term, candidate: NodeId) -> None:

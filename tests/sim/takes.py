@@ -32,7 +32,7 @@ TAKERS: Final = 3
 TASKS: Final = 6
 """Of each taker.
 
-They do not take turns, as those of a real client do, so only the lane's session protects their answers.
+They do not wait for each other, as those of a real client do, so only the lane's session protects their answers.
 """
 FIRST_PLACE: Final = 7000
 THINK_US: Final = 150_000

@@ -37,7 +37,7 @@ class Load:
         """The time during which this process got no CPU."""
         self.longest_increment_s = 0.0
         """Without the time in `stalled_s`."""
-        self.turns = {}
+        self.acquisitions = {}
         self.jobs_submitted = 0
         self.watched = dict.fromkeys(names, 0)
 
@@ -49,10 +49,10 @@ class Load:
                 tasks.create_task(self.watch(kv))
                 tasks.create_task(self.keep_lease(kv))
                 tasks.create_task(self.let_keys_expire(kv))
-                tasks.create_task(self.take_turns(kv, "lock", lambda: kv.lock("shared", ttl=LEASE_TTL_S)))
+                tasks.create_task(self.acquire_repeatedly(kv, "lock", lambda: kv.lock("shared", ttl=LEASE_TTL_S)))
                 tasks.create_task(self.run_jobs(kv))
                 if not endpoints.startswith("etcd://"):  # etcd has no pools
-                    tasks.create_task(self.take_turns(kv, "pool", lambda: WholePool(kv)))
+                    tasks.create_task(self.acquire_repeatedly(kv, "pool", lambda: WholePool(kv)))
             clock.cancel()
 
     async def measure_stalls(self):
@@ -130,14 +130,14 @@ class Load:
             await claim.complete()
             await asyncio.sleep(PAUSE_S)
 
-    async def take_turns(self, kv, name, make):
+    async def acquire_repeatedly(self, kv, name, make):
         """Appends the fencing token to a key by a read and a write. Two holders at once would lose a token."""
-        self.turns[name] = 0
+        self.acquisitions[name] = 0
         while not self.ending.is_set():
             async with make() as holder:
                 before = await kv.get(f"tokens/{name}", b"")
                 await holder.guard().put(f"tokens/{name}", before + b" %d" % holder.token)
-                self.turns[name] += 1
+                self.acquisitions[name] += 1
             await asyncio.sleep(PAUSE_S)
 
 
@@ -163,7 +163,7 @@ async def main(endpoints, name, names, user, password):
         "library": raftkv.__file__,
         "counted": load.counted,
         "longest_increment_s": round(load.longest_increment_s, 3),
-        "turns": load.turns,
+        "acquisitions": load.acquisitions,
         "jobs_submitted": load.jobs_submitted,
         "watched": load.watched,
     }

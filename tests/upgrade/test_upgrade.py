@@ -172,7 +172,7 @@ def test_members_are_upgraded_one_by_one_under_load(old_cluster, loads, old, new
         for name in ("lock", "pool"):
             tokens = [int(token) for token in kv.get(f"tokens/{name}", b"").split()]
             assert tokens == sorted(tokens), f"{name}: a later holder has a smaller token"
-            assert len(tokens) == sum(summary["turns"].get(name, 0) for summary in seen.values()), name
+            assert len(tokens) == sum(summary["acquisitions"].get(name, 0) for summary in seen.values()), name
         submitted = [summary["jobs_submitted"] for summary in seen.values()]
         assert all(submitted) and kv.get("job-runs") == b"%d" % sum(submitted)
         ends = [(job.state, job.attempt) for job in kv.jobs("shared-jobs").list()]

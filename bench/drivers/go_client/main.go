@@ -62,7 +62,7 @@ func main() {
 	if wanted.Shape != "closed" || (wanted.Op != "put" && wanted.Op != "get") || wanted.Keys < 1 || len(wanted.Endpoints) == 0 {
 		fail(fmt.Errorf("this driver only does puts and gets of numbered keys in a closed loop"))
 	}
-	// The first endpoint is the leader; the client would take turns between several.
+	// The first endpoint is the leader; the client would alternate between several.
 	client, err := clientv3.New(clientv3.Config{Endpoints: wanted.Endpoints[:1], DialTimeout: 10 * time.Second})
 	if err != nil {
 		fail(err)

@@ -64,7 +64,7 @@ class EtcdClient:
         self._gateway = Gateway(addresses, login)
         self._endpoints = list(endpoints)
         self._addresses = addresses
-        self._turn = 0
+        self._endpoint_number = 0
         self._channels: dict[str, Any] = {}
         self._leases_of: dict[int, str] = {}
 
@@ -80,7 +80,7 @@ class EtcdClient:
 
     @property
     def _endpoint(self) -> str:
-        return self._endpoints[self._turn % len(self._endpoints)]
+        return self._endpoints[self._endpoint_number % len(self._endpoints)]
 
     async def _identity(self, node: str = "") -> list[tuple[str, str]]:
         """Metadata of a call. A token is kept until a member says that it is invalid. Raises ClientError."""
@@ -134,7 +134,7 @@ class EtcdClient:
 
     async def _leave(self, endpoint: str) -> None:
         if endpoint == self._endpoint:
-            self._turn += 1
+            self._endpoint_number += 1
         channel = self._channels.pop(endpoint, None)
         if channel is not None:
             await channel.close(grace=TIMEOUT_S)  # other calls of this client may be under way on it
@@ -248,7 +248,7 @@ class EtcdClient:
             raise error_of(error) from error
         finally:
             stream.cancel()
-            self._turn += 1
+            self._endpoint_number += 1
             await channel.close()
 
     def election(self, name: str, ttl_s: float) -> Election:

@@ -120,8 +120,8 @@ def flapping(context: NemesisContext) -> Injection:
     lengths_s = [context.draw.uniform(*FLAP_S) for _ in range(64)]
 
     def flap() -> None:
-        for turn, length_s in enumerate(lengths_s):
-            if turn % 2:
+        for phase, length_s in enumerate(lengths_s):
+            if phase % 2:
                 context.network.heal()
             else:
                 context.network.isolate(node.name, others)

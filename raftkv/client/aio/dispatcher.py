@@ -491,7 +491,7 @@ class AsyncNativeDispatcher:
                 connection.backlog_at, connection.last_write = connection.received_at, call
                 self._shrink_window(call, now)
             elif session is not None and not error.retryable:
-                connection.served_writes += 1  # A failed guard, for example, has taken its turn like any other write.
+                connection.served_writes += 1  # A failed guard, for example, was served like any other write.
                 connection.last_write = call
             if error.code in ENDS_SESSION and self._sessions is not None and session is not None and not session.gone:
                 self._sessions.expire(session)

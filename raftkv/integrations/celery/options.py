@@ -27,7 +27,7 @@ _WITHOUT_EFFECT: Final = {
         "the client manages its connections itself"
     ),
     "priority_steps sep": "there are always ten priorities, and unlike with Redis 9 is first and 0 is last",
-    "queue_order_strategy": "queues take turns; use priorities of tasks, or workers of their own for urgent queues",
+    "queue_order_strategy": "queues alternate; use priorities of tasks, or workers of their own for urgent queues",
     "fanout_prefix fanout_patterns": "broadcasts always stay within the prefix of the URL",
     "credential_provider": "put the login into the URL, or into RAFTKV_USER and RAFTKV_PASSWORD",
     "polling_interval": "workers wait for messages without polling",

@@ -104,6 +104,7 @@ async def short_reasons(table: JobTable, jobs: Sequence[Job]) -> dict[str, str]:
     avoids = await _avoidance(table, WorkerTable(table, {}), failed, state.usable) if failed else {}
     for job, obstacle in zip(queued, obstacles, strict=True):
         machines = offered.get(job.id)
+        # Scripts find these words in the JSON of `job list`, so "its turn" stays.
         waits = f"waits for room on {listed_machines(sorted(machines))}" if machines else "waits for its turn"
         if job.attempt:
             reasons[job.id] = f"{failed_attempts(job)}; {obstacle.words or avoids.get(kind_of(job), '') + waits}"

@@ -1,7 +1,7 @@
 """The queues in which leases wait for the lessor: for their next check, and for their expiry or checkpoint.
 
 There may be a million key leases (wire/key_leases.py), while somebody waits for the lease of one lock or claim. So the
-two kinds queue separately, and take turns.
+two kinds queue separately, and are served alternately.
 """
 
 from itertools import islice, zip_longest

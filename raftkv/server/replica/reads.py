@@ -292,7 +292,10 @@ class ReadExecutor:
         self.has_room: Callable[[], bool] = lambda: True
 
     def tick(self, now_ms: Milliseconds) -> None:
-        """Advance the time, and drop the held-back reads whose callers have gone. Others are dropped in their turn."""
+        """Advance the time, and drop the held-back reads whose callers have gone.
+
+        Other reads without a caller are dropped when they would be served.
+        """
         if self._now_ms and now_ms - self._now_ms > self._grace_ms:
             self._grace_ms, self._grace_until_ms = now_ms - self._now_ms, now_ms + LONGER_GRACE_FOR_MS
         elif now_ms >= self._grace_until_ms:

@@ -45,7 +45,7 @@ class WritePace:
         self.is_backlogged = False
         """Whether writes were left in the queue when the last entry was proposed."""
         self.deficit_ms: Milliseconds = 0
-        """For how long the deferred writes go before newer ones, instead of taking turns with them."""
+        """For how long the deferred writes go before newer ones, instead of alternating with them."""
         self._writes_max = FIRST_WRITES_MAX
         self._measured_ms: Milliseconds = 0
         self._applied_ms: Milliseconds = 0

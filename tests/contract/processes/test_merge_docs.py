@@ -48,7 +48,7 @@ def sh(healthy, tmp_path):
     return lambda line: subprocess.call(["sh", "-ec", line], cwd=tmp_path, env=environment, timeout=120)
 
 
-def test_publishing_adds_once_in_turns_with_the_script_of_0_8(sh, kv, tmp_path):
+def test_publishing_adds_once_alternating_with_the_script_of_0_8(sh, kv, tmp_path):
     (tmp_path / "merge.sh").write_text(FILES)
     (tmp_path / "add.py").write_text(PUBLISH_IN_PYTHON)
     old_way = "echo bob > b; (cd ranking; raftkv lock locks/ranking -- sh ../merge.sh ../b)\n"

@@ -62,12 +62,12 @@ def test_a_slow_observer_sees_each_leader_and_value(kv):
     observed = kv.election("slow").observe()
     seen, expected = [], []
     with kv.lock("slow"):  # of the same name
-        for turn in "abcd":
+        for value in "abcd":
             election = kv.election("slow")
-            election.campaign(turn)
-            if turn == "a":
+            election.campaign(value)
+            if value == "a":
                 seen.append(next(observed).value)
-            if turn == "c":
+            if value == "c":
                 election.proclaim("c2")
             election.resign()
         expected = [b"a", b"b", b"c", b"c2", b"d"]

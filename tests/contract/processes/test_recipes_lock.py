@@ -212,7 +212,7 @@ def test_a_resize_lets_in_who_waits(kv):
         thread.join()
 
 
-async def test_hundreds_of_rivals_all_get_their_turn(healthy):
+async def test_hundreds_of_rivals_all_get_the_lock(healthy):
     """Three hundred in one queue, on four connections: each is in once, in the order of its token."""
     tokens: list[int] = []
     opened = [raftkv.connect(healthy.endpoints, timeout=20) for _ in range(4)]

@@ -49,7 +49,7 @@ async def test_lock(kv, lease):
         assert [holder.holds for holder in holders] == [True] + [False] * COUNT
         assert [holder.token for holder in holders] == sorted(holder.token for holder in holders)
     await asyncio.gather(*waiting)
-    assert tokens == [holder.token for holder in holders[1:]], "each had it in its turn"
+    assert tokens == [holder.token for holder in holders[1:]], "they held it in the order of their arrival"
 
 
 async def test_election(kv, lease):

@@ -81,7 +81,7 @@ class Client:
     def settle(self) -> None:
         """Nothing to do: a server commits by itself."""
 
-    def turn(self, random: Random) -> None:
+    def use_random(self, random: Random) -> None:
         """Use this source for the random choices of the next request."""
 
     def empty(self) -> None:
@@ -143,7 +143,7 @@ class GatewayClient(Client):
         self._random = Random(0)
         self._connection = http.client.HTTPConnection(endpoint, timeout=CALL_SECONDS_MAX)
 
-    def turn(self, random: Random) -> None:
+    def use_random(self, random: Random) -> None:
         self._random = random
 
     def answer(self, path: str, gateway: str, request: Any, answered_by: Any, token: str = "") -> Any:
@@ -197,9 +197,9 @@ class MixedClient(Client):
         self._clients: list[Any] = [GrpcClient(endpoint), GatewayClient(endpoint)]
         self._client = self._clients[0]
 
-    def turn(self, random: Random) -> None:
+    def use_random(self, random: Random) -> None:
         self._client = random.choice(self._clients)
-        self._client.turn(random)
+        self._client.use_random(random)
 
     def answer(self, path: str, gateway: str, request: Any, answered_by: Any) -> Any:
         answer = self._client.answer(path, gateway, request, answered_by)

@@ -30,7 +30,7 @@ class ServerPair(Pair):
         self._watches = []
 
     def ask(self, method: Any, request: Any, where: str) -> tuple[Any, Any]:
-        self._turn()
+        self._seed_clients()
         if self.is_behind:
             request = linearizable(request)
         both = super().ask(method, request, where)
@@ -45,14 +45,14 @@ class ServerPair(Pair):
         return both
 
     def _watch(self, request: rpc.WatchCreateRequest, where: str) -> None:
-        self._turn()
+        self._seed_clients()
         super()._watch(request, where)
 
-    def _turn(self) -> None:
+    def _seed_clients(self) -> None:
         """Let both clients make the same random choices for the next request."""
         self._asked += 1
         for client in (self._etcd, self.twin):
-            client.turn(Random(self._seed * 1_000_003 + self._asked))
+            client.use_random(Random(self._seed * 1_000_003 + self._asked))
 
 
 def linearizable(request: Any) -> Any:

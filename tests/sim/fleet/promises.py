@@ -6,8 +6,8 @@ excuses only if the truth justifies them.
 
 Terms. A machine is *in service* if its worker runs and it is not drained. It is *healthy* if it also fails no good job.
 Job A is *ahead* of job B by priority and then by age. With a pool the class comes first. Within a class, the pool's
-shares may put either of two tenants ahead, and a job *keeps its turn*: it stays ahead if it was given room before the
-other job had both room and quota. A is *certainly ahead* if it needs neither of these two rules.
+shares may put either of two tenants ahead, and a job *keeps its precedence*: it stays ahead if it was given room
+before the other job had both room and quota. A is *certainly ahead* if it needs neither of these two rules.
 A wrong state counts once it has lasted for PATIENCE_S, which covers the election of a placer and all polls.
 
 1. ROOM. No job waits while enough healthy machines have room for it. There are these exceptions, and no others:
@@ -23,7 +23,7 @@ A wrong state counts once it has lasted for PATIENCE_S, which covers the electio
 2. PROGRESS. A *round* of a waiting job ends when all jobs have ended that ran on its machines or for its tenant at the
    round's start. The machines that keep room for a job ahead count too, if that job has room kept on the same machine
    or, with a pool, has the same tenant and queue. A job starts within ROUNDS_MAX rounds, unless a job that is certainly
-   ahead competes with it or its machines change. With a pool, jobs of different queues, tenants and models take turns,
+   ahead competes with it or its machines change. With a pool, jobs of different queues, tenants and models alternate,
    so each such *stream* may take that many rounds. Every job ends once the faults are over. No grant is held without a
    running job, except within two TTLs after a machine has lost power. A round does not count if all its jobs are
    certainly ahead.

@@ -220,7 +220,7 @@ def each_user_has_a_line(patch):
     patch(PoolOrder, "_line_of", lambda order, kind: line_of(order, kind)._replace(tenant=kind.owner))
 
 
-def a_turn_stays_with_its_job(patch):
+def precedence_stays_with_its_job(patch):
     patch(PoolOrder, "_outranking", lambda *_: iter(()))
 
 
@@ -290,8 +290,8 @@ WEIGHT = {"share": True, "tenant_weights": {"speech": 2}}
 PLANTED = [
     (ROOM, colleagues_over_their_quota, each_user_has_a_line),
     (TENANTS, two_priorities({}, {}, **QUOTA), usage_counts_for_the_owner),
-    (PRIORITY, two_priorities({}, {"priority": 100}, **QUOTA), a_turn_stays_with_its_job),
-    (PRIORITY, two_priorities({}, {"priority": 100, "model": "a100"}, **WEIGHT), a_turn_stays_with_its_job),
+    (PRIORITY, two_priorities({}, {"priority": 100}, **QUOTA), precedence_stays_with_its_job),
+    (PRIORITY, two_priorities({}, {"priority": 100, "model": "a100"}, **WEIGHT), precedence_stays_with_its_job),
     (PRIORITY, two_priorities({"model": "a100"}, {"priority": 100}, **WEIGHT), only_quotas_make_teams),
     (PRIORITY, room_for_all_and_quota_for_one, all_priorities_ask_together),
     (PRIORITY, urgent_sweep_at_the_quota, all_lines_wait_for_the_quota),

@@ -8,7 +8,7 @@ from tests.sim.networks.scenario import CLIENTS, COMBINATIONS, Broken, Scenario,
 from tests.support.replay import replay
 
 QUICK_SEEDS = (7, 22, 52)
-# Each network with each fault, with the clients in turns. Seed 55 has a silent leader on a LAN.
+# Each network with each fault, with alternating clients. Seed 55 has a silent leader on a LAN.
 SEEDS = [seed for seed in range(COMBINATIONS) if (seed + seed // 10) % 2] + [55]
 
 

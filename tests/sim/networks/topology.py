@@ -119,8 +119,8 @@ class Topology:
         if self._shape.network not in ("round_robin", "random"):
             return self.machines[self.endpoints.index(address)]
         choices = [machine for machine in self.machines if machine.process or machine in self.unreachable]
-        turn = self._random.randrange(len(choices)) if self._shape.network == "random" else len(self.balanced)
-        self.balanced.append(choices[turn % len(choices)])
+        choice = self._random.randrange(len(choices)) if self._shape.network == "random" else len(self.balanced)
+        self.balanced.append(choices[choice % len(choices)])
         return self.balanced[-1]
 
     def _new_connection(self, machine: Machine) -> tuple[Stream, Stream]:

@@ -305,7 +305,7 @@ def one_compare_is_enough() -> Iterator[None]:
 
 @bug(
     "nested compare sees the transaction's own writes",
-    "the branch of a nested transaction is chosen when its turn comes, not before the first change",
+    "the branch of a nested transaction is chosen when it is reached, not before the first change",
     "every compare is of the state before the whole transaction",
     knobs=WORLD,
     seed=4,

@@ -22,7 +22,7 @@ def size_of(content):
 
 
 class ThinLinks(Network):
-    """The connections of a member take turns on its uplink."""
+    """The connections of a member share its uplink, one at a time."""
 
     def __init__(self, world):
         super().__init__(world)

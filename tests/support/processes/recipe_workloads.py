@@ -13,7 +13,7 @@ from raftkv_jepsen.recorder import Recorder
 from raftkv_jepsen.workloads.catalogue import chosen, judge
 from tests.support.waiting import eventually
 
-TURNS = {
+PROGRESS_OPERATIONS = {
     **dict.fromkeys(("locks", "readers", "semaphore", "pool"), "acquire"),
     **dict.fromkeys(("queue", "jobs", "gangs"), "acknowledge"),
     "elections": "campaign",
@@ -23,31 +23,31 @@ TURNS = {
     "ranks": "enter",
 }
 """The workloads of recipes, and the operation that shows that one goes on."""
-TURNS_EACH = 2
+OPERATIONS_EACH = 2
 PATIENT_S = 60.0
 RANKS = 6
 
 
-async def goes_on(names, turns):
-    """Until each has done more turns. How long that takes depends on the machine, but none may stand still."""
-    before = turns()
+async def goes_on(names, progress):
+    """Until each has done more operations. How long that takes depends on the machine, but none may stand still."""
+    before = progress()
 
     def late():
-        now = turns()
-        return [name for name in names if now[name] < before[name] + TURNS_EACH]
+        now = progress()
+        return [name for name in names if now[name] < before[name] + OPERATIONS_EACH]
 
     await eventually(lambda: not late(), deadline_s=PATIENT_S, interval_s=0.1, seen=lambda: f"{late()} stood still")
 
 
-async def strike(faults, names, turns):
-    """One fault after the other, with work before them, during each and after them. `turns()` counts it by name."""
-    await goes_on(names, turns)
+async def strike(faults, names, progress):
+    """One fault after the other, with work before them, during each and after them. `progress()` counts it by name."""
+    await goes_on(names, progress)
     for fault in faults:
         print(type(fault).__name__)  # part of a failure's report
         await fault.begin()
-        await goes_on(names, turns)
+        await goes_on(names, progress)
         await fault.end()
-    await goes_on(names, turns)
+    await goes_on(names, progress)
 
 
 async def run_workloads(names, faults, folder, *, clients=0):
@@ -67,15 +67,15 @@ async def run_workloads(names, faults, folder, *, clients=0):
         seed=1,
     )
 
-    def turns():
+    def progress():
         runner.writes_ok()  # raises the exception of a failed workload
         done = ((each.key.partition("/")[0], each.function) for each in history.operations[:] if each.outcome == OK)
-        return Counter(name for name, function in done if TURNS[name] == function)
+        return Counter(name for name, function in done if PROGRESS_OPERATIONS[name] == function)
 
     with closing(history):
         runner.start()
         try:
-            await strike(faults, names, turns)
+            await strike(faults, names, progress)
         finally:
             await asyncio.to_thread(runner.stop)
     assert runner.context.problems == []
@@ -113,9 +113,9 @@ async def meet(kv, round_, order):
         assert await store.get(f"address/{round_}/{neighbour}") == b"10.0.0.%d" % neighbour
         popped = int(await store.queue_pop("told"))
     assert [member.value for member in await group.members()] == [b"%d" % round_] * RANKS
-    for turn in range(2):  # on one name, while others are still leaving it
+    for repetition in range(2):  # on one name, while others are still leaving it
         async with kv.double_barrier("meeting", RANKS, ttl=PATIENT_S, timeout=PATIENT_S):
-            order.append(turn)
+            order.append(repetition)
     await group.leave()
     return await kv.counter("numbers").add(), rank, popped
 

@@ -13,7 +13,7 @@ from raftkv_jepsen.machines.cluster import Cluster
 from tests.support.waiting import wait_until
 
 # With these settings, a slow machine causes no election, and whatever waits for an election timeout misses a deadline
-# of 20 s. At fast failover, followers take turns a heartbeat apart: a longer delay of one could split the votes.
+# of 20 s. At fast failover, followers campaign a heartbeat apart: a longer delay of one could split the votes.
 LONG_ELECTION_TIMEOUT = {"RAFTKV_ELECTION_TIMEOUT_MS": "30000", "RAFTKV_HEARTBEAT_MS": "1000"}
 LEADER_DEADLINE_S = 15.0
 MOVE_DEADLINE_S = 30.0

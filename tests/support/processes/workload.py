@@ -157,11 +157,13 @@ class RawWorkload(Workload):
         self._start([lambda number=number: self._run(number) for number in range(writers)])
 
     def _run(self, number: int) -> None:
-        turn, sequence = number, 0
+        endpoint_number, sequence = number, 0
         while not self._stop.is_set():
-            turn += 1
+            endpoint_number += 1
             try:
-                connection = NativeConnection(self._endpoints[turn % len(self._endpoints)], timeout_s=self.TIMEOUT_S)
+                connection = NativeConnection(
+                    self._endpoints[endpoint_number % len(self._endpoints)], timeout_s=self.TIMEOUT_S
+                )
             except (OSError, ConnectionEnded, RaftKVError) as error:
                 self.ledger.record_error(error)
                 self._stop.wait(0.05)  # all members may be down: do not spin

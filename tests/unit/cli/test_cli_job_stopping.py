@@ -319,7 +319,7 @@ def test_a_child_that_is_signalled_halfway_keeps_its_loader_while_it_saves(start
 
 
 def test_the_grace_period_starts_again_only_once(start):
-    """The child's launcher gets SIGTERM after 2 s, so the child's turn comes 2 s after that of the other helper."""
+    """The child's launcher gets SIGTERM after 2 s, so the child gets it 2 s after the other helper."""
     other = """subprocess.Popen(['./run', 'handle()'], process_group=0)"""
     job = start(handler(f"{other}; subprocess.run(['./run', 'handle(); popen()'])"))
     job.stop()

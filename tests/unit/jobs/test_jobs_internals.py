@@ -61,7 +61,7 @@ async def test_a_stored_job_that_cannot_start_does_not_block_others(jobs, memory
 
 @pytest.mark.slow
 async def test_items_that_come_again_and_again_hold_up_nobody(memory_cluster):
-    """More than a worker reads at once. They take turns when there is nothing else."""
+    """More than a worker reads at once. They alternate when there is nothing else."""
     queue = AsyncQueue(memory_cluster.connect(), "queue")
     for number in range(2 * ITEMS_READ):
         await queue.put(str(number))

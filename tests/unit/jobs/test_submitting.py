@@ -54,7 +54,7 @@ async def test_an_option_that_only_equals_its_default_is_checked(jobs):
 
 @pytest.mark.parametrize("fails", [False, True])
 @pytest.mark.parametrize("labels", [None, {"a": "b"}])
-async def test_a_batch_that_overtakes_the_one_before_waits_for_its_turn(monkeypatch, memory_cluster, kv, labels, fails):
+async def test_a_batch_that_overtakes_the_one_before_waits_for_it(monkeypatch, memory_cluster, kv, labels, fails):
     bind, second_answered, seen = kv._kv_engine.bind, asyncio.Event(), []
     other = memory_cluster.connect().jobs("jobs")
 

@@ -36,7 +36,7 @@ def test_a_cancelled_pop_blocks_nobody(monkeypatch):
         world.cluster.disconnect(world.victim)
         for rank in ranks:
             await rank.send(POP)
-        for rank in ranks[:2]:  # one has its turn, and one waits for it
+        for rank in ranks[:2]:  # one holds the queue's lock, and one waits for it
             await rank.leave()
         world.cluster.reconnect(world.victim)
         await ranks[2].expect(b"", ITEM)

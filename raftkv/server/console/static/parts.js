@@ -222,7 +222,7 @@ export function List({ path, query = {}, empty, noun, nouns, ...table }) {
   if (error) return html`<${Failure} error=${error} />`;
   if (!data || isSearching) return html`<${Loading} />`;
   if (data.items.length === 0 && pages.length === 1) return data.complete === false ? html`<${Loading} />` : empty;
-  const turn = (to) => {
+  const showPage = (to) => {
     setPlace({ search, pages: to });
     document.querySelector("main").scrollIntoView();
   };
@@ -233,9 +233,9 @@ export function List({ path, query = {}, empty, noun, nouns, ...table }) {
     <nav class="pages" aria-label="Pages">
       <span>${isWhole ? counted(data.items.length, noun, nouns) : `Page ${pages.length}${total}`}${isGrowing}</span>
       ${!isWhole && html`
-        <button type="button" disabled=${pages.length === 1} onClick=${() => turn(pages.slice(0, -1))}>
+        <button type="button" disabled=${pages.length === 1} onClick=${() => showPage(pages.slice(0, -1))}>
           <${Icon} name="back" />Previous</button>
-        <button type="button" disabled=${!next || isOld} onClick=${() => turn([...pages, next])}>
+        <button type="button" disabled=${!next || isOld} onClick=${() => showPage([...pages, next])}>
           Next<${Icon} name="next" /></button>`}
     </nav>`;
 }

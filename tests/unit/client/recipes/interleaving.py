@@ -1,4 +1,4 @@
-"""Threads that take turns: one runs at a time, and the next one is drawn, also between two lines of the code under
+"""Interleaved threads: one runs at a time, and the next one is drawn, also between two lines of the code under
 test.
 
 So a race between threads comes again with its seed. The coroutines of recipes run here as on the blocking client: they

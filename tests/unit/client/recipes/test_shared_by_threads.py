@@ -50,10 +50,10 @@ KINDS = {
 @pytest.mark.parametrize("kind", KINDS)
 def test_each_thread_gets_jobs_until_there_are_none(monkeypatch, kind, seed):
     chance = random.Random(seed)
-    turns, cluster = Interleaving(chance, INTERRUPTED), new_cluster(monkeypatch, chance)
+    interleaving, cluster = Interleaving(chance, INTERRUPTED), new_cluster(monkeypatch, chance)
     make, submit, work_on = KINDS[kind]
     kv = cluster.connect()
-    monkeypatch.setattr(testing._AsyncLine, "between", lambda _: turns.between())
+    monkeypatch.setattr(testing._AsyncLine, "between", lambda _: interleaving.between())
     shared, done = make(kv, "name"), []
 
     async def work():
@@ -68,7 +68,7 @@ def test_each_thread_gets_jobs_until_there_are_none(monkeypatch, kind, seed):
             for _ in range(BURST):
                 await submit(shared)
             while len(done) < burst * BURST:
-                await turns.between()
+                await interleaving.between()
 
-    turns.run([submit_bursts(), *(work() for _ in range(THREADS))])
+    interleaving.run([submit_bursts(), *(work() for _ in range(THREADS))])
     assert len(set(done)) == len(done) == BURSTS * BURST

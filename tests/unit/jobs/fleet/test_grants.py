@@ -70,7 +70,7 @@ async def test_a_tenant_that_holds_nothing_is_next_although_the_other_one_then_h
 
 
 @in_virtual_time
-async def test_two_tenants_that_take_turns_do_not_keep_out_a_third(site):
+async def test_two_tenants_that_alternate_do_not_keep_out_a_third(site):
     await pool_of(site, {"gpu": 8}, share=True)
     await with_machines(site, "a", pool="p")
     await site.jobs.submit_all([job(f"{who}{n}", 2, gpu=8, tenant=who) for n in range(4) for who in ("ann", "bob")])
@@ -325,7 +325,7 @@ def test_shares_hold_on_one_model_while_another_is_idle(monkeypatch, queues):
 
 
 @pytest.mark.parametrize("blocker", first_quick([{"gpu": 2}, {"gpu": 1, "cpu": 16}]), ids=["idle GPUs", "no CPUs"])
-def test_a_job_that_keeps_its_turn_does_not_put_its_queue_behind_another_one(monkeypatch, blocker):
+def test_a_job_that_keeps_its_precedence_does_not_put_its_queue_behind_another_one(monkeypatch, blocker):
     async def scenario(site):
         await pool_of(site, {"gpu": 8}, share=True)
         await with_machines(site, "a", resources=A100, pool="p", queues=("q", "other"))
@@ -347,7 +347,7 @@ def test_a_job_that_keeps_its_turn_does_not_put_its_queue_behind_another_one(mon
 async def test_a_large_job_starts_although_the_small_jobs_behind_it_could_use_up_its_share(site):
     await pool_of(site, {"gpu": 8}, share=True)
     await with_machines(site, "a", resources=A100, pool="p")
-    # No two jobs finish together, which would give the large job its turn by chance.
+    # No two jobs finish together, which would let the large job start by chance.
     await site.jobs.submit_all([job(str(n), 8 if n else 4, gpu=2, model="a100", tenant="vision") for n in range(30)])
     await site.until(lambda: len(site.running) == 2)
     await with_machines(site, "t", resources=T4, pool="p")

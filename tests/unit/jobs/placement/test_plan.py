@@ -145,7 +145,7 @@ def test_a_job_without_gpus_takes_the_cores_that_the_fewest_gpus_need():
     assert {tuple(chosen) for chosen in chosen_in_any_order(machines, [{"cpu": 16}] * 6)} == {(3, 1, 1, 1, 0, 2)}
 
 
-def test_a_job_does_not_keep_its_turn_against_an_earlier_job_of_its_owner():
+def test_a_job_does_not_keep_its_precedence_against_an_earlier_job_of_its_owner():
     """Another queue takes a GPU that the gang needs. The later job lacks only the memory that the gang reserves."""
     t4, a100 = ({"gpu": 4, "mem_gb": 64, "gpu_model": model} for model in ("t4", "a100"))
     free = [(t4, 4), (t4, 2), (a100, 0)]
@@ -183,7 +183,7 @@ def test_a_job_does_not_keep_its_turn_against_an_earlier_job_of_its_owner():
         ({"resources": (("cpu", 8),)}, 100, 0, {}),
     ],
 )
-def test_a_turn_is_lost_only_to_a_higher_priority_that_needs_the_room(changes, priority, free_elsewhere, expected):
+def test_precedence_is_lost_only_to_a_higher_priority_that_needs_the_room(changes, priority, free_elsewhere, expected):
     fleet = Fleet({n: machine(n, {"gpu": 4, "cpu": 8}, {"gpu": gpus}) for n, gpus in enumerate([3, free_elsewhere])})
     pool = PoolInfo("p", {"gpu": 8}, {}, 0, 0, {"classes": {}, "quotas": {}, "share": True})
     large, new = kind({"gpu": 4})._replace(tenant="ann"), kind({"gpu": 1})._replace(**{"tenant": "ann"} | changes)

@@ -95,7 +95,7 @@ def test_a_quota_and_a_threshold_give_bounds() -> None:
     assert describe_latest_start(explain(bench, "light")) == "It does not start unless its pool is changed."
 
 
-def test_a_head_that_keeps_its_turn_does_not_depend_on_shares() -> None:
+def test_a_head_that_keeps_its_position_does_not_depend_on_shares() -> None:
     bench = Teams(share=True, max_run_ms=HOUR_MS)
     bench.want("held", "speech")
     bench.want("wide", "vision", 2)

@@ -106,7 +106,7 @@ def test_an_endless_sweep_of_others_starves_no_request(seed: int) -> None:
     assert any(one.id == "wide" or bench.token("wide") for one in ended)
 
 
-def test_shares_converge_to_the_weights_although_heads_keep_their_turn() -> None:
+def test_shares_converge_to_the_weights_although_heads_keep_their_position() -> None:
     bench = Teams(capacity={"gpu": 24}, share=True, tenant_weights={"b": 2})
     used: Counter[str] = Counter()
     for one in list(sweep(bench, "bc", 14, 130))[30:]:
