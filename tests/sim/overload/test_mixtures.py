@@ -61,7 +61,7 @@ def test_a_forwarded_burst_stays_with_the_follower_that_serves_it():
     Mixture(95241702, plan=Plan((burst,), capacity=300, round_trip_s=0.2, timeout_s_min=1)).run()
 
 
-def test_the_extra_entries_of_a_late_burst_do_not_starve_a_quiet_client():
+def test_a_quiet_client_beside_a_late_burst_is_served_sooner_than_without_the_rules():
     quiet, busy = Writes(5, 7, "transactions"), PLANS["a burst of transactions beside two loops"]
     plan = busy._replace(loads=(*busy.loads, Load("steady", (quiet,), 1)))
     with without_rules():
