@@ -6,6 +6,7 @@ alone change nothing: behind a long round trip or a slow disk, a smaller window 
 
 The window changes once per round. A round is over when a write that was sent during it has been answered. If the
 window holds more work than fits into a timeout, no such answer comes. So writes that fail in a backlog shrink it too.
+docs/contributing/decisions/0009-overload.md explains how this works together with the other rules of overload.
 """
 
 from typing import Final
@@ -13,17 +14,44 @@ from typing import Final
 from raftkv.common.shedding import ANSWER_MARGIN, must_shed
 
 SIZE_MIN: Final = 16
-"""Fewer writes at once would leave the leader idle between entries. Only failed writes make a window smaller."""
+"""Late answers do not shrink the window below this size, because the leader would be idle between entries.
+
+Writes can be so costly that even this many do not fit into a timeout. So failed writes can shrink it further, to 1.
+"""
 QUEUED_S_MAX: Final = 0.25
+"""An answer is late after this time plus the allowance for the network, however long its timeout is.
+
+The writes of other clients wait in the same queue, so one client's long timeout must not make that queue long. A
+smaller value would shrink the window for shorter bursts.
+"""
 QUEUED_SHARE_MAX: Final = 1 / 8
-"""An answer is late after that time or this share of its timeout, so that two fit into the margin of shedding."""
+"""With a short timeout, an answer is already late after this share of it, plus the allowance for the network.
+
+In a flood, a write is sent with about a quarter of its timeout left (FLOOD_MARGIN_SHARE in shedding.py). That must be
+enough for two answers (ANSWER_MARGIN), so one may take an eighth.
+"""
 NETWORK_ROUND_TRIPS: Final = 2
-"""What `is_late` allows for the network. A follower that forwards a write adds a round trip."""
+"""An answer may take this many round trips on top of its time in the queue before it is late.
+
+A smaller window does not shorten the time on the network. One round trip leads to the member, and a follower that
+forwards the write adds another.
+"""
 SHRINK_DIVISOR: Final = 2
+"""After a round with a late answer and a reported backlog, the window is the writes in flight divided by this.
+
+A larger divisor would empty the leader's queue in fewer rounds, but the window would need more rounds to recover.
+"""
 EXCESS_DIVISOR: Final = 4
-"""A failed write shows a window of a whole timeout. This leaves one that fits into the margin of shedding."""
+"""When a write fails in the leader's backlog, the window is divided by this.
+
+The failure shows that the window holds at least the work of a whole timeout. In a flood, a write is sent with about a
+quarter of its timeout left (FLOOD_MARGIN_SHARE in shedding.py), so at most a quarter of that window fits.
+"""
 GROWTH: Final = 1.5
-"""Below SHRINK_DIVISOR, so that one round without a backlog does not undo one with it."""
+"""After a round without overload, the window grows by this factor.
+
+The factor is below SHRINK_DIVISOR, so that one round without a backlog does not undo one with a backlog.
+"""
 
 
 class WriteWindow:

@@ -1,7 +1,8 @@
 """Which requests a member refuses, and with which error.
 
 A refusal follows from the member's state (role, store, disk), the other members' versions, or a limit: on requests in
-progress, on the cost of a write, or on RESERVED writes (over the storage quota).
+progress, on the cost of a write, or on RESERVED writes (over the storage quota). The limits bound memory, and not
+the time that a write waits: docs/contributing/decisions/0009-overload.md has the rules for that.
 
 The counts include the requests that have just arrived, so a limit is never exceeded. A batch of requests is refused
 whole. A client whose batch alone exceeds the limit still succeeds, because it retries each request after a different

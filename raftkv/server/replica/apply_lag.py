@@ -1,4 +1,7 @@
-"""Finds out whether a follower is far behind its leader. That is measured in time, because entries differ in size."""
+"""Finds out whether a follower is far behind its leader. That is measured in time, because entries differ in size.
+
+The clients of such a follower move to another member (docs/contributing/decisions/0009-overload.md).
+"""
 
 from typing import Final
 
@@ -6,6 +9,11 @@ from raftkv.common.units import Index
 from raftkv.server.raft.node import Raft
 
 PERIOD_MS: Final = 1_000
+"""A follower has this long to apply the entries that its leader has announced as committed.
+
+Every follower is briefly behind after a large entry, so a shorter period would move clients away from healthy members.
+With a longer one, reads and watches would stay longer on a member that delays them.
+"""
 
 
 class ApplyLag:

@@ -2,6 +2,7 @@
 
 A proposed write cannot be withdrawn, and all later ones wait for it. The size of a transaction does not show how many
 keys it will visit, so an entry takes only as many writes as were recently applied in APPLY_MS_MAX.
+docs/contributing/decisions/0009-overload.md explains how this works together with the other rules of overload.
 """
 
 from collections import deque
@@ -12,30 +13,77 @@ from raftkv.server.replica.groups import Group
 from raftkv.wire.commands import DELETE_RANGE, GUARDED, TAKE, TXN
 
 OF_UNKNOWN_COST: Final = frozenset({TXN, GUARDED, DELETE_RANGE, TAKE})
-"""Only these writes wait for a later entry because of the limit."""
+"""The size of these writes does not show their cost, so only they wait for a later entry because of the limit."""
 APPLY_MS_MAX: Final = 30
-APPLY_PER_COMMIT: Final = 2
-"""An entry may take this many times a commit. Shorter ones would leave the leader idle until the next commit."""
-FIRST_WRITES_MAX: Final = 32
-"""The limit while there is no recent measurement, if commits are fast."""
-FIRST_WRITES_PER_COMMIT_MS: Final = 5
-"""Each step of the growth costs a commit. From commits of 200 ms on, a client's whole window fits at once."""
-COMMITS_WITHOUT_BACKLOG: Final = 3
-"""Any write can wait for a free entry, for the sync of the entry before its own, and for its own."""
-MEASURED_SHARE_MIN: Final = 0.25
-"""An entry that has taken less of the allowed time proves little, so the limit then moves by GROWTH_MAX or DECAY."""
-GROWTH_MAX: Final = 8
-DECAY: Final = 0.875
-DEFICIT_PER_EXCESS: Final = 3
-"""Plain puts have no limit, so their entries can take far longer than those of the writes that wait because of it.
+"""An entry may take this long to apply if commits are fast.
 
-Those writes then get this many times the excess, and so about three quarters of the leader's time.
+Every later write waits for the entry, so a larger value delays quiet clients. A smaller value makes more entries, and
+each entry has a fixed cost.
+"""
+APPLY_PER_COMMIT: Final = 2
+"""If commits are slow, an entry may take this many times the commit latency to apply, even beyond APPLY_MS_MAX.
+
+Only two entries are in flight at once. With shorter entries, the leader would be idle until the next commit.
+"""
+FIRST_WRITES_MAX: Final = 32
+"""Without a recent measurement, an entry takes this many writes if commits are fast.
+
+Nothing is known about the cost of these writes. A larger value risks a long first entry, and a smaller one makes a
+burst of cheap writes wait for more commits until the limit has grown.
+"""
+FIRST_WRITES_PER_COMMIT_MS: Final = 5
+"""Without a recent measurement, an entry takes at least this many writes per millisecond of commit latency.
+
+The limit grows only once per commit, so a start at FIRST_WRITES_MAX would take seconds on a slow disk. At 200 ms, this
+allows 1,000 writes, which is about one client's window.
+"""
+COMMITS_WITHOUT_BACKLOG: Final = 3
+"""A write counts as delayed by a backlog only if it has taken at least this many times the commit latency.
+
+Even without a backlog, a write can wait for three commits: until an entry may be proposed, for the sync of the entry
+before its own, and for the sync of its own. A client that slowed down for that would only lose time.
+"""
+MEASURED_SHARE_MIN: Final = 0.25
+"""An entry sets the limit directly only if it has taken more than this share of the allowed time to apply.
+
+A shorter time says little about the cost of a write: it is 0 for an entry that was applied in one step. After such an
+entry, the limit moves by GROWTH_MAX or DECAY instead.
+"""
+GROWTH_MAX: Final = 8
+"""An entry that was too short to measure raises the limit to at most this many times its number of writes.
+
+A larger factor reaches the right limit in fewer commits, but can overshoot it further.
+"""
+DECAY: Final = 0.875
+"""Each entry that is too short to measure multiplies an unused limit by this, down to the limit without a measurement.
+
+A high limit was measured with earlier writes, and the next burst may cost more. The factor is close to 1, so that a few
+small entries between large ones do not discard the measurement.
+"""
+DEFICIT_PER_EXCESS: Final = 3
+"""If an entry above the limit takes longer than allowed, the deferred writes get this many times the excess.
+
+Plain puts have no limit, so their entries can take far longer than those of deferred writes. If the two kinds only
+alternated, the puts would get nearly all of the leader's time. With this factor, the deferred writes get about three
+quarters of it.
 """
 DEFICIT_MS_MAX: Final = 1_000
+"""The deficit is at most this long, because newer writes wait behind older deferred ones until it is used up."""
 MEASUREMENT_AGE_MS_MAX: Final = 1_000
+"""Outside a backlog, a measured limit is discarded after this time, because the next writes may be of another kind.
+
+A shorter time would make a client that sends bursts wait more often for the limit to grow again.
+"""
 ENTRIES_KEPT: Final = 8
+"""Shedding estimates the time of a backlog from this many recent entries.
+
+More entries would give a steadier estimate, which would follow a change of the load later.
+"""
 ENTRIES_MIN: Final = 3
-"""So many entries give a rate even without the slowest one."""
+"""There is no estimate until a backlog has lasted for this many entries.
+
+The slowest entry is left out, because it may have included a pause. Two then remain to give a rate.
+"""
 
 
 class WritePace:
