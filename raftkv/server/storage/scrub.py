@@ -2,6 +2,7 @@
 
 A disk may return damaged data at any time, so the check at the start is not enough. The thread uses at most 1 % of a
 core and 10 % of the disk's time. A small store is read once a second, and a gigabyte takes some minutes.
+docs/contributing/decisions/0010-checksums-of-lmdb-pages.md says how it complements the other checks.
 """
 
 import asyncio

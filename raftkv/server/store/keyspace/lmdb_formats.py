@@ -3,7 +3,7 @@
 A store has the format of LMDB 0.9, because lmdb_pages.py reads its pages. py-lmdb 3 also has the engine of LMDB 1.0,
 and raftkv 0.1.0 used whichever engine was the default. A file of LMDB 1.0 can be read, and is converted before it is
 written (lmdb_keyspace.py). A file in any other format is refused as Unsupported and not as Corruption, so that no
-repair is attempted.
+repair is attempted (docs/contributing/decisions/0010-checksums-of-lmdb-pages.md).
 """
 
 import os

@@ -7,6 +7,8 @@ tree share whole subtrees, and their differences are found without reading the s
 The file begins with two meta pages, which commits write alternately. They lead to the tree of free pages and to the
 main tree, whose records are the tables' names and trees. All leaves of a tree are at the same depth. Values that are
 too large for a leaf are in overflow pages.
+
+This format is private to LMDB. docs/contributing/decisions/0010-checksums-of-lmdb-pages.md says what depends on it.
 """
 
 import struct

@@ -1,5 +1,7 @@
 """Checksums of all pages of the store's file, because LMDB has none: a damaged page is noticed instead of served.
 
+docs/contributing/decisions/0010-checksums-of-lmdb-pages.md has the reasons and the alternatives.
+
 They are in a file beside the store, `store.lmdb-sums`: a sequence of records (frames), one per commit. Each has LMDB's
 two meta pages, the pages that the commit replaced, and the new ones with their checksums. The file is rewritten when it
 has grown large.
