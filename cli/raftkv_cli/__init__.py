@@ -11,6 +11,11 @@ import os
 import signal
 import sys
 
+if sys.flags.no_site and os.path.basename(_folder := os.path.dirname(__path__[0])) == "cli":
+    # A process that only supervises starts with `-I -S`, and is given the folder of this package alone. In an
+    # installation, the library is in the same folder. In a checkout, it is one further up.
+    sys.path.append(os.path.dirname(_folder))
+
 if hasattr(signal, "pthread_sigmask") and (  # not on Windows
     os.getpid() == 1 or signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, ())
 ):

@@ -1,1 +1,1 @@
-"""Units, limits and text, for both the client and the server."""
+"""Units, limits, text and processes, for the client, the server and the command line."""

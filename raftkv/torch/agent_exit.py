@@ -16,8 +16,8 @@ from torch.distributed.elastic.multiprocessing.api import SignalException, Subpr
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 
 from raftkv.client.process.signal_actions import is_default
+from raftkv.common.exit_codes import SAVED
 
-SAVED: Final = 75
 SIGNALLED: Final = 128
 _SIGNALS_VARIABLE: Final = "TORCHELASTIC_SIGNALS_TO_HANDLE"
 _DEFAULT_SIGNALS: Final = "SIGTERM,SIGINT,SIGHUP,SIGQUIT"

@@ -15,6 +15,8 @@ from typing import Any, Final
 
 from torch.distributed.elastic.multiprocessing.api import SubprocessContext
 
+from raftkv.common.processes import all_pids, read_process, read_processes
+
 PRIVATE_NAMES: Final = {SubprocessContext: "_close .subprocess_handlers"}
 POLL_S: Final = 0.1
 _MARK: Final = "_is_wrapped_by_raftkv"
@@ -66,23 +68,12 @@ def _signal_alone(rank: Any) -> None:
 def _is_python_with_handler(pid: int, number: int) -> bool:
     """Whether the process is Python and handles the signal. Other programs, such as shells, may not pass it on."""
     with suppress(OSError):  # it has exited, or there is no /proc
-        is_caught = int(_stat(pid)[31]) >> (number - 1) & 1
-        return bool(is_caught) and "python" in os.path.basename(os.readlink(f"/proc/{pid}/exe"))
+        return read_process(pid).catches(number) and "python" in os.path.basename(os.readlink(f"/proc/{pid}/exe"))
     return False
 
 
 def _running_groups(groups: set[int]) -> set[int]:
     """Those of the process groups that still have a process other than a zombie. Without /proc, none."""
-    found = set()
-    for name in os.listdir("/proc") if groups and os.path.isdir("/proc/self") else ():
-        with suppress(OSError, ValueError):  # it has exited, or is no process
-            state, _, group = _stat(int(name))[:3]
-            if state not in b"ZX":
-                found.add(int(group))
-    return found & groups
-
-
-def _stat(pid: int) -> list[bytes]:
-    """The fields of /proc/PID/stat from the state on: 2 is the process group, and 31 the signals that are caught."""
-    with open(f"/proc/{pid}/stat", "rb") as file:
-        return file.read().rpartition(b")")[2].split()
+    if not groups:
+        return set()
+    return groups & {each.group for each in read_processes(all_pids()) if each.state not in b"ZX"}

@@ -10,6 +10,11 @@ import sys
 from contextlib import suppress
 from typing import Iterable
 
+if __name__ == "__main__":  # The watchdog is started with `-I -S`, so the library is not on its path.
+    sys.path.append(os.path.dirname(os.path.dirname(os.path.dirname(__file__))))
+
+from raftkv.common.processes import read_process
+
 
 class Watchdog:
     """The agent's side of the watchdog's process. The constructor raises OSError."""
@@ -40,22 +45,22 @@ class Watchdog:
         self._pipe.close()
 
 
-def _start_time(pid: int) -> bytes:
-    """When a process has started, or b"" if it has exited or there is no /proc."""
-    with suppress(OSError), open(f"/proc/{pid}/stat", "rb") as file:
-        return file.read().rpartition(b")")[2].split()[19]
-    return b""
+def _start_time(pid: int) -> int | None:
+    """When a process has started, or None if it has exited or there is no /proc."""
+    with suppress(OSError):
+        return read_process(pid).started_ticks
+    return None
 
 
 def main() -> None:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)  # systemd and Slurm send them to all processes at once
-    ranks: dict[int, bytes] = {}
+    ranks: dict[int, int | None] = {}
     for line in sys.stdin:
         ranks = {pid: _start_time(pid) for pid in map(int, line.split())}
     killed: set[int] = set()
     for pid, started in ranks.items():
-        if _start_time(pid) in (started, b""):  # otherwise another process has this pid by now
+        if _start_time(pid) in (started, None):  # otherwise another process has this pid by now
             for kill in (os.killpg, os.kill):  # a rank that runs a function has no process group of its own
                 with suppress(OSError):
                     kill(pid, signal.SIGKILL)

@@ -8,9 +8,10 @@ hide a change of public behaviour here.
 from pathlib import Path
 
 import raftkv_cli
+from raftkv.common.processes import read_processes
 from raftkv_cli.jobs.work.attempt import SUPERVISOR
 from raftkv_cli.main import main
-from raftkv_cli.supervision.supervisor import MARK_VARIABLE, Supervisor, read_processes, send_each
+from raftkv_cli.supervision.supervisor import MARK_VARIABLE, Supervisor, send_each
 from raftkv_cli.supervision.terminal import HANG_UP_SECONDS
 from raftkv_jepsen.machines.cluster import CLUSTER_NAME, Cluster
 from raftkv_jepsen.machines.ports import PortReservations

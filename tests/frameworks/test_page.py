@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv_cli.supervision.supervisor import read_processes
+from raftkv.common.processes import read_processes
 from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.process import raftkv_environment
 from tests.support.shell import descendants

@@ -8,6 +8,7 @@ import signal
 from enum import Enum, auto
 from typing import Callable, Final, NamedTuple
 
+from raftkv.common.exit_codes import SAVED
 from raftkv_cli import exit_codes
 from raftkv_cli.stop_signals import STOPPING, WARNING
 
@@ -16,10 +17,6 @@ SIGNAL_SPREAD_SECONDS: Final = 2.0
 PRECAUTION_SECONDS: Final = 1.0
 PRECAUTION_SHARE: Final = 0.01
 """Without a sign of a signal, the wait is this share of the run time, up to PRECAUTION_SECONDS."""
-
-
-SAVED: Final = 75
-"""EX_TEMPFAIL, with which `raftkv.stoppable` and torchrun exit after a save."""
 
 
 class Cause(Enum):

@@ -22,6 +22,7 @@ from functools import partial
 from types import FrameType
 from typing import Callable, Iterator, Mapping, NamedTuple, Sequence
 
+from raftkv.common.processes import all_pids, read_processes
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.output import is_interactive, write_message
@@ -47,10 +48,8 @@ from raftkv_cli.supervision.supervisor import (
     NEVER,
     POLL_SECONDS,
     Supervisor,
-    all_pids,
     lease_clock,
     reaction_seconds,
-    read_processes,
     send_each,
     with_mark,
 )

@@ -11,17 +11,10 @@ import threading
 import time
 from typing import NamedTuple, Sequence
 
+from raftkv.common.processes import Process, all_pids, read_process
 from raftkv_cli.output import write_message
 from raftkv_cli.supervision.stop_report import StopReport, listed
-from raftkv_cli.supervision.supervisor import (
-    NEVER,
-    Process,
-    Supervisor,
-    all_pids,
-    lease_clock,
-    read_process,
-    runs_under_timeout,
-)
+from raftkv_cli.supervision.supervisor import NEVER, Supervisor, lease_clock, runs_under_timeout
 
 KEEP, END, WAIT = "keep", "end", "wait"
 SILENT_SECONDS = 1.0

@@ -4,7 +4,8 @@ import os
 import signal
 from typing import Final, Sequence
 
-from raftkv_cli.supervision.supervisor import NEVER, Process, Supervisor
+from raftkv.common.processes import Process
+from raftkv_cli.supervision.supervisor import NEVER, Supervisor
 
 LISTED_MAX: Final = 5
 LEFT: Final = "processes that the command has left running"

@@ -8,7 +8,13 @@ import signal
 import sys
 import time
 from contextlib import suppress
-from typing import Iterable, Iterator, NamedTuple, Sequence
+from typing import Iterable, Iterator, Sequence
+
+if __name__ == "__main__":  # See `watch_for_older_holder`.
+    sys.path.append(os.path.dirname(os.path.dirname(os.path.dirname(__file__))))
+    import raftkv_cli  # noqa: F401 (it finds the library)
+
+from raftkv.common.processes import Process, all_pids, read_process, read_processes
 
 MARK_VARIABLE = "RAFTKV_HELD_MARK"
 POLL_SECONDS = 0.02
@@ -19,36 +25,6 @@ NEVER = float("inf")
 def lease_clock() -> float:
     """Reads the clock of raftkv.client.process.clock, which all processes share and which advances during a suspend."""
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
-
-
-class Process(NamedTuple):
-    """What /proc says about a process. Sorting puts older processes first."""
-
-    started_ticks: int
-    pid: int
-    parent: int
-    group: int
-    ignored_signals: int
-    """One bit for each signal."""
-    state: bytes
-    caught_signals: int = 0
-    session: int = 0
-    name: str = ""
-
-    @property
-    def identity(self) -> tuple[int, int]:
-        """Tells this process from a later one with the same pid."""
-        return self.pid, self.started_ticks
-
-    @property
-    def handles_sigterm(self) -> bool:
-        return self.catches(signal.SIGTERM)
-
-    def catches(self, number: int) -> bool:
-        return bool(self.caught_signals >> (number - 1) & 1)
-
-    def ignores(self, number: int) -> bool:
-        return bool(self.ignored_signals >> (number - 1) & 1)
 
 
 def reaction_seconds(grace_seconds: float) -> float:
@@ -248,27 +224,6 @@ class Supervisor:
         return process.group == self.group != 0
 
 
-def all_pids() -> list[int]:
-    """Returns the pids of all processes on the machine, or an empty list without /proc."""
-    return [int(name) for name in os.listdir("/proc") if name.isdigit()] if os.path.isdir("/proc/self") else []
-
-
-def read_process(pid: int) -> Process:
-    """Raises OSError if the process has exited, or there is no /proc."""
-    with open(f"/proc/{pid}/stat", "rb") as file:
-        head, _, rest = file.read().rpartition(b")")
-    name, fields = head.partition(b"(")[2].decode(errors="replace"), rest.split()
-    # The fields are counted from the state.
-    parent, group, session, started, ignored, caught = (int(fields[index]) for index in (1, 2, 3, 19, 30, 31))
-    return Process(started, pid, parent, group, ignored, fields[0], caught, session, name)
-
-
-def read_processes(pids: Iterable[int]) -> Iterator[Process]:
-    for pid in pids:
-        with suppress(OSError, IndexError):  # it has exited
-            yield read_process(pid)
-
-
 def has_mark(pid: int, mark: str) -> bool:
     return mark != "" and mark.encode() in marks_of(pid)
 
@@ -311,7 +266,7 @@ def watch_for_older_holder(mark: str, grace_seconds: float) -> None:
     """The watchdog of a holder of version 0.6, which runs this file if its package was upgraded while it waited.
 
     That holder writes the command's process group to stdin and, on a normal exit, a period. It starts Python with
-    `-I -S`, so this file can import only the standard library.
+    `-I -S`, so this file can import only the standard library and raftkv's own modules.
     """
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
         signal.signal(number, signal.SIG_IGN)  # systemd and others send them to all processes at once

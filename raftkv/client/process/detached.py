@@ -9,6 +9,7 @@ import subprocess
 import sys
 from typing import Final, Literal, Sequence
 
+from raftkv.common.processes import parse_stat
 from raftkv.errors import ConfigError
 
 OWN_STAT: Final = "/proc/self/stat"
@@ -59,8 +60,7 @@ def start(module: str, descriptors: Sequence[int], *, stdin: int, stderr: int) -
 def state_of(stat: int) -> Literal["running", "stopped", "ended"]:
     """The state of the process that has opened OWN_STAT as this descriptor."""
     try:
-        text = os.pread(stat, 4096, 0)
+        letter = parse_stat(os.pread(stat, 4096, 0)).state
     except ProcessLookupError:
         return "ended"
-    letter = text.rpartition(b") ")[2][:1]  # the state follows the program's name, which can contain anything
     return "ended" if letter in (b"Z", b"X") else "stopped" if letter in (b"T", b"t") else "running"

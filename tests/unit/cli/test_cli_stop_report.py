@@ -9,9 +9,10 @@ import sys
 
 import pytest
 
+from raftkv.common.processes import Process
 from raftkv_cli.jobs.work.supervisor import Order
 from raftkv_cli.supervision.stop_report import StopReport
-from raftkv_cli.supervision.supervisor import NEVER, Process, Supervisor
+from raftkv_cli.supervision.supervisor import NEVER, Supervisor
 from tests.support.systems import needs_linux
 
 pytestmark = [needs_linux("/proc"), pytest.mark.slow]

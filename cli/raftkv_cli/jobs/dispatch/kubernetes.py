@@ -11,6 +11,7 @@ import math
 import re
 from typing import Any, Final, Hashable, Mapping
 
+from raftkv.common.exit_codes import SAVED
 from raftkv.jobs.model.job import Job
 from raftkv_cli.jobs.dispatch.executor import (
     Assignment,
@@ -22,7 +23,6 @@ from raftkv_cli.jobs.dispatch.executor import (
     output_of,
 )
 from raftkv_cli.jobs.dispatch.rule import Launch, State
-from raftkv_cli.supervision.exit_cause import SAVED
 
 LABEL: Final = "raftkv/dispatcher"
 ANNOTATION: Final = "raftkv/job"

@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 from typing import Final, Iterator
 
 from raftkv.api.blocking.job_claim import JobClaim
+from raftkv.common.exit_codes import SAVED
 from raftkv.errors import FencingTokenStale, NotAcquired
 from raftkv.jobs import tooling
 from raftkv.jobs.model.job import NAME_BYTES_MAX, Job
@@ -25,7 +26,7 @@ from raftkv_cli.jobs.options import queue_of, resources
 from raftkv_cli.output import write_message
 from raftkv_cli.spec import UsageError
 from raftkv_cli.stop_signals import StopSignals
-from raftkv_cli.supervision.exit_cause import SAVED, Work
+from raftkv_cli.supervision.exit_cause import Work
 from raftkv_cli.supervision.held_command import check_runnable, run_while_held
 
 POLL_S: Final = 0.2

@@ -3,9 +3,10 @@
 import signal
 from typing import Literal, NamedTuple, Sequence
 
+from raftkv.common.exit_codes import SAVED
 from raftkv_cli import exit_codes
 from raftkv_cli.jobs.dispatch.squeue import LOST_NODE, OUT_OF_TIME
-from raftkv_cli.supervision.exit_cause import SAVED, KilledByWarning, Outcome
+from raftkv_cli.supervision.exit_cause import KilledByWarning, Outcome
 
 
 class Verdict(NamedTuple):

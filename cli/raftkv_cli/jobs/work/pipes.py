@@ -5,7 +5,7 @@ import stat
 from contextlib import suppress
 from typing import Iterable, Sequence
 
-from raftkv_cli.supervision.supervisor import Process
+from raftkv.common.processes import Process
 
 
 def readers_of(writers: Iterable[Process], among: Sequence[Process]) -> list[Process]:

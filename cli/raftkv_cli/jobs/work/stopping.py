@@ -17,17 +17,16 @@ from contextlib import suppress
 from enum import Enum, auto
 from typing import Final, Mapping, NamedTuple, Sequence
 
+from raftkv.common.processes import Process, read_processes
 from raftkv_cli.jobs.work.pipes import readers_of
 from raftkv_cli.supervision.supervisor import (
     NEVER,
     POLL_SECONDS,
     SUSPEND_SECONDS,
-    Process,
     Supervisor,
     lease_clock,
     marks_of,
     reaction_seconds,
-    read_processes,
     runs_under_timeout,
     send_each,
 )

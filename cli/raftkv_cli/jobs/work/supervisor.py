@@ -18,11 +18,12 @@ import time
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from raftkv.common.processes import read_process
 from raftkv_cli.jobs.work.stopping import supervisor_for
 from raftkv_cli.supervision.adoption import adopt_orphans
 from raftkv_cli.supervision.deadlines import CLOCK_POLL_SECONDS, Deadlines
 from raftkv_cli.supervision.stop_report import StopReport
-from raftkv_cli.supervision.supervisor import NEVER, lease_clock, read_process
+from raftkv_cli.supervision.supervisor import NEVER, lease_clock
 
 CHUNK_BYTES: Final = 64 * 1024
 CHUNKS_MAX: Final = 64

@@ -6,6 +6,7 @@ from typing import Final, Protocol
 
 from raftkv.client.recipes.base.reports import StopCode
 from raftkv.client.recipes.base.waiting import Deadline
+from raftkv.common.exit_codes import SAVED
 
 POLL_S: Final = 1.0
 """How soon a wait for work notices a stop. A signal does not interrupt a request."""
@@ -15,8 +16,8 @@ class Stopped(BaseException):
     """Leaves a `stoppable` block. It is no SystemExit, which in a task would stop the event loop before the save."""
 
 
-EXIT_CODE: Final = StopCode(75)
-"""EX_TEMPFAIL, which tells `job claim` and other executors that the work is to run again."""
+EXIT_CODE: Final = StopCode(SAVED)
+"""The code of the SystemExit with which a stopped block leaves the program."""
 
 
 def is_stop(error: BaseException | None) -> bool:

@@ -1,0 +1,67 @@
+"""Reads what Linux says about a process in /proc/PID/stat.
+
+Supervisors and watchdogs import this module without site-packages, so it needs only the standard library.
+"""
+
+import os
+import signal
+from contextlib import suppress
+from typing import Iterable, Iterator, NamedTuple
+
+
+class Process(NamedTuple):
+    """What /proc says about a process. Sorting puts older processes first."""
+
+    started_ticks: int
+    pid: int
+    parent: int
+    group: int
+    ignored_signals: int
+    """One bit for each signal."""
+    state: bytes
+    caught_signals: int = 0
+    session: int = 0
+    name: str = ""
+
+    @property
+    def identity(self) -> tuple[int, int]:
+        """Tells this process from a later one with the same pid."""
+        return self.pid, self.started_ticks
+
+    @property
+    def handles_sigterm(self) -> bool:
+        return self.catches(signal.SIGTERM)
+
+    def catches(self, number: int) -> bool:
+        return bool(self.caught_signals >> (number - 1) & 1)
+
+    def ignores(self, number: int) -> bool:
+        return bool(self.ignored_signals >> (number - 1) & 1)
+
+
+def parse_stat(text: bytes) -> Process:
+    """Parses the content of /proc/PID/stat. Raises ProcessLookupError if it is empty, because the process is gone."""
+    # The program's name stands in parentheses, and can contain anything. So the fields are counted from the state.
+    head, _, rest = text.rpartition(b")")
+    pid, _, name = head.partition(b"(")
+    if not (fields := rest.split()):
+        raise ProcessLookupError("the process has exited")
+    parent, group, session, started, ignored, caught = (int(fields[index]) for index in (1, 2, 3, 19, 30, 31))
+    return Process(started, int(pid), parent, group, ignored, fields[0], caught, session, name.decode(errors="replace"))
+
+
+def read_process(pid: int) -> Process:
+    """Raises OSError if the process has exited, or there is no /proc."""
+    with open(f"/proc/{pid}/stat", "rb") as file:
+        return parse_stat(file.read())
+
+
+def read_processes(pids: Iterable[int]) -> Iterator[Process]:
+    for pid in pids:
+        with suppress(OSError):  # it has exited
+            yield read_process(pid)
+
+
+def all_pids() -> list[int]:
+    """Returns the pids of all processes on the machine, or an empty list without /proc."""
+    return [int(name) for name in os.listdir("/proc") if name.isdigit()] if os.path.isdir("/proc/self") else []
