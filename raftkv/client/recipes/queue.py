@@ -27,16 +27,15 @@ from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import LeaseHandle, runtime_of
 from raftkv.client.recipes.base.block import begins_block
 from raftkv.client.recipes.base.claims import AsyncClaimBase, AsyncWorkQueue
+from raftkv.client.recipes.base.ending import Ending
 from raftkv.client.recipes.base.entry_choice import PRIORITY_MAX as PRIORITY_MAX
 from raftkv.client.recipes.base.entry_choice import EntryChoice, checked_priority
 from raftkv.client.recipes.base.holding import TTL_S
 from raftkv.client.recipes.base.idle_workers import IdleWorker, wake_workers
 from raftkv.client.recipes.base.names import printable
-from raftkv.client.recipes.base.open_block import is_stop
 from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.outages import PAUSE_S, Expiring, release, through_outages, while_valid
 from raftkv.client.recipes.base.paging import page, ranges_of
-from raftkv.client.recipes.base.reports import is_interrupt, is_success
 from raftkv.client.recipes.base.waiting import Deadline, check_duration
 from raftkv.client.results import KeyValue, TxnResult
 from raftkv.client.sansio.requests import Bytes, as_bytes, as_integer, as_seconds, put_keeping_value
@@ -346,17 +345,14 @@ class AsyncClaim(AsyncClaimBase):
         # A forked child that exits through this block leaves the claim to its parent.
         if not self._is_open or (error is not None and self._lease.is_inherited):
             return
+        ending = self._ending(error)
         try:
-            if not is_success(error):
-                await self._return(0.0, waits=not is_interrupt(error), counts=not is_stop(error))
-            elif self._watch.was_seen_lost:
-                # A lease that may have expired can still exist after an outage, so the cluster would accept `ack`.
-                await self._return(0.0, waits=True)
-                raise self._lost_error()
-            elif self._is_unfinished:
-                await self._return(0.0, waits=True, counts=False)
-            else:
+            if ending is Ending.DONE:
                 await self.ack()
+            else:
+                await self._return(0.0, waits=ending is not Ending.INTERRUPTED, counts=ending is not Ending.STOPPED)
+            if ending is Ending.SAW_LOSS:
+                raise self._lost_error()
         except RaftKVError as failure:
             self._on_block_failed(failure, error)
 

@@ -10,9 +10,9 @@ from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.adapter import runtime_of
 from raftkv.client.recipes.base.block import free_eventually
 from raftkv.client.recipes.base.claims import AsyncClaimBase
-from raftkv.client.recipes.base.open_block import is_stop
+from raftkv.client.recipes.base.ending import Ending
 from raftkv.client.recipes.base.outages import is_temporary
-from raftkv.client.recipes.base.reports import as_text, failure, is_interrupt, is_success, warn
+from raftkv.client.recipes.base.reports import as_text, failure, is_success, warn
 from raftkv.client.recipes.base.waiting import check_duration, check_seconds
 from raftkv.client.sansio.requests import as_seconds
 from raftkv.common.units import Revision
@@ -286,23 +286,22 @@ class AsyncJobClaim(AsyncClaimBase):
         if not own.is_open or (error is not None and self._lease.is_inherited):
             return
         was_held = self._lease.valid_for > 0
+        ending = self._ending(error)
         try:
-            if own.state == REPORTING or (error is not None and is_interrupt(error)):
-                return
+            if own.state == REPORTING or ending is Ending.INTERRUPTED:
+                return  # `_withdraw` finishes the report, or gives the job back.
             if own.report is not None:
                 await self._end(own.report)
-            elif self._was_stopped or is_stop(error):
-                await self.nack()
-            elif error is not None and not is_success(error):
+            elif ending is Ending.DONE:
+                await self.complete()
+            elif ending is Ending.FAILED:
+                assert error is not None, "work that has returned has not failed"
                 await self.fail(failure(error))
-            elif self._watch.was_seen_lost:
-                # A lease that may have expired can still exist after an outage, so the cluster would accept a success.
-                await self.nack()
-                raise FencingTokenStale(f"job {self.id!r} was given back, because its worker saw `lost` before the end")
-            elif self._is_unfinished:
+            elif ending is Ending.STOPPED:
                 await self.nack()
             else:
-                await self.complete()
+                await self.nack()
+                raise FencingTokenStale(f"job {self.id!r} was given back, because its worker saw `lost` before the end")
         except RaftKVError as refusal:
             # If the claim was valid when the block exited and has expired since, only an outage has delayed the report.
             # That is logged instead of raised.
@@ -361,7 +360,7 @@ class AsyncJobClaim(AsyncClaimBase):
             raise FencingTokenStale(f"job {self.id!r} is given back, because its worker stops")
 
     @property
-    def _was_stopped(self) -> bool:
+    def _saw_stop(self) -> bool:
         """Whether a stop may have stopped the handler early. A handler that never saw the stop has run in full."""
         stopping: Any = self._stopping
         has_seen_loss = self._is_taken_back and self._watch.was_seen_lost
@@ -373,7 +372,7 @@ class AsyncJobClaim(AsyncClaimBase):
 
     def _on_returned(self, result: object) -> None:
         """Prepare the report of success, so that a later stop or cancellation does not give the job back."""
-        if self._own.state == WORKING and not (self._was_stopped or self._watch.was_seen_lost or self._is_unfinished):
+        if self._own.state == WORKING and self._ending(None) is Ending.DONE:
             self._own.become(
                 RETURNED, self._reporter.success(self.job.id, self.token, result, self._known, frees_slot=True)
             )

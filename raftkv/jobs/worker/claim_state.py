@@ -3,7 +3,7 @@
 | state | means | the end of the claim's block then |
 |---|---|---|
 | claimed | the program has the claim, and has not entered a `with` block | |
-| working | the block runs | reports how the block has exited |
+| working | the block runs | reports how the block has exited: see client/recipes/base/ending.py |
 | returned | the handler of `work` has returned its result | reports that result, even if the worker stops meanwhile |
 | cut short | `work` has cancelled the handler, or has not run it | gives the job back |
 | reporting | the report is being sent, or has failed | finishes an interrupted report, or gives the job back |

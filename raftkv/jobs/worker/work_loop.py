@@ -40,19 +40,17 @@ from typing import (
 from raftkv.client.process import fork
 from raftkv.client.recipes.base.adapter import run
 from raftkv.client.recipes.base.claim_watch import WATCHED_AFTER_S
+from raftkv.client.recipes.base.ending import Ending
 from raftkv.client.recipes.base.handler_threads import handler_mark, running_threads, wait_for_threads, wait_to_end
 from raftkv.client.recipes.base.idle_workers import wake_workers
-from raftkv.client.recipes.base.open_block import is_stop
 from raftkv.client.recipes.base.outages import is_temporary
-from raftkv.client.recipes.base.reports import as_text, is_interrupt, is_success, warn
+from raftkv.client.recipes.base.reports import as_text, is_interrupt, warn
 from raftkv.client.recipes.base.waiting import check_duration
 from raftkv.client.sansio.requests import as_integer, as_seconds
 from raftkv.errors import InvalidRequest, NotAcquired, RaftKVError
 from raftkv.jobs.worker.batching import Batcher, Slots
 from raftkv.jobs.worker.claim import AsyncJobClaim
-from raftkv.jobs.worker.claim_state import (
-    CUT_SHORT,
-)
+from raftkv.jobs.worker.claim_state import CUT_SHORT
 from raftkv.jobs.worker.job_worker import JobWorker
 from raftkv.jobs.worker.starting import StartedJob
 from raftkv.jobs.worker.work_call import StopEvent, WorkCall, claiming_for, handled_claim, handling_for
@@ -124,18 +122,14 @@ def _on_raised(claim: AsyncJobClaim, error: BaseException, call: WorkCall) -> No
 
     A signal to the whole process group also kills the handler's child processes, which is not the job's fault.
     """
-    if (
-        call.is_signalled
-        and claim._own.is_unreported
-        and not (is_success(error) or is_stop(error) or claim._was_stopped)
-    ):
+    if call.is_signalled and claim._own.is_unreported and claim._ending(_as_failure(error)) is Ending.FAILED:
         claim._own.become(CUT_SHORT)
         warn("job %s is given back, because its handler has failed after a signal: %s", claim.id, as_text(error))
 
 
 def _log(claim: AsyncJobClaim, error: BaseException, was_stopped: bool) -> None:
     """`was_stopped` says that the work was stopped before its claim was closed, so that an error is to be expected."""
-    if not (is_success(error) or is_interrupt(error) or is_stop(error) or was_stopped or claim._was_stopped):
+    if not was_stopped and claim._ending(error) is Ending.FAILED:
         import logging
 
         logging.getLogger("raftkv.worker").error("job %s has not succeeded", claim.id, exc_info=error)
@@ -439,7 +433,7 @@ class _Threads(Generic[C]):
                 except BaseException as error:
                     self._check_signals(claim)
                     _on_raised(claim, error, self._call)
-                    was_stopped = claim._was_stopped
+                    was_stopped = claim._saw_stop
                     raise _as_failure(error)  # noqa: B904 (it is the same error, or has it as its cause)
                 _on_returned(claim, result)
         except _WrongHandler as error:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Awaitable, Callable, Collection, Mapping,
 from raftkv.client.process.pickling import PickledByArguments, refuse_pickle
 from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.claim_watch import ClaimWatch, SeenExpiry, add_void_reasons
+from raftkv.client.recipes.base.ending import Ending, ending_of
 from raftkv.client.recipes.base.holding import enter_lease
 from raftkv.client.recipes.base.idle_workers import IdleWorker
 from raftkv.client.recipes.base.names import prefix_of, printable
@@ -267,6 +268,16 @@ class AsyncClaimBase:
     def _what(self) -> str:
         """The hold's name in messages."""
         return self._lease.what
+
+    @property
+    def _saw_stop(self) -> bool:
+        """Whether the work has seen the stop of `Jobs.work`, which only the claim of a job can."""
+        return False
+
+    def _ending(self, error: BaseException | None) -> Ending:
+        """How the claim ends if its work finishes now, with this error or with None."""
+        saw_loss = self._watch.was_seen_lost
+        return ending_of(error, saw_stop=self._saw_stop, saw_loss=saw_loss, is_unfinished=self._is_unfinished)
 
     async def _check_block_order(self, withdraw: Callable[[], Awaitable[None]]) -> None:
         """Refuse to begin the claim's block inside a `stoppable` block that would save after the claim's release."""
