@@ -7,6 +7,7 @@ what they ask.
 
 from typing import TYPE_CHECKING, Any, Callable
 
+from raftkv.client.sansio.call_errors import connect_error, connection_lost_error, window_full_error
 from raftkv.client.sansio.endpoints import ClusterView
 from raftkv.client.sansio.protocol import failure_of, parse_handshake, timeout_ms
 from raftkv.client.sansio.retry import (
@@ -18,10 +19,7 @@ from raftkv.client.sansio.retry import (
     Send,
     Stop,
     Wait,
-    connect_error,
-    connection_lost_error,
     default_attempt_timeout_s,
-    window_full_error,
 )
 from raftkv.client.sansio.session import ENDS_SESSION, ClientSession, ClientSessions
 from raftkv.errors import ClusterMismatch, RaftKVError, SessionExpired

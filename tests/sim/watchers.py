@@ -10,9 +10,10 @@ of its range, in order, those of a revision together, up to the last reported pr
 from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.client.results import KeyValue
+from raftkv.client.sansio.call_errors import connect_error, connection_lost_error, no_answer_error
 from raftkv.client.sansio.endpoints import ClusterView
 from raftkv.client.sansio.protocol import parse_handshake
-from raftkv.client.sansio.retry import connect_error, connection_lost_error, default_attempt_timeout_s, no_answer_error
+from raftkv.client.sansio.retry import default_attempt_timeout_s
 from raftkv.client.sansio.watch_state import Event, MemberSelector, Only, WatchBatch, WatchState, watch_command
 from raftkv.common.units import Revision
 from raftkv.errors import RaftKVError, WatchCompacted

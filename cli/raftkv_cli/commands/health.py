@@ -8,8 +8,8 @@ import re
 from itertools import permutations
 from typing import Sequence
 
+from raftkv.client.sansio.call_errors import mismatch_error
 from raftkv.client.sansio.endpoints import Handshake
-from raftkv.client.sansio.retry import mismatch_error
 from raftkv.client.tls import TlsConnector
 from raftkv.errors import ClusterMismatch
 from raftkv_cli import exit_codes

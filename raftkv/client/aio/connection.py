@@ -15,6 +15,7 @@ from raftkv.client.aio.home_loop import detach_from_parent
 from raftkv.client.aio.stall_timeout import StallTolerantTimeout
 from raftkv.client.options import Options
 from raftkv.client.process.name_lookup import note_accepting, resolve_async
+from raftkv.client.sansio.call_errors import connect_error, connection_lost_error, no_handshake_error
 from raftkv.client.sansio.endpoints import LATE_READ_S, Handshake, Route, split_address
 from raftkv.client.sansio.protocol import (
     HELLO_ID,
@@ -25,7 +26,7 @@ from raftkv.client.sansio.protocol import (
     ClientProtocol,
     oversize,
 )
-from raftkv.client.sansio.retry import READ, Retry, connect_error, connection_lost_error, no_handshake_error
+from raftkv.client.sansio.retry import READ, Retry
 from raftkv.client.sansio.session import ClientSession
 from raftkv.client.sansio.tracing import RetryListener
 from raftkv.errors import RaftKVError

@@ -22,6 +22,7 @@ from raftkv.client.options import (
 )
 from raftkv.client.process import fork
 from raftkv.client.sansio import tracing
+from raftkv.client.sansio.call_errors import window_full_error
 from raftkv.client.sansio.denial import with_subject
 from raftkv.client.sansio.endpoints import ClusterView
 from raftkv.client.sansio.protocol import ClientProtocol, failure_of
@@ -38,7 +39,6 @@ from raftkv.client.sansio.retry import (
     Stop,
     Wait,
     limit_attempt_s,
-    window_full_error,
 )
 from raftkv.client.sansio.session import ENDS_SESSION, WINDOW, ClientSession, ClientSessions, draw_session_id
 from raftkv.client.sansio.write_window import WriteWindow, is_late

@@ -18,10 +18,10 @@ from raftkv.client.aio.home_loop import PARENT_LOOP, check_loop, is_over, runnin
 from raftkv.client.options import Options
 from raftkv.client.process import fork
 from raftkv.client.process.pickling import refuse_pickle
+from raftkv.client.sansio.call_errors import no_answer_error
 from raftkv.client.sansio.debug_log import debug
 from raftkv.client.sansio.endpoints import ClusterView
 from raftkv.client.sansio.requests import as_timeout, draw
-from raftkv.client.sansio.retry import no_answer_error
 from raftkv.client.sansio.watch_state import (
     FOREVER_S,
     SILENCE_ATTEMPTS,

@@ -13,9 +13,10 @@ from typing import Any, Callable, Final, NamedTuple, TypeAlias
 
 from raftkv.client.etcd.endpoints import NO_LOGIN, EndpointRotation
 from raftkv.client.etcd.rpcs import AUTHENTICATE, LOG_IN, Pause, Program, Rpc
+from raftkv.client.sansio.call_errors import timeout_error
 from raftkv.client.sansio.debug_log import debug
 from raftkv.client.sansio.requests import draw
-from raftkv.client.sansio.retry import is_cut_short, timeout_error
+from raftkv.client.sansio.retry import is_cut_short
 from raftkv.client.sansio.watch_state import is_transient
 from raftkv.errors import OutcomeUnknown, RaftKVError, Unreachable, from_code
 from raftkv.wire.commands import Answer

@@ -21,10 +21,10 @@ from weakref import ref
 from raftkv.client.options import CONNECTIONS_MAX, Options
 from raftkv.client.process.name_lookup import note_accepting, resolve
 from raftkv.client.process.signal_safe_lock import SignalSafeLock
+from raftkv.client.sansio.call_errors import connect_error, connection_lost_error, no_handshake_error
 from raftkv.client.sansio.endpoints import Handshake, Route, split_address
 from raftkv.client.sansio.protocol import HELLO_ID, LOGIN_TIMEOUT_S, READ_BYTES, TRANSFER_BYTES_MIN, ClientProtocol
 from raftkv.client.sansio.requests import draw
-from raftkv.client.sansio.retry import connect_error, connection_lost_error, no_handshake_error
 from raftkv.client.sansio.session import ClientSession
 from raftkv.client.tls import TlsConnector
 from raftkv.common.shedding import ANSWER_MARGIN, must_shed

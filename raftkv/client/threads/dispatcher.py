@@ -24,6 +24,7 @@ from raftkv.client.options import (
 from raftkv.client.process import fork
 from raftkv.client.process.signal_safe_lock import SignalSafeLock
 from raftkv.client.sansio import tracing
+from raftkv.client.sansio.call_errors import connection_lost_error, window_full_error
 from raftkv.client.sansio.debug_log import debug
 from raftkv.client.sansio.denial import with_subject
 from raftkv.client.sansio.endpoints import LATE_READ_S, ROUND_TRIPS, ClusterView
@@ -42,9 +43,7 @@ from raftkv.client.sansio.retry import (
     Send,
     Stop,
     Wait,
-    connection_lost_error,
     limit_attempt_s,
-    window_full_error,
 )
 from raftkv.client.sansio.session import ENDS_SESSION, WINDOW, ClientSession, ClientSessions, draw_session_id
 from raftkv.client.threads.connection import (

@@ -15,9 +15,9 @@ from raftkv.client.options import Options
 from raftkv.client.process import fork
 from raftkv.client.process.pickling import refuse_pickle
 from raftkv.client.process.signal_safe_lock import SignalSafeLock
+from raftkv.client.sansio.call_errors import connection_lost_error, no_answer_error
 from raftkv.client.sansio.debug_log import debug
 from raftkv.client.sansio.requests import as_timeout, draw
-from raftkv.client.sansio.retry import connection_lost_error, no_answer_error
 from raftkv.client.sansio.watch_state import (
     FOREVER_S,
     SILENCE_ATTEMPTS,

@@ -17,7 +17,7 @@ import pytest
 import raftkv
 from raftkv import NewJob
 from raftkv.client.recipes.base.outages import as_one_write
-from raftkv.client.sansio import retry
+from raftkv.client.sansio import call_errors
 from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.errors import DeadlineExceeded, NoSpace, NotAcquired, Overloaded, RaftKVError
 from raftkv.jobs import submitting
@@ -50,8 +50,8 @@ def small_batches(monkeypatch):
 
 def timed_out(is_write, is_uncertain):
     """The error that the client makes if the leader has shed the last attempt."""
-    tried = {"n1:2379": retry.window_full_error(5, 16)} if is_write else {}
-    return retry.timeout_error(
+    tried = {"n1:2379": call_errors.window_full_error(5, 16)} if is_write else {}
+    return call_errors.timeout_error(
         tried, timeout_s=5, is_write=is_write, uncertain=is_uncertain, reached=True, mismatches={}
     )
 
@@ -424,7 +424,7 @@ def test_an_interrupted_job_submit_is_finished_as_it_says(cli, recording_cluster
 
 
 def test_a_retry_that_is_shed_does_not_deny_an_attempt_without_an_answer():
-    assert not DENIAL.search(str(retry.with_outcome(timed_out(True, False), is_write=True, uncertain=True)))
+    assert not DENIAL.search(str(call_errors.with_outcome(timed_out(True, False), is_write=True, uncertain=True)))
     errors = [timed_out(True, True), timed_out(True, False)]
 
     async def attempt():

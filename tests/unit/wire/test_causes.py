@@ -8,13 +8,8 @@ import ssl
 import pytest
 
 from raftkv.client.backup import is_of_another_cluster
-from raftkv.client.sansio.retry import (
-    connect_error,
-    is_starting_here,
-    no_answer_error,
-    no_handshake_error,
-    timeout_error,
-)
+from raftkv.client.sansio.call_errors import connect_error, no_answer_error, no_handshake_error, timeout_error
+from raftkv.client.sansio.retry import is_starting_here
 from raftkv.errors import ClusterMismatch, PermissionDenied, RaftKVError, UserEmpty, base
 from raftkv.rendezvous.round import round_ended
 from raftkv.rendezvous.torchrun.rules import read_note

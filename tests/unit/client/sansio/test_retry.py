@@ -2,12 +2,12 @@
 session.
 """
 
-import ssl
 from typing import Any
 
 import pytest
 
 from raftkv import errors
+from raftkv.client.sansio.call_errors import connect_error
 from raftkv.client.sansio.endpoints import ClusterView, Handshake, Peer
 from raftkv.client.sansio.retry import (
     CONTROL,
@@ -20,7 +20,6 @@ from raftkv.client.sansio.retry import (
     Send,
     Stop,
     Wait,
-    connect_error,
     default_attempt_timeout_s,
 )
 from raftkv.client.sansio.session import ClientSession
@@ -621,24 +620,6 @@ def test_a_call_with_its_own_timeout_does_not_wait_for_the_first_leader():
     call.on_connected(100.1)
     call.on_refused(100.2, NO_FIRST_LEADER)
     assert call.deadline == DEADLINE
-
-
-@pytest.mark.parametrize(
-    "error",
-    [
-        ssl.SSLEOFError(8, "EOF occurred in violation of protocol (_ssl.c:1006)"),
-        ssl.SSLZeroReturnError(6, "TLS/SSL connection has been closed (EOF) (_ssl.c:992)"),
-        ssl.SSLError(1, "[SSL: UNEXPECTED_EOF_WHILE_READING] unexpected eof while reading (_ssl.c:992)"),
-    ],
-)
-def test_a_closed_handshake_has_one_message_with_every_openssl(error):
-    assert connect_error(error).message == "no TLS: connection closed during the handshake"
-
-
-@pytest.mark.parametrize("alert", ["tlsv1 alert unknown ca", "sslv3 alert certificate expired"])
-def test_a_refused_client_certificate_is_not_taken_for_a_lack_of_tls(alert):
-    error = connect_error(ssl.SSLError(1, f"[SSL: ALERT] {alert} (_ssl.c:1006)"))
-    assert error.message == f"the member refuses this client's certificate: {alert}"
 
 
 LAST_ATTEMPTS = {
