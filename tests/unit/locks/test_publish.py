@@ -63,6 +63,26 @@ def test_each_input_counts_once_after_a_fault_at_each_step(raftkv_cluster, tmp_p
             assert list(map(int, Path(path).read_text().split())) == list(range(number + 1))
 
 
+@pytest.mark.parametrize("files", [[""], ["config", "shards/0"]], ids=["file", "folder"])
+def test_the_result_and_its_name_are_durable_before_the_pointer_moves(raftkv_cluster, tmp_path, monkeypatch, files):
+    """A name is durable only once its folder is synced. Otherwise a power failure leaves a pointer to nothing."""
+    synced = set()
+
+    def save(old, new):
+        for name in files:
+            Path(new, name).parent.mkdir(parents=True, exist_ok=True)
+            Path(new, name).touch()
+
+    def record_sync(descriptor):
+        if kv.get("model") is None:
+            synced.add(os.fstat(descriptor).st_ino)
+
+    monkeypatch.setattr(os, "fsync", record_sync)
+    with raftkv.Client() as kv, kv.lock("a") as lock:
+        lock.publish("model", save, folder=tmp_path)
+    assert [path for path in (tmp_path, *tmp_path.rglob("*")) if path.stat().st_ino not in synced] == []
+
+
 async def test_asyncio_publishes_a_folder_and_refuses_mistakes(raftkv_cluster, tmp_path):
     def save(old, new):
         os.mkdir(new)
