@@ -1,0 +1,196 @@
+"""How `job dispatch slurm` reads and removes batch jobs, with Slurm's commands replaced by a list in memory.
+
+The dispatcher frees the claim of a launch that has ended or is not listed, and removes launches that have not started.
+So a wrong state here runs a job twice, or cancels a running one. tests/slurm has the tests with a real Slurm.
+"""
+
+import json
+import shlex
+from typing import Mapping, Sequence
+
+import pytest
+
+from raftkv.client.recipes.jobs.model.job import Job
+from raftkv_cli.jobs.dispatch import slurm, squeue
+from raftkv_cli.jobs.dispatch.executor import ExecutorError, digest
+from raftkv_cli.jobs.dispatch.slurm import Slurm
+
+SCOPE = "0123abcd"
+TEMPLATE = "#!/bin/bash\n#SBATCH --time=4:00:00\n"
+COMMENT = f"raftkv:{SCOPE}:{digest(TEMPLATE)}:7:fit"
+HOLDERS = {"fit": f"n0:{SCOPE}/12/0"}
+"""The first run of the batch job 12 has claimed the job."""
+
+# The states are written out, so that a change of the sets in squeue.py is noticed.
+ENDED = (
+    "BOOT_FAIL",
+    "CANCELLED",
+    "COMPLETED",
+    "DEADLINE",
+    "FAILED",
+    "NODE_FAIL",
+    "OUT_OF_MEMORY",
+    "PREEMPTED",
+    "TIMEOUT",
+)
+WAITING = ("EXPEDITING", "PENDING", "REQUEUED", "REQUEUE_FED", "REQUEUE_HOLD", "RESV_DEL_HOLD", "SPECIAL_EXIT")
+WITH_PROCESSES = ("COMPLETING", "CONFIGURING", "RESIZING", "RUNNING", "SIGNALING", "STAGE_OUT", "STOPPED", "SUSPENDED")
+UNKNOWN = "STATE_OF_A_LATER_SLURM"
+
+
+class FakeSlurm:
+    """`squeue` prints `rows`, and `sbatch` adds a row. It records all commands, and what the last one was given."""
+
+    def __init__(self) -> None:
+        self.rows: list[dict[str, str]] = []
+        """The columns of each batch job, by the names that squeue has for them."""
+        self.trailer = ""
+        """What squeue prints after the rows."""
+        self.is_down = False
+        self.commands: list[tuple[str, ...]] = []
+        self.environment: Mapping[str, str] = {}
+        self.last_input = ""
+
+    def add(self, state: str, *, run: int = 0, comment: str = COMMENT) -> None:
+        """List the batch job 12. `run` counts how often Slurm has requeued it."""
+        host = "n/a" if state in WAITING else "n0"
+        self.rows.append({"JobID": "12", "RestartCnt": str(run), "State": state, "BatchHost": host, "Comment": comment})
+
+    def output_of(self, *words: str, given: str = "", environment: Mapping[str, str] | None = None, **_: object) -> str:
+        self.commands.append(words)
+        self.environment = environment or {}
+        self.last_input = given
+        if self.is_down:
+            raise ExecutorError("Unable to contact slurm controller")
+        if words[0] == "scontrol":
+            return "ClusterName = hpc\nKillWait    = 600 sec\n"
+        if words[0] == "sbatch" and "--test-only" not in words:
+            self.add("PENDING", comment=value_of("--comment", words))
+        if words[0] == "squeue":
+            columns = [column.split(":") for column in value_of("--Format", words).split(",")]
+            lines = ("".join(row.get(name, "") + suffix for name, suffix in columns) + "\n" for row in self.rows)
+            return "".join(lines) + self.trailer
+        return ""
+
+
+def value_of(option: str, words: Sequence[str]) -> str:
+    (value,) = (word.removeprefix(f"{option}=") for word in words if word.startswith(f"{option}="))
+    return value
+
+
+@pytest.fixture
+def fake_slurm(monkeypatch: pytest.MonkeyPatch) -> FakeSlurm:
+    fake = FakeSlurm()
+    monkeypatch.setattr(slurm, "output_of", fake.output_of)
+    monkeypatch.setattr(squeue, "output_of", fake.output_of)
+    return fake
+
+
+def executor(template: str = TEMPLATE) -> Slurm:
+    return Slurm(template, "train", 60, {}, print)
+
+
+def listed(holders: Mapping[str, str], template: str = TEMPLATE) -> list[tuple[str, str, str]]:
+    """The id without its scope, the state, and the handle for a removal, of each launch."""
+    launches = executor(template).launches(SCOPE, holders)
+    return [(launch.id.removeprefix(f"{SCOPE}/"), launch.state, launch.handle) for launch in launches]
+
+
+@pytest.mark.parametrize("holders", [{}, HOLDERS], ids=["unclaimed", "claimed"])
+@pytest.mark.parametrize("state", [*WITH_PROCESSES, UNKNOWN, *ENDED])
+def test_a_batch_job_counts_as_running_until_slurm_says_that_it_has_ended(
+    fake_slurm: FakeSlurm, state: str, holders: Mapping[str, str]
+) -> None:
+    fake_slurm.add(state)
+    assert listed(holders) == [("12/0", "ended" if state in ENDED else "running", "")]
+
+
+@pytest.mark.parametrize("state", WAITING)
+def test_a_waiting_batch_job_can_be_removed(fake_slurm: FakeSlurm, state: str) -> None:
+    fake_slurm.add(state)
+    assert listed({}) == [("12/0", "pending", "12")]
+
+
+def test_a_batch_job_is_cancelled_only_if_it_is_still_pending(fake_slurm: FakeSlurm) -> None:
+    """It may have started and claimed its job since it was listed."""
+    executor().remove("12")
+    assert fake_slurm.commands == [("scancel", "--state=PENDING", "12")]
+
+
+@pytest.mark.parametrize(
+    ("state", "run", "launches"),
+    [
+        # Slurm counts the restart while the processes of the first run are still being stopped.
+        ("COMPLETING", 1, [("12/0", "running", ""), ("12/1", "running", "")]),
+        ("PENDING", 1, [("12/0", "ended", ""), ("12/1", "pending", "12")]),
+        ("RUNNING", 1, [("12/0", "ended", ""), ("12/1", "running", "")]),
+        ("RUNNING", 10, [("12/0", "ended", ""), ("12/10", "running", "")]),
+        ("REQUEUED", 0, [("12/0", "ended", "")]),
+    ],
+)
+def test_the_run_that_holds_a_claim_has_ended_once_its_requeue_is_complete(
+    fake_slurm: FakeSlurm, state: str, run: int, launches: list[tuple[str, str, str]]
+) -> None:
+    fake_slurm.add(state, run=run)
+    assert listed(HOLDERS) == launches
+
+
+def test_a_batch_job_with_a_claim_is_listed_although_its_comment_was_changed(fake_slurm: FakeSlurm) -> None:
+    fake_slurm.add("RUNNING", comment="notes of an administrator")
+    assert listed(HOLDERS) == [("12/0", "running", "")]
+
+
+@pytest.mark.parametrize("comment", ["", COMMENT.replace(SCOPE, "ffffffff"), f"a copy of {COMMENT}"])
+def test_other_batch_jobs_of_the_user_are_not_listed(fake_slurm: FakeSlurm, comment: str) -> None:
+    """The dispatcher would cancel them. The claim here is that of a batch job 12 on another Slurm cluster."""
+    fake_slurm.add("PENDING", comment=comment)
+    assert listed({"fit": "n0:ffffffff/12/0"}) == []
+
+
+@pytest.mark.parametrize(("state", "launch_state"), [("PENDING", "stuck"), ("RUNNING", "running")])
+def test_a_new_template_replaces_only_pending_batch_jobs(fake_slurm: FakeSlurm, state: str, launch_state: str) -> None:
+    fake_slurm.add(state)
+    assert [state for _, state, _ in listed({}, f"{TEMPLATE}module load cuda\n")] == [launch_state]
+
+
+@pytest.mark.parametrize("job_id", ["fit", "two words", "a:1:b", "100%25"])
+def test_a_submitted_batch_job_is_recognized_as_the_launch_of_its_job(fake_slurm: FakeSlurm, job_id: str) -> None:
+    """Otherwise each pass would submit another one."""
+    executor().start(Job(job_id, "#!/bin/sh\n#SBATCH --comment=notes\ntrue", order=7), SCOPE)
+    (launch,) = executor().launches(SCOPE, {})
+    assert (launch.job_id, launch.order, launch.state) == (job_id, 7, "pending")
+
+
+def test_a_batch_job_gets_the_scope_and_the_grace_period_of_its_dispatcher(fake_slurm: FakeSlurm) -> None:
+    """The scope marks the claims of this dispatcher. A missing launch keeps its claim for the grace period."""
+    connected = executor()
+    connected.connect()
+    connected.start(Job("fit", "true", order=7), SCOPE)
+    claim = shlex.split(fake_slurm.last_input.splitlines()[-1])
+    assignment = json.loads(value_of("--launch", claim))
+    assert (value_of("--id", claim), assignment["scope"], assignment["order"]) == ("fit", SCOPE, 7)
+    assert connected.grace_s == assignment["grace_s"] == 600
+
+
+def test_no_batch_job_is_hidden_from_the_list(fake_slurm: FakeSlurm, monkeypatch: pytest.MonkeyPatch) -> None:
+    """By default, squeue omits hidden partitions and suspended batch jobs, and obeys the filters of the environment."""
+    filters = {"SQUEUE_PARTITION", "SCANCEL_PARTITION"}
+    for name in (*filters, "SLURM_CONF"):
+        monkeypatch.setenv(name, "debug")
+    listed({})
+    assert {"squeue", "--me", "--all", "--states=all"} <= set(fake_slurm.commands[0])
+    assert fake_slurm.environment.keys() & {*filters, "SLURM_CONF"} == {"SLURM_CONF"}
+
+
+def test_a_failure_of_squeue_is_not_taken_for_an_empty_list(fake_slurm: FakeSlurm) -> None:
+    fake_slurm.is_down = True
+    with pytest.raises(ExecutorError, match="controller"):
+        listed(HOLDERS)
+
+
+@pytest.mark.parametrize("row", ["13\x1f0\x1fRUNNING\x1f\n", "13\x1fRUNNING\x1f" + "x\x1f" * 10 + "\n"])
+def test_a_row_with_other_columns_is_not_skipped(fake_slurm: FakeSlurm, row: str) -> None:
+    fake_slurm.add("RUNNING")
+    fake_slurm.trailer = row
+    with pytest.raises(ExecutorError, match="unknown format"):
+        listed(HOLDERS)
