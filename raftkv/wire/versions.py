@@ -7,6 +7,8 @@ existing command never gets new content: that needs a new command, or a new BATC
 An existing command must also keep its effect, because two versions apply the same log. A changed rule of apply, or a
 new kind of stored record, needs a new store *format*. The format is replicated, and is raised by the first write that
 needs it. Older versions refuse a store of a newer format.
+
+"Supported releases" in docs/upgrading.md says which releases this one must work with, as peers, clients and data.
 """
 
 import re

@@ -25,7 +25,8 @@ SUCCESSOR: Final = "successor"
 NEW_SUCCESSOR: Final = "new_successor"
 
 # Release 0.1.0 does not know the codes above. It recognizes a refusal by these phrases, so messages must keep them. The
-# phrases of REMOVED and FOUNDED must be at the end of the message.
+# phrases of REMOVED and FOUNDED must be at the end of the message. That release is not among the supported peers
+# (docs/upgrading.md), but "Rolling back" on that page lets a member return to it, so the handshake accepts it.
 WORDS: Final = {
     REMOVED: "was removed from the cluster",
     FOUNDED: "The cluster exists already, and new members need --join",
