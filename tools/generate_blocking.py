@@ -41,7 +41,7 @@ RULES = (
 )
 IMPORTS_ON_ONE_LINE = "lint.isort.split-on-trailing-comma = false"
 
-CALLED = {"__aenter__", "__aexit__", "__aiter__", "__contains__", "_note_ranks"}
+CALLED = {"__aenter__", "__aexit__", "__aiter__", "__contains__", "_as_hold", "_note_ranks"}
 """The methods of recipes that have a twin although their names are not public."""
 TAKING = {"acquire", "release", "campaign", "keep_leading", "resign", "enter", "leave", "__aenter__", "__aexit__"}
 """These take or give up the one thing that a thread holds through an object. An interruption must not leave it held."""

@@ -14,49 +14,27 @@ import os
 import signal
 import threading
 from contextlib import ExitStack, contextmanager
-from typing import Any, Callable, Iterator, NamedTuple
+from typing import TYPE_CHECKING, Any, Callable, Iterator
 
 from raftkv.client.process import stop_signals
 from raftkv.client.process.fork import inherited_error
 from raftkv.client.process.protected_children import protecting
 from raftkv.client.recipes.base import open_block
-from raftkv.client.recipes.base.claims import AsyncClaimBase
-from raftkv.client.recipes.base.holding import AsyncParticipant
+from raftkv.client.recipes.base.hold import Hold, Lease, Recipe, hold_of
 from raftkv.client.recipes.base.open_block import EXIT_CODE, Stopped, is_stop
 from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.base.owners import current_task
 from raftkv.client.recipes.base.reports import as_text, is_success
-from raftkv.errors import LockLost, NotHeld, RaftKVError
+from raftkv.errors import LockLost, RaftKVError
 from raftkv.former_modules import keep_released_name
 from raftkv.jobs.worker.work_call import handled_claim, handling_for
+
+if TYPE_CHECKING:
+    from raftkv.jobs.worker.claim import AsyncJobClaim
 
 _log = logging.getLogger("raftkv.client")
 _in_tasks: "list[_Block]" = []
 """The open blocks of asyncio tasks, apart from those of handlers of `work`."""
-
-
-class _Needed(NamedTuple):
-    """Something that the work of a block needs, with its name for messages."""
-
-    what: str
-    is_lost: Callable[[], bool]
-
-
-def _needed(hold: Any) -> _Needed:
-    if isinstance(hold, AsyncParticipant):
-        place = hold._owned()
-        watch = place.watch
-        what = place.lease.what
-    elif isinstance(hold, AsyncClaimBase):
-        if not hold.held:
-            raise NotHeld(f"{hold!r} is not held by this process")
-        watch = hold._watch
-        what = hold._what
-    elif hasattr(hold, "lost") and hasattr(hold, "valid_for"):
-        return _Needed("the lease", lambda: hold.valid_for <= 0)
-    else:
-        raise TypeError(f"write stoppable(claim, lock, ..., save=function): {hold!r} is nothing that is held")
-    return _Needed(what, lambda: not watch.is_over and watch.valid_for <= 0)
 
 
 def check_save(save: Any) -> None:
@@ -103,10 +81,10 @@ class stoppable:
         ...         check()
     """
 
-    def __init__(self, *holds: object, save: Callable[[], object] | None = None) -> None:
+    def __init__(self, *holds: Recipe | Lease, save: Callable[[], object] | None = None) -> None:
         if save is not None:
             check_save(save)
-        self._holds = [getattr(hold, "_async", hold) for hold in holds]
+        self._holds = holds
         self._save = save
         self._block: _Block | None = None
 
@@ -138,7 +116,7 @@ class stoppable:
     def _enter(self) -> Callable[[], None]:
         if self._block is not None and self._block.is_open:
             raise RuntimeError("this block is open already: call `raftkv.stoppable` for each `with`")
-        self._block = _Block(self._holds, has_save=self._save is not None)
+        self._block = _Block([*map(hold_of, self._holds)], has_save=self._save is not None)
         self._block.open()
         return self._block.check
 
@@ -146,15 +124,13 @@ class stoppable:
 class _Block:
     """One use of `stoppable`. It also stops whenever a block around it does."""
 
-    def __init__(self, holds: list[Any], *, has_save: bool) -> None:
+    def __init__(self, holds: list[Hold], *, has_save: bool) -> None:
         call = handling_for.get()
         self._call = call if call is not None and call.process_id == os.getpid() else None
-        self._handled: Any = handled_claim.get() if self._call is not None else None
-        if self._handled is not None and self._handled.held and self._handled not in holds:
-            holds = [*holds, self._handled]
-        self._needed = [_needed(hold) for hold in holds]
-        self._claims = [hold for hold in holds if isinstance(hold, AsyncClaimBase) and hold._is_work]
-        self._preemptions = [hold.preempted for hold in holds if hasattr(hold, "preempted")]
+        self._handled: AsyncJobClaim | None = handled_claim.get() if self._call is not None else None
+        # The job of a handler belongs to its block, whether or not the program has named it. Twice does no harm.
+        self._holds = [*holds, hold_of(self._handled)] if self._handled is not None and self._handled.held else holds
+        self._works = [hold.work for hold in self._holds if hold.work is not None]
         self._has_save = has_save
         outer = open_block.enclosing_block()
         self._outer: list[_Block] = []
@@ -176,7 +152,7 @@ class _Block:
             self._undo.enter_context(protecting((*stop_signals.SIGNALS, signal.SIGINT)))  # Ctrl-C stops `work` too.
             self._call.wants_stop_signals = True  # A handler's thread cannot catch them.
             if self._has_save:
-                self._add_to(self._handled._saving_blocks)
+                self._add(self._handled, self._call.saving_claims)
         self._undo.callback(open_block.innermost.set, open_block.innermost.get())
         open_block.innermost.set(self)
         self.is_open = True
@@ -194,15 +170,16 @@ class _Block:
                     "another task is in a `stoppable` block, and its exit would cancel this one: use "
                     "`jobs.work(handler, concurrency=2)`, or one block around both tasks, which share its `check`"
                 )
-            self._add_to(_in_tasks)
+            self._add(self, _in_tasks)
         if is_main:
             self._undo.enter_context(stop_signals.caught(self._on_signal, reports_later=True))
-            if not self._needed:
-                self._add_to(open_block.around_threads)
+            if not self._holds:
+                self._add(self, open_block.around_threads)
 
-    def _add_to(self, blocks: list[Any]) -> None:
-        blocks.append(self)
-        self._undo.callback(blocks.remove, self)
+    def _add(self, item: object, items: list[Any]) -> None:
+        """Keep the item in the list until the block closes."""
+        items.append(item)
+        self._undo.callback(items.remove, item)
 
     def _on_signal(self) -> None:
         self._was_signalled = True
@@ -213,20 +190,21 @@ class _Block:
         return self._call is None and (self._was_signalled or stop_signals.is_received())
 
     def _is_asked(self) -> bool:
-        if any(event.is_set() for event in self._preemptions):
+        if any(hold.is_preempted() for hold in self._holds):
             return True
         if self._call is None:
             return self._must_exit or any(block._is_asked() for block in self._outer[:1])
         if any(block._call is self._call and block._is_asked() for block in self._outer[:1]):
             return True
+        assert self._handled is not None, "each handler has a claim"
         # `work` first tells the other workers of a job, or their failure would use an attempt.
         return bool(self._handled.stopping.is_set() if self._handled.job.workers > 1 else self._call.is_stopped)
 
     def _loss(self) -> LockLost | None:
         for block in (self, *self._outer):
-            for needed in block._needed:
-                if needed.is_lost():
-                    return LockLost(f"the work was stopped, because {needed.what} was lost or cancelled")
+            for hold in block._holds:
+                if hold.is_lost():
+                    return LockLost(f"the work was stopped, because {hold.what} was lost or cancelled")
         return None
 
     def is_due(self) -> bool:
@@ -244,7 +222,8 @@ class _Block:
 
     def saves_after(self, claim: object) -> bool:
         # A block that saves the state of a job may work through the items of a queue.
-        return self.is_open and self._has_save and (not self._claims or claim in self._claims)
+        is_for_claim = not self._works or any(work.claim is claim for work in self._works)
+        return self.is_open and self._has_save and is_for_claim
 
     @contextmanager
     def ending(self, error: BaseException | None) -> Iterator[bool]:
@@ -256,13 +235,13 @@ class _Block:
         with self._undo:
             self._was_stopped = self.is_due() and not open_block.is_saving.get()
             self.is_open = False
-            for claim in self._claims:  # The program may catch what is raised here inside the claim's block.
-                claim._is_unfinished = self._was_stopped
+            for work in self._works:  # The program may catch what is raised here inside the claim's block.
+                work.set_unfinished(self._was_stopped)
             if self._was_stopped and is_between_steps:
                 with self._saving():
                     if loss := self._loss():
                         raise loss from None
-                    yield not self._claims or any(claim.held for claim in self._claims)
+                    yield not self._works or any(work.claim.held for work in self._works)
                 raise self._stop() from None
             if isinstance(error, Exception) and self._must_exit:
                 # The signal may have killed a child process, which is not the fault of the work.

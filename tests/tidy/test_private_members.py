@@ -1,6 +1,7 @@
-"""The command line, the console and the gauges of jobs do not depend on how a recipe is built."""
+"""The command line, the console, the gauges of jobs and `stoppable` do not depend on how a recipe is built."""
 
 import ast
+import re
 from pathlib import Path
 
 import pytest
@@ -37,3 +38,9 @@ def test_tools_use_no_private_member_of_a_recipe(pattern):
     assert paths
     found = {str(path): names for path in paths if (names := private_members_in(path.read_text()))}
     assert not found, "use a public call, or add an operation to the recipe's package, as in jobs/tooling.py"
+
+
+def test_stoppable_uses_only_the_private_members_of_its_own_blocks():
+    source = (ROOT / "raftkv/api/stopping.py").read_text()
+    own = set(re.findall(r"(?:self\.|def )(_\w+)", source))
+    assert private_members_in(source) <= own, "add what it needs to `Hold`"

@@ -7,6 +7,7 @@ from raftkv.api.blocking.verbs_writes import Guarded
 from raftkv.client.process.pickling import refuse_pickle
 from raftkv.client.recipes.base.adapter import Blocking, BlockingHold, run
 from raftkv.client.recipes.base.claims import AsyncClaimBase, AsyncWorkQueue, _shown
+from raftkv.client.recipes.base.hold import Hold
 from raftkv.common.units import Revision
 
 
@@ -81,6 +82,10 @@ class ClaimBase(BlockingHold):
             NotHeld: The caller is a forked child of the holder.
         """
         return cast("Guarded", self._async.guard(self._kv if kv is None else kv))
+
+    def _as_hold(self) -> Hold:
+        """Describe the claim for `stoppable`."""
+        return self._async._as_hold()
 
 
 class WorkQueue(Blocking):

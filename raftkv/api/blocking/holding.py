@@ -5,6 +5,7 @@ from typing import Any, Literal, Self, cast, overload
 
 from raftkv.api.blocking.verbs_writes import Guarded
 from raftkv.client.recipes.base.adapter import Blocking, run, run_or_abandon
+from raftkv.client.recipes.base.hold import Hold
 from raftkv.client.recipes.base.holding import AsyncAcquirable, AsyncFencedRecipe, AsyncParticipant
 from raftkv.client.recipes.base.waiting import own_timeout
 from raftkv.common.units import Revision
@@ -69,6 +70,10 @@ class Participant(Blocking):
             NotHeld: The caller holds nothing through this object.
         """
         self._async.check()
+
+    def _as_hold(self) -> Hold:
+        """Describe the caller's place for `stoppable`."""
+        return self._async._as_hold()
 
 
 class FencedRecipe(Participant):

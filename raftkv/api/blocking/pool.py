@@ -6,6 +6,7 @@ from typing import Mapping, Sequence, Unpack, cast
 
 from raftkv.api.blocking.claims import ClaimBase
 from raftkv.client.recipes.base.adapter import Blocking, run
+from raftkv.client.recipes.base.hold import Hold
 from raftkv.client.recipes.base.holding import TTL_S
 from raftkv.client.recipes.pool import Amounts, AsyncGrant, AsyncPool, PoolInfo, PoolMachine, PoolRequest, PoolSettings
 from raftkv.client.sansio.requests import LiveLease
@@ -67,6 +68,10 @@ class Grant(ClaimBase):
     def key(self) -> bytes:
         """The key that represents the grant: the grant is lost when it is deleted."""
         return self._async.key
+
+    def _as_hold(self) -> Hold:
+        """Describe the grant for `stoppable`. Unlike a claim, it has no outcome to report."""
+        return self._async._as_hold()
 
     def release(self) -> None:
         """Release the grant. In an outage, this is retried until it succeeds or the grant expires with its lease.

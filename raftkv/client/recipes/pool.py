@@ -22,6 +22,7 @@ from raftkv.client.process.pickling import PickledByArguments
 from raftkv.client.recipes.base.adapter import LeaseHandle, runtime_of
 from raftkv.client.recipes.base.block import begins_block
 from raftkv.client.recipes.base.claims import AsyncClaimBase
+from raftkv.client.recipes.base.hold import Hold
 from raftkv.client.recipes.base.holding import TTL_S, acquire_on_lease, fail_acquisition
 from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.outages import PAUSE_S, Expiring, release, through_outages
@@ -331,8 +332,6 @@ class AsyncGrant(AsyncClaimBase):
         ending: The older name of `preempted`.
     """
 
-    _is_work = False
-
     def __init__(
         self, request_id: str, token: Revision, lease: LeaseHandle, machines: Mapping[str, str], pool: str
     ) -> None:
@@ -364,6 +363,10 @@ class AsyncGrant(AsyncClaimBase):
     def key(self) -> bytes:
         """The key that represents the grant: the grant is lost when it is deleted."""
         return grant_key(self.id)
+
+    def _as_hold(self) -> Hold:
+        """Describe the grant for `stoppable`. Unlike a claim, it has no outcome to report."""
+        return super()._as_hold()._replace(is_preempted=self.preempted.is_set, work=None)
 
     async def release(self) -> None:
         """Release the grant. In an outage, this is retried until it succeeds or the grant expires with its lease.

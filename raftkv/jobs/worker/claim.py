@@ -80,8 +80,6 @@ class AsyncJobClaim(AsyncClaimBase):
         self._known = Known(attempt if attempt.job.workers == 1 else None, None if call is None else call.batcher)
         self._stopping = runtime_of(started.lease.kv).event()
         self._is_of_work = call is not None
-        self._saving_blocks: list[object] = []
-        """The handler's open `stoppable` blocks that have a `save`. The grace period of `work` does not limit them."""
         self._is_taken_back = False
         """Whether `work` has set `lost`, because it was stopped and its grace period is over."""
         self.job: Job = detached(attempt.job)  # the report writes the original

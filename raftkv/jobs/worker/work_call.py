@@ -33,6 +33,8 @@ class WorkCall:
         """Restores the program's handlers. None if the call leaves signals alone, or catches all of them already."""
         self.wants_stop_signals = False
         """Whether a handler has used `stoppable`, so that the call is to catch the signals of that block too."""
+        self.saving_claims: list[object] = []
+        """A claim for each open `stoppable` block with a `save`. The grace period does not limit their handlers."""
         self._is_stopped = False
         self._thread = threading.current_thread()
         self._loop = runtime_of(kv).loop()

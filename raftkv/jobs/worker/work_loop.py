@@ -140,9 +140,9 @@ async def _announce_stop(claims: Sequence[AsyncJobClaim]) -> None:
         await claim._announce_stop()
 
 
-def _take_back(claims: Collection[AsyncJobClaim], grace: float) -> None:
+def _take_back(claims: Collection[AsyncJobClaim], call: WorkCall, grace: float) -> None:
     for claim in claims:
-        if not claim._saving_blocks:
+        if claim not in call.saving_claims:
             claim._take_back()
     if claims:
         import logging
@@ -362,7 +362,7 @@ class _Threads(Generic[C]):
             for claim in self._running:
                 claim._stopping.set()
             if not self._changed.wait_for(lambda: not self._running, grace):
-                _take_back(self._running, grace)
+                _take_back(self._running, self._call, grace)
                 self._changed.wait_for(lambda: not self._running)
         # A job that is being claimed just now must be given back before the lease is revoked, or it loses an attempt.
         while self._is_claiming and (left_s := gives_up_at - monotonic()) > 0:
@@ -568,7 +568,7 @@ class _Tasks:
                 claim._stopping.set()
             if self._job_tasks:
                 await asyncio.wait(self._job_tasks, timeout=grace)
-            _take_back(self._running, grace)
+            _take_back(self._running, self._call, grace)
             for claim in self._running:
                 if claim._is_taken_back:
                     self._cancel_handler(claim)

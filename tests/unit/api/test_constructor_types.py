@@ -34,6 +34,7 @@ WRONG = {
     'KV.jobs("x").work(async_handler)': "work",
     'KV.jobs("x").work(generator)': "work",
     'raftkv.connect().jobs("x").work(plain_handler).close()': "work",
+    'raftkv.stoppable(KV.jobs("x"))': "stoppable",
     'KV.election("x").campaign(3)': "campaign",
     'KV.counter("x").add("1")': "add",
     'KV.pool("x").acquire("gpu")': "acquire",
@@ -50,6 +51,10 @@ import raftkv
 
 def merge(lock: raftkv.Lock, job: raftkv.AsyncJobClaim, error: raftkv.Unreachable) -> None:
     lock.release()
+
+def holds(a: raftkv.AsyncLock, b: raftkv.AsyncJobClaim, c: raftkv.AsyncKeptLease, kv: raftkv.Client) -> None:
+    raftkv.stoppable(a, b, c, kv.lock("x"), kv.semaphore("x", 2), kv.election("x"), kv.lease(10))
+    raftkv.stoppable(kv.jobs("x").claim(), kv.queue("x").claim(), kv.pool("x").acquire({"gpu": 1}))
 
 def types(kv: raftkv.Client) -> None:
     token: int = kv.lock("x").acquire(5)

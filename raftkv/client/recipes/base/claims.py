@@ -12,6 +12,7 @@ from raftkv.client.process.pickling import PickledByArguments, refuse_pickle
 from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.claim_watch import ClaimWatch, SeenExpiry, add_void_reasons
 from raftkv.client.recipes.base.ending import Ending, ending_of
+from raftkv.client.recipes.base.hold import Hold, Work
 from raftkv.client.recipes.base.holding import enter_lease
 from raftkv.client.recipes.base.idle_workers import IdleWorker
 from raftkv.client.recipes.base.names import prefix_of, printable
@@ -173,8 +174,6 @@ class AsyncClaimBase:
     __repr__ = _shown
     _void_reason: list[str] | None = None
     """For a hold whose key can outlast it: a list that its guards share. They refuse all writes once it has a text."""
-    _is_work = True
-    """Whether the end of the hold's block reports an outcome, as it does for items and jobs."""
     _is_unfinished = False
     """Whether the latest `stoppable` block of this claim was stopped, so that a normal exit is no success."""
 
@@ -268,6 +267,15 @@ class AsyncClaimBase:
     def _what(self) -> str:
         """The hold's name in messages."""
         return self._lease.what
+
+    def _as_hold(self) -> Hold:
+        """Describe the claim for `stoppable`."""
+        if not self.held:
+            raise NotHeld(f"{self!r} is not held by this process")
+        return Hold(self._what, self._watch.check_lost, work=Work(self, self._set_unfinished))
+
+    def _set_unfinished(self, is_unfinished: bool) -> None:
+        self._is_unfinished = is_unfinished
 
     @property
     def _saw_stop(self) -> bool:

@@ -29,6 +29,7 @@ from raftkv.client.process.pickling import PickledByArguments
 from raftkv.client.recipes.base import owners
 from raftkv.client.recipes.base.adapter import LeaseHandle, is_blocking, runtime_of
 from raftkv.client.recipes.base.claim_watch import ClaimWatch, SeenExpiry, add_void_reasons
+from raftkv.client.recipes.base.hold import Hold
 from raftkv.client.recipes.base.key_queue import is_entry, newest_entries
 from raftkv.client.recipes.base.names import prefix_of, printable
 from raftkv.client.recipes.base.operations import ClientOperations
@@ -361,6 +362,11 @@ class AsyncParticipant(PickledByArguments):
         place = self._held()[1]
         place.lease.check_process()
         return place
+
+    def _as_hold(self) -> Hold:
+        """Describe the caller's place for `stoppable`."""
+        place = self._owned()
+        return Hold(place.lease.what, place.watch.check_lost)
 
     async def _take(
         self,

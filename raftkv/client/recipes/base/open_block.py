@@ -1,4 +1,4 @@
-"""What the recipes need to know about the `stoppable` block in which they are called. stopping.py has the block."""
+"""What the recipes need to know about the `stoppable` block (raftkv/api/stopping.py) in which they are called."""
 
 import threading
 from contextvars import ContextVar
