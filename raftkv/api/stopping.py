@@ -11,7 +11,6 @@ A process that was signalled has to exit, so an error of the last column or of `
 import inspect
 import logging
 import os
-import signal
 import threading
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, Callable, Iterator
@@ -149,7 +148,7 @@ class _Block:
             self._catch_signals()
             self._undo.enter_context(protecting(stop_signals.SIGNALS))
         else:
-            self._undo.enter_context(protecting((*stop_signals.SIGNALS, signal.SIGINT)))  # Ctrl-C stops `work` too.
+            self._undo.enter_context(protecting(stop_signals.ALL_SIGNALS))  # Ctrl-C stops `work` too.
             self._call.wants_stop_signals = True  # A handler's thread cannot catch them.
             if self._has_save:
                 self._add(self._handled, self._call.saving_claims)

@@ -185,7 +185,6 @@ def _bypass_lightning() -> None:
 
 def _prepare_exit() -> None:
     """Keep the exit code. The interpreter resets its handlers long before it exits, and gloo can abort at the exit."""
-    for number in stop_signals.SIGNALS:
-        signal.signal(number, signal.SIG_IGN)
+    stop_signals.ignore_until_exit()
     if dist.is_initialized():
         dist.destroy_process_group()

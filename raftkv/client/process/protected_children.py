@@ -15,8 +15,7 @@ from contextlib import contextmanager
 from typing import Any, Collection, Iterator
 
 from raftkv.client.process import fork
-from raftkv.client.process.stand_ins import run_in_child
-from raftkv.client.process.stop_signals import make_main_thread_wakeable, wake_main_thread
+from raftkv.client.process.stop_signals import make_main_thread_wakeable, run_in_child, wake_main_thread
 
 _blocks: list[Collection[int]] = []
 """The signals of each open block of `protecting`. A child inherits them, and so protects its own children."""

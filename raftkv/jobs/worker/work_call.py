@@ -69,7 +69,11 @@ class WorkCall:
         self.stop()
 
     def catch_stop_signals(self) -> None:
-        """Catch SIGUSR1 and repeated signals from now on, if a handler wants that. The supervisor calls this."""
+        """Catch SIGUSR1 and repeated signals from now on, if a handler wants that. The supervisor calls this.
+
+        A handler's thread cannot set signal handlers. And a call without `stoppable` must leave SIGUSR1 to the program,
+        which may have given it to a handler in C, as `faulthandler.register` does.
+        """
         if self.wants_stop_signals and self.signal_handlers is not None and self._thread is threading.main_thread():
             from raftkv.client.process.stop_signals import caught
 

@@ -164,7 +164,7 @@ def _may_try_again(error: RaftKVError, is_busy: bool) -> bool:
 
 @contextmanager
 def _running(worker: JobWorker, call: WorkCall, signals: bool) -> Iterator[None]:
-    from raftkv.jobs.worker.signals import listening  # imported late, because it adds hooks to each fork
+    from raftkv.client.process.stop_signals import listening  # imported late, because it adds hooks to each fork
 
     worker.calls.add(call)
     try:
