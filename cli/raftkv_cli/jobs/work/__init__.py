@@ -1,1 +1,4 @@
-"""`raftkv job work`: a long-running worker that runs the commands of jobs. See worker.py and docs/workers.md."""
+"""`raftkv job work`: a long-running worker that runs the commands of jobs. Start with worker.py.
+
+docs/workers.md is the page for users, and raftkv/jobs/fleet/ decides which jobs a machine gets.
+"""
