@@ -23,7 +23,7 @@ class MemoryUpkeep(JobUpkeep):
         async def has_key(key: bytes) -> bool:
             return await kv.get_kv(key) is not None
 
-        # Stand-ins with only what the upkeep uses of an engine and of a member's API.
+        # Fakes with only what the upkeep uses of an engine and of a member's API.
         engine: Any = SimpleNamespace(options=Options(session=False), bind=lambda: submit)
         api: Any = SimpleNamespace(view=SimpleNamespace(has_key=has_key))
         kv: Any = AsyncVerbs()

@@ -130,7 +130,7 @@ def mention_attributes(self):
     return agent, self._remaining_restarts, self.subprocess_handlers
 
 
-class StandInModule(types.ModuleType):
+class FakeModule(types.ModuleType):
     """A module of torch: every name in it is a class that can be called with anything."""
 
     def __getattr__(self, name):
@@ -141,7 +141,7 @@ class StandInModule(types.ModuleType):
         members = {
             "__module__": self.__name__,
             "__init__": lambda self, *arguments, **options: None,
-            "__getattr__": lambda self, name: StandInMember(),
+            "__getattr__": lambda self, name: FakeMember(),
         }
         if name == "SimpleElasticAgent":  # raftkv wraps methods of the class
             hooked = ("run", "_invoke_run", "_rendezvous", "_exit_barrier", "_restart_workers")
@@ -154,7 +154,7 @@ class StandInModule(types.ModuleType):
         return getattr(self, name)
 
 
-class StandInMember:
+class FakeMember:
     """It can be called, has each attribute, and can be copied as a dataclass."""
 
     __dataclass_fields__ = types.MappingProxyType({})
@@ -168,10 +168,10 @@ class StandInMember:
     def __getattr__(self, name):
         if name.startswith("__"):
             raise AttributeError(name)
-        return StandInMember()
+        return FakeMember()
 
 
-class StandInTorch(importlib.abc.MetaPathFinder, importlib.abc.Loader):
+class FakeTorch(importlib.abc.MetaPathFinder, importlib.abc.Loader):
     """raftkv.torch is read without torch, which is a gigabyte, and the adapters without Airflow,
     Prefect and Dagster.
     """
@@ -182,7 +182,7 @@ class StandInTorch(importlib.abc.MetaPathFinder, importlib.abc.Loader):
         return None
 
     def create_module(self, spec):
-        return StandInModule(spec.name)
+        return FakeModule(spec.name)
 
     def exec_module(self, module):
         """There is nothing to execute."""
@@ -563,7 +563,7 @@ class Answers:
         declared = dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ()
         fields = getattr(cls, "_fields", None) or [field.name for field in declared]
         if not fields:
-            return StandIn(self, members)
+            return FakeObject(self, members)
         self._making.append(key)
         made = cls(**{field: self.value(members[field], field) for field in fields})
         self._making.pop()
@@ -583,7 +583,7 @@ class Internals:
         raise StopIteration
 
 
-class StandIn:
+class FakeObject:
     """A client, a lock, a pool or the like, whose methods answer without a cluster."""
 
     def __init__(self, answers, members):
@@ -697,7 +697,7 @@ def entry_point(text):
 
 
 class CommandLine:
-    """Runs command lines in this process. Clients and child processes are stand-ins."""
+    """Runs command lines in this process. Clients and child processes are fakes."""
 
     def __init__(self, found):
         self._entry = entry_point(PACKAGING["scripts"]["raftkv"])
@@ -706,7 +706,7 @@ class CommandLine:
         self._given = {}  # the environment of the last process that was to be started
         ran = self.run("get", "k", answers=Answers(found))
         if ran.code != 0:  # each command line would wait for a cluster
-            raise SystemExit(f"`raftkv get` does not use the stand-in for raftkv.Client: {ran.stderr or ran.stdout}")
+            raise SystemExit(f"`raftkv get` does not use the fake of raftkv.Client: {ran.stderr or ran.stdout}")
 
     def run(self, *words, answers=None, **variables):
         def stop(*arguments, env=None, **options):
@@ -1080,7 +1080,7 @@ def key_answer(address, request):
 
 
 def key_command(address, line):
-    """Like `key_answer`, for a command line that needs more than the stand-in for a client."""
+    """Like `key_answer`, for a command line that needs more than the fake of a client."""
     raftkv = importlib.import_module("raftkv")
     with raftkv.Client(address, user=ROOT[0], password=ROOT[1], timeout=START_S_MAX) as kv:
         words = line.replace("REVISION", str(kv.put("k", "old").revision)).split()
@@ -1163,7 +1163,7 @@ def served(like):
 
 
 def surface(like, only_library=False):
-    sys.meta_path.insert(0, StandInTorch())
+    sys.meta_path.insert(0, FakeTorch())
     found, known = library(like["library"]), like["command_line"]
     described = {"library": {"paths": found.paths, "types": found.types}}
     if only_library:

@@ -1,4 +1,4 @@
-"""A stand-in for the kubelets of any number of nodes. It runs a pod's first container as process 1 of a PID namespace.
+"""A fake of the kubelets of any number of nodes. It runs a pod's first container as process 1 of a PID namespace.
 
 It pulls no image and runs no other container, so tests invent the status of those.
 """

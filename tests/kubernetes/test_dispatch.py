@@ -1,4 +1,4 @@
-"""`raftkv job dispatch kubernetes` with the real API server, scheduler and controllers, and a stand-in kubelet.
+"""`raftkv job dispatch kubernetes` with the real API server, scheduler and controllers, and a fake kubelet.
 
 Each event has a namespace, a node, a queue and a dispatcher of its own. The events mostly wait, so they run side by
 side. The dispatcher has the Role of deploy/, logs in as in a pod, and has only the rights of its queue in raftkv.

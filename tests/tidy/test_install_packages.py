@@ -1,4 +1,4 @@
-"""tools/install_packages.sh, with a stand-in for apt-get."""
+"""tools/install_packages.sh, with a fake apt-get."""
 
 import shutil
 import subprocess

@@ -326,7 +326,7 @@ class WorkerTable:
     async def count(self, resources: Mapping[str, Any], needed: int, keys: int) -> int:
         """Count the workers for a job that needs `needed` of them.
 
-        `keys` is the sum of `worker_counts`, which stands in for a census if the job is large and has no resources.
+        `keys` is the sum of `worker_counts`, which replaces a census if the job is large and has no resources.
         """
         if resources or needed <= DECODED_WORKERS_MAX:
             return (await self.census(resources)).total

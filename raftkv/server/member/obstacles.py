@@ -65,7 +65,7 @@ class Obstacles:
         return _if_expired("peer", tls, error, now) or [(causes.PEER_CERTIFICATE_REFUSED, refusal)]
 
     def _of_client_port(self, now: float) -> list[tuple[str, str]]:
-        """Try the handshake of a join. This member's own client port stands in for those of the other members."""
+        """Try the handshake of a join. It uses this member's own client port in place of another member's."""
         if (tls := self._tls.get("client")) is None:
             return []
         error: Exception | None

@@ -36,7 +36,7 @@ log = logging.getLogger("raftkv.storage")
 T = TypeVar("T")
 
 # The file name of the empty store that a member uses while its own is damaged. The next start deletes the file.
-STAND_IN_NAME = f"empty{TEMPORARY_SUFFIX}"
+EMPTY_STORE_NAME = f"empty{TEMPORARY_SUFFIX}"
 COMPACTION_PAUSE_SECONDS = 0.008  # The pause between compaction steps, which take 1 to 2 ms each.
 # This shorter pause applies when the store exceeds half of its quota, because writes may need the space soon.
 URGENT_COMPACTION_PAUSE_SECONDS = 0.001
@@ -100,7 +100,7 @@ class StoreDriver:
         self.on_snapshot_installed: Callable[[SnapshotMeta, bool], None] = lambda meta, ok: None
         self.snapshots_made = self.snapshots_installed = self.snapshots_damaged = 0
         self.watches = WatchHub(limits)
-        opened_file = store_file.with_name(STAND_IN_NAME) if put_aside else store_file
+        opened_file = store_file.with_name(EMPTY_STORE_NAME) if put_aside else store_file
         keyspace = self._open_keyspace(opened_file, can_redo)
         self.was_unchecked = keyspace.was_unchecked  # True if the store's checksums were unusable at this start.
         self.store = self._open(keyspace)

@@ -118,8 +118,8 @@ def test_curl_counts_each_run_and_writes_nothing_after_a_failed_read(healthy, kv
 
 @pytest.mark.parametrize(("code", "output"), [(0, b"written\n"), (255, b"")])
 def test_nothing_is_written_to_the_port_of_a_tunnel_that_has_failed(tmp_path, code, output):
-    stand_ins = f"ssh() {{ return {code}; }}; raftkv() {{ echo written; }}\n"
-    ran = shell(stand_ins + block("networks.md", "ssh "), tmp_path)
+    stubs = f"ssh() {{ return {code}; }}; raftkv() {{ echo written; }}\n"
+    ran = shell(stubs + block("networks.md", "ssh "), tmp_path)
     assert (ran.returncode, ran.stdout) == (code, output)
 
 

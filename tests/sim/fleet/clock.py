@@ -93,7 +93,7 @@ class Loop(VirtualLoop):
             self.call_soon(heappop(self._events)[2])
 
     def identify_callers(self, patch: Callable[[object, str, object], None]) -> None:
-        """Stand in for the logins that the cluster in memory lacks. Watches and waits are those of root."""
+        """Imitate the logins that the cluster in memory lacks. Watches and waits are those of root."""
         hub = self._cluster._hub
         patch(cluster_module, "encode_batch", self._encode_batch)
         for owner, name in ((type(hub), "create"), (type(hub.waits), "add")):

@@ -1,4 +1,4 @@
-"""`raftkv dev` from start to end in this process, with stand-ins for the members."""
+"""`raftkv dev` from start to end in this process, with fake members."""
 
 import os
 import re
@@ -7,12 +7,12 @@ import signal
 import pytest
 
 from raftkv_cli.commands import dev
-from tests.unit.cli.stand_ins import StandIns
+from tests.unit.cli.fake_members import FakeMembers
 
 
 @pytest.fixture(autouse=True)
-def stand_ins(monkeypatch):
-    monkeypatch.setattr(dev, "LocalCluster", StandIns)
+def fake_members(monkeypatch):
+    monkeypatch.setattr(dev, "LocalCluster", FakeMembers)
 
 
 @pytest.fixture
@@ -77,7 +77,7 @@ def test_a_killed_member_is_reported_and_the_others_continue(cli, after, when_re
     code, _, stderr = cli("dev", "--port", "0")
     assert code == 0
     assert stderr.startswith("n2 was killed by SIGKILL; last lines of its log ")
-    assert "  stand-in listens\n" in stderr
+    assert "  fake listens\n" in stderr
 
 
 @pytest.mark.slow
@@ -95,7 +95,7 @@ def test_a_member_that_has_ended_is_started_again_on_request(cli, after, when_re
 
 
 def test_a_cluster_that_cannot_start_says_why(cli, monkeypatch):
-    monkeypatch.setattr(StandIns, "script", "raise SystemExit('no such luck')")
+    monkeypatch.setattr(FakeMembers, "script", "raise SystemExit('no such luck')")
     code, stdout, stderr = cli("dev", "--port", "0", "--nodes", "1")
     assert code == 1
     assert b"ready" not in stdout

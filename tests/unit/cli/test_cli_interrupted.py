@@ -27,7 +27,7 @@ VERBS = sorted(LINES)
 
 
 class Held:
-    """Stands in for the client and for everything that can be acquired with it."""
+    """A fake of the client and of everything that can be acquired with it."""
 
     key, token, id = b"key", 7, "id"
 

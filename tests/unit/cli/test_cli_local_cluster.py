@@ -1,6 +1,6 @@
 """Starts, supervises and stops members.
 
-They are stand-ins that only answer /readyz; tests/integration uses real ones.
+They are fakes that only answer /readyz; tests/integration uses real ones.
 """
 
 import os
@@ -22,7 +22,7 @@ from raftkv_cli.spec import Failed
 from tests.support.shell import state_of
 from tests.support.systems import IS_LINUX
 from tests.support.waiting import wait_until
-from tests.unit.cli.stand_ins import STAND_IN, StandIns
+from tests.unit.cli.fake_members import FAKE_MEMBER, FakeMembers
 
 DEADLINE_SECONDS = 20.0
 
@@ -78,7 +78,7 @@ def test_a_taken_port_is_named_before_anything_starts(tmp_path):
     with closing(socket.create_server(("127.0.0.1", 0))) as taken:
         port = taken.getsockname()[1]
         layout = Layout(tmp_path / "d", "dev", (*free_ports(1), (port, free_ports(1)[0][0])))
-        with StandIns(layout) as cluster, pytest.raises(Failed, match=f"127.0.0.1:{port}, the client port of n2"):
+        with FakeMembers(layout) as cluster, pytest.raises(Failed, match=f"127.0.0.1:{port}, the client port of n2"):
             cluster.start()
         assert not layout.directory.exists()
 
@@ -86,7 +86,7 @@ def test_a_taken_port_is_named_before_anything_starts(tmp_path):
 @pytest.mark.slow
 def test_members_start_crash_and_stop(tmp_path):
     layout = Layout(tmp_path / "d", "dev", free_ports(3))
-    with StandIns(layout) as cluster:
+    with FakeMembers(layout) as cluster:
         cluster.start()
         for place in layout.places:
             socket.create_connection(place.client.split(":")).close()  # nobody is refused while the members start
@@ -97,7 +97,7 @@ def test_members_start_crash_and_stop(tmp_path):
         wait_until(lambda: not cluster.members["n2"].running, "n2 to end", deadline_s=DEADLINE_SECONDS)
         assert [member.place.name for member in cluster.take_deaths()] == ["n2"]
         assert cluster.take_deaths() == []
-        assert cluster.members["n2"].log_tail() == ["stand-in listens"]
+        assert cluster.members["n2"].log_tail() == ["fake listens"]
         assert cluster.ready_names() == ["n1", "n3"]
         cluster.signal_member("n1", signal.SIGKILL)
         assert cluster.take_deaths() == [], "it was asked to"
@@ -109,8 +109,8 @@ def test_members_start_crash_and_stop(tmp_path):
 
 
 def test_a_member_that_ignores_sigterm_is_killed(tmp_path):
-    class Stubborn(StandIns):
-        script = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN)\n" + STAND_IN
+    class Stubborn(FakeMembers):
+        script = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN)\n" + FAKE_MEMBER
 
     with Stubborn(Layout(tmp_path / "d", "dev", free_ports(1))) as cluster:
         cluster.start()

@@ -7,7 +7,7 @@ import pytest
 from raftkv.server.replica import lessor as module
 from raftkv.server.store.leases.leases import Leases
 
-pytestmark = pytest.mark.plain_build  # Compiled code accepts neither stand-ins nor patches.
+pytestmark = pytest.mark.plain_build  # Compiled code accepts neither fakes nor patches.
 
 
 @pytest.fixture

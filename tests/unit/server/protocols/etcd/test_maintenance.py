@@ -1,4 +1,4 @@
-"""etcd's Maintenance service on members of one process; backups and defragmentation as small stand-ins."""
+"""etcd's Maintenance service on members of one process; backups and defragmentation as small fakes."""
 
 import asyncio
 from pathlib import Path

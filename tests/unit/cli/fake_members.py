@@ -1,16 +1,16 @@
-"""Stand-ins for the member processes of a local cluster."""
+"""Fakes of the member processes of a local cluster."""
 
 import sys
 
 from raftkv_cli.local_cluster import LocalCluster, MemberPlace
 
-STAND_IN = """
+FAKE_MEMBER = """
 import socket, sys
 from raftkv.server.transport.listening import inherited_socket
 host, port = sys.argv[1].split(":")
 server = inherited_socket() or socket.create_server((host, int(port)))
 server.setblocking(True)
-print("stand-in listens", flush=True)
+print("fake listens", flush=True)
 while True:
     connection, _ = server.accept()
     connection.recv(4096)
@@ -19,10 +19,10 @@ while True:
 """
 
 
-class StandIns(LocalCluster):
-    """A cluster whose members are stand-ins."""
+class FakeMembers(LocalCluster):
+    """A cluster whose members are fakes."""
 
-    script = STAND_IN
+    script = FAKE_MEMBER
 
     def serve_command(self, place: MemberPlace) -> list[str]:
         return [sys.executable, "-c", self.script, place.client]
