@@ -157,11 +157,11 @@ class WritePace:
         operations = [command[0] for group in groups for command in group.commands]
         writes = len(operations)
         self._applied_writes = writes
-        alldeficit_ms = max(APPLY_MS_MAX, APPLY_PER_COMMIT * max(self._commit_ms, took_ms - apply_ms))
+        allowed_ms = max(APPLY_MS_MAX, APPLY_PER_COMMIT * max(self._commit_ms, took_ms - apply_ms))
         if self.is_backlogged:
             self._entries.append((took_ms, writes))
-            has_excess = apply_ms > alldeficit_ms and writes > self._writes_max
-            deficit_ms = self.deficit_ms + (DEFICIT_PER_EXCESS * (apply_ms - alldeficit_ms) if has_excess else -took_ms)
+            has_excess = apply_ms > allowed_ms and writes > self._writes_max
+            deficit_ms = self.deficit_ms + (DEFICIT_PER_EXCESS * (apply_ms - allowed_ms) if has_excess else -took_ms)
             self.deficit_ms = min(max(deficit_ms, 0), DEFICIT_MS_MAX)
         elif self._entries:
             self._entries.clear()
@@ -169,8 +169,8 @@ class WritePace:
         if OF_UNKNOWN_COST.isdisjoint(operations):
             return
         self._measured_ms = now_ms
-        fitting = max(1, writes * alldeficit_ms // max(1, apply_ms))
-        if apply_ms > MEASURED_SHARE_MIN * alldeficit_ms:
+        fitting = max(1, writes * allowed_ms // max(1, apply_ms))
+        if apply_ms > MEASURED_SHARE_MIN * allowed_ms:
             self._writes_max = fitting
         else:
             # A limit that is not used falls back to the first.
