@@ -12,6 +12,7 @@ from unittest import mock
 
 import pytest
 
+from raftkv.common.processes import read_process
 from raftkv_cli.call import Call
 from raftkv_cli.connection.settings import Settings
 from raftkv_cli.main import signals_as_exceptions
@@ -20,6 +21,7 @@ from raftkv_cli.supervision.leftovers import Leftovers, Rules, Sent
 from raftkv_cli.supervision.supervisor import MARK_VARIABLE, Supervisor
 from tests.support.cases import first_quick
 from tests.support.systems import needs_linux
+from tests.support.waiting import wait_until
 
 HOLD = held_command.hold_until_signal.__code__
 
@@ -112,6 +114,8 @@ def test_a_program_under_timeout_gets_sigterm_only_from_that(monkeypatch, is_los
     environment = {**os.environ, MARK_VARIABLE: (mark := os.urandom(8).hex())}
     with subprocess.Popen(words, stdout=subprocess.PIPE, env=environment) as child:
         child.stdout.readline()
+        # Until it has noted the pid of its child and waits, timeout exits at a signal without passing that on.
+        wait_until(lambda: read_process(child.pid).state == b"S", "timeout to wait for its child")
         monkeypatch.setattr(os, "kill", lambda pid, number: (told.append((pid, number)), kill(pid, number)))
         if is_lost:
             Supervisor(0, mark).end(60)
