@@ -3,6 +3,7 @@
 import json
 import subprocess
 import sys
+import time
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -216,7 +217,10 @@ def submit_fleet(kv: raftkv.Client, hold: Any) -> None:
     start("times-out", run_limit=2)
     wait_until(lambda: work.show("times-out").state == "timed_out", "the run limit")
     start("is-kept-failed", attempts=1, keep_failed=LATER_SECONDS).fail("out of memory")
-    start("is-kept", keep=LATER_SECONDS, resources={"gpu": "a100", "mem_gb": 40}).complete({"loss": 0.07})
+    kept = start("is-kept", keep=LATER_SECONDS, resources={"gpu": "a100", "mem_gb": 40})
+    # Only this attempt gives the queue a usage record. It has none if it starts and finishes in the same millisecond.
+    time.sleep(0.01)
+    kept.complete({"loss": 0.07})
     start("pauses", pause=LATER_SECONDS).fail("try again")
     start("is-given-back").nack(delay=LATER_SECONDS)
     limits = {"run_limit": LATER_SECONDS, "retry_timed_out": True, "progress_limit": LATER_SECONDS}
