@@ -1127,6 +1127,9 @@ def form_of(key, pair):
         labels = document.get("labels", {})
         labels |= {name: json.loads(text) for name, text in labels.items() if name.startswith("raftkv")}
         form["json"] = " ".join(sorted(set(fields_of(document))))
+    elif re.search("/[dpt]/[^/]+$", key) and re.fullmatch(rb"[0-9a-f]{16}", pair.value):
+        # The value of a timer is random. About one in 1,800 has only decimal digits, and must not count as a number.
+        pass
     elif "/raftkv.notify/" in key or (re.fullmatch(rb"[0-9 ]*|end", pair.value) and "/k/" not in key):
         # A key in k/ has the id of a lease.
         form["value"] = pair.value.decode()

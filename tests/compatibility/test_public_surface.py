@@ -20,10 +20,11 @@ import sys
 from collections import deque
 from functools import cache
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from .record_surface import Library, all_members
+from .record_surface import Library, all_members, form_of
 
 pytestmark = pytest.mark.compiled
 
@@ -104,6 +105,20 @@ def test_the_command_line_settings_and_requests_of_each_release_are_kept(path):
 def test_a_member_serves_what_it_served(path):
     problems = uncorrected(differences(recorded(path)["served"], current("served")["served"], "served"))
     assert not problems, "\n" + "\n".join(problems)
+
+
+@pytest.mark.parametrize("key", ["fleet/t/reports", "fleet/p/reports", "fleet/d/pauses", "fleet/k/3648/raftkv.lease"])
+@pytest.mark.parametrize("value", [b"1a90d6c2f394cbf6", b"8164032957710348"])
+def test_the_form_of_a_timer_does_not_depend_on_its_random_value(key, value):
+    assert form_of(key, SimpleNamespace(value=value, lease=7)) == {"leased": True}
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [("fleet/t/reports", ""), ("fleet/t/reports", "7000"), ("fleet/q/1000000000/1/reports", "8164032957710348")],
+)
+def test_the_form_of_a_key_includes_a_value_that_is_not_random(key, value):
+    assert form_of(key, SimpleNamespace(value=value.encode(), lease=7)) == {"leased": True, "value": value}
 
 
 # Comparing the library.
