@@ -10,7 +10,7 @@ import uuid
 
 import pytest
 
-from raftkv.client.recipes.jobs.model.job import Job
+from raftkv.jobs.model.job import Job
 from raftkv_cli.jobs.dispatch import kubernetes
 from raftkv_cli.jobs.dispatch.executor import ExecutorError, Unusable
 from raftkv_cli.jobs.dispatch.kubernetes import Json, Kubernetes, launch_id_for, state_of

@@ -10,7 +10,7 @@ from typing import Mapping, Sequence
 
 import pytest
 
-from raftkv.client.recipes.jobs.model.job import Job
+from raftkv.jobs.model.job import Job
 from raftkv_cli.jobs.dispatch import slurm, squeue
 from raftkv_cli.jobs.dispatch.executor import ExecutorError, digest
 from raftkv_cli.jobs.dispatch.slurm import Slurm
