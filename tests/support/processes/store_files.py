@@ -1,7 +1,8 @@
 """Fills the store of a member, and locates its file."""
 
-from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
 from raftkv_jepsen.machines.node import Node
+from tests.support.waiting import wait_until
 
 MAGIC_AT = 16  # of LMDB's first page, behind the page's header
 
@@ -17,3 +18,6 @@ def fill(cluster: Cluster) -> None:
     cluster.wait_applied_equal()
     for node in cluster.nodes:
         node.wait_compacted()
+        # The size does not show whether entries were dropped. A member that has all of them rebuilds a damaged store.
+        if SMALL_LOG.items() <= node.environment.items():
+            wait_until(lambda node=node: node.status()["first_index"] > 1, "the first entries to be dropped")
