@@ -8,7 +8,32 @@
 """
 
 import sys as _sys
-from typing import TYPE_CHECKING, Any
+
+
+class _FormerModules:
+    """Imports the modules that pickles name, and that have moved. Python asks it only after all other finders."""
+
+    @classmethod
+    def find_spec(cls, name: str, path: object = None, target: object = None) -> "Any":
+        # Python holds its global lock of imports here, so an import could deadlock. The table has to wait.
+        may_have_moved = name.startswith(("raftkv.client.", "raftkv.errors.", "raftkv.recipes"))
+        return type(__spec__)(name, cls, is_package=True) if may_have_moved else None
+
+    @staticmethod
+    def create_module(spec: "Any") -> object:
+        from raftkv.former_modules import former_module
+
+        return former_module(spec.name)
+
+    @staticmethod
+    def exec_module(module: object) -> None:
+        pass
+
+
+# This comes before any other import, because another thread can already load a pickle while this file runs.
+_sys.meta_path.append(_FormerModules)
+
+from typing import TYPE_CHECKING, Any  # noqa: E402
 
 if TYPE_CHECKING:
     from raftkv import errors as errors
@@ -154,21 +179,6 @@ if not TYPE_CHECKING:
             raise AttributeError(f"module 'raftkv' has no attribute {name!r}")
         globals()[name] = value
         return value
-
-
-class _FormerModules:
-    """Finds the modules that the pickles of earlier releases name. Python asks it only after all other finders."""
-
-    @staticmethod
-    def find_spec(name: str, path: object = None, target: object = None) -> Any:
-        if not name.startswith(("raftkv.client.", "raftkv.errors.", "raftkv.recipes")):
-            return None
-        from raftkv.former_modules import spec_of
-
-        return spec_of(name)
-
-
-_sys.meta_path.append(_FormerModules)
 
 
 def __dir__() -> list[str]:

@@ -1,23 +1,27 @@
-"""The names that modules had in earlier releases. A pickle names each class by its module, so it depends on them.
+"""The names that modules had in earlier releases. A pickle names each class and function by its module.
 
 Pickles travel in both directions while a fleet is upgraded:
 
 - An old pickle has to load here. So each former name can be imported, and has the classes of the present modules.
-- A new pickle has to load in 0.9, which lacks the present names. So a class that has moved since then keeps the name of
-  0.9 in `__module__`, and its module ends with a call of `keep_released_name`.
+  The finder for that is in `raftkv/__init__.py`.
+- A new pickle has to load in 0.9, which lacks api/, jobs/, locks/ and rendezvous/. So these packages call
+  `mark_as_moved`, and their classes and functions keep the name of 0.9 in `__module__`.
 """
 
 import sys
 from importlib import import_module
-from importlib.machinery import ModuleSpec
-from types import ModuleType
-from typing import Final
+from types import FunctionType, ModuleType
+from typing import Any, Final, ParamSpec, TypeVar
 
 FORMER_NAMES: Final = {
+    "api.base_client": "client.base_client",
     "api.blocking.barrier": "client.blocking.barrier recipes.barrier",
+    "api.blocking.base_client": "client.blocking.base_client",
+    "api.blocking.claims": "client.blocking.claims",
     "api.blocking.counter": "client.blocking.counter recipes.counter",
     "api.blocking.election": "client.blocking.election recipes.election",
     "api.blocking.group": "client.blocking.group recipes.group",
+    "api.blocking.holding": "client.blocking.holding",
     "api.blocking.job_claim": "client.blocking.job_claim",
     "api.blocking.jobs": "client.blocking.jobs recipes.jobs_blocking",
     "api.blocking.kept_lease": "client.blocking.kept_lease",
@@ -26,6 +30,13 @@ FORMER_NAMES: Final = {
     "api.blocking.queue": "client.blocking.queue recipes.queue",
     "api.blocking.rendezvous": "client.blocking.rendezvous",
     "api.blocking.semaphore": "client.blocking.semaphore recipes.semaphore",
+    "api.blocking.verbs_base": "client.blocking.verbs_base",
+    "api.blocking.verbs_cluster": "client.blocking.verbs_cluster",
+    "api.blocking.verbs_combined": "client.blocking.verbs_combined",
+    "api.blocking.verbs_leases": "client.blocking.verbs_leases",
+    "api.blocking.verbs_reads": "client.blocking.verbs_reads",
+    "api.blocking.verbs_users": "client.blocking.verbs_users",
+    "api.blocking.verbs_watches": "client.blocking.verbs_watches",
     "api.blocking.verbs_writes": "client.blocking.verbs_writes client.blocking.verbs client.guarded_blocking",
     "api.client": "client.client recipes.clients",
     "api.stopping": "client.recipes.stopping",
@@ -56,31 +67,23 @@ FORMER_NAMES: Final = {
     "rendezvous.round": "client.recipes.rendezvous.round",
     "rendezvous.store": "client.recipes.rendezvous.store",
 }
-"""For each module whose classes pickles can name, its former names, the newest first. All names are below `raftkv`."""
+"""For each module that pickles can name, its former names, the newest first. All names are below `raftkv`."""
+
+_ALL_FORMER_NAMES: Final = " ".join(FORMER_NAMES.values()).split()
 
 
-def keep_released_name(module_name: str) -> None:
-    """Give the classes of a module its newest former name, under which they are then pickled.
-
-    The former name becomes an alias of the module, because `inspect.getsource` and `typing.get_type_hints` look a class
-    up there.
-    """
-    module = sys.modules[module_name]
-    released = "raftkv." + FORMER_NAMES[module_name.removeprefix("raftkv.")].split()[0]
-    package, _, name = released.rpartition(".")
-    # dill takes the module from its package. If it failed, it would pickle a copy of the class.
-    setattr(import_module(package), name, module)
-    sys.modules[released] = module
-    for value in vars(module).values():
-        if isinstance(value, type) and value.__module__ == module_name:
-            first_line = vars(value).get("__firstlineno__")
-            value.__module__ = released
-            if first_line is not None:  # Since Python 3.13, that assignment deletes it, and `inspect` needs it.
-                value.__firstlineno__ = first_line  # type: ignore[attr-defined]
+def former_module(module_name: str) -> ModuleType:
+    """Make a former module, or a package that had one. Raises ModuleNotFoundError for any other name."""
+    start = module_name.removeprefix("raftkv.") + "."
+    if not any(f"{former}.".startswith(start) for former in _ALL_FORMER_NAMES):
+        raise ModuleNotFoundError(f"No module named {module_name!r}", name=module_name)
+    module = ModuleType(module_name)
+    vars(module)["__getattr__"] = lambda name: moved_name(module_name, name)
+    return module
 
 
 def moved_name(former: str, name: str) -> object:
-    """What a former module had under this name. Raises AttributeError."""
+    """What a former module had under this name. It imports the present module. Raises AttributeError."""
     # Tools that walk through all modules ask for names such as `__file__`. That must not import anything.
     if not name.startswith("__"):
         for present, names in FORMER_NAMES.items():
@@ -91,19 +94,51 @@ def moved_name(former: str, name: str) -> object:
     raise AttributeError(f"module {former!r} has no attribute {name!r}")
 
 
-class _Loader:
-    """Makes a former module. It imports the present ones only when it is asked for a name."""
-
-    def create_module(self, spec: ModuleSpec) -> None:
-        return None
-
-    def exec_module(self, module: ModuleType) -> None:
-        vars(module)["__getattr__"] = lambda name: moved_name(module.__name__, name)
+def mark_as_moved(package_name: str) -> None:
+    """Keep the name of a package that 0.9 lacks, and those of all its modules, out of the way of pickles."""
+    sys.modules[package_name].__class__ = _MovedModule
 
 
-def spec_of(module_name: str) -> ModuleSpec | None:
-    """How to import a former module, or a package that had one. Returns None for any other name."""
-    start = module_name.removeprefix("raftkv.") + "."
-    if any(f"{former}.".startswith(start) for names in FORMER_NAMES.values() for former in names.split()):
-        return ModuleSpec(module_name, _Loader(), is_package=True)  # type: ignore[arg-type]
-    return None
+class _MovedModule(ModuleType):
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Python calls this for each module of a package, as soon as it has imported that module."""
+        if type(value) is ModuleType and value.__name__ == f"{self.__name__}.{name}":
+            value.__class__ = _MovedModule
+            if names := FORMER_NAMES.get(value.__name__.removeprefix("raftkv.")):
+                _keep_former_name(value, f"raftkv.{names.split()[0]}")
+        super().__setattr__(name, value)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Let the process that loads the pickle import this module only if it has it.
+
+        cloudpickle sends the module raftkv.jobs with any function that mentions `raftkv` and `jobs`, as
+        `raftkv.Client().jobs("train")` does. `locate` returns None for a module that does not exist.
+        """
+        from pydoc import locate
+
+        return locate, (self.__name__,)
+
+
+def _keep_former_name(module: ModuleType, former: str) -> None:
+    """Give the module's classes, methods and functions this former name, under which they are then pickled.
+
+    That name becomes an alias of the module, because `inspect.getsource` and `typing.get_type_hints` look a class up
+    there.
+    """
+    package, _, name = former.rpartition(".")
+    # dill takes the module from its package. If that failed, it would pickle a copy of the class.
+    setattr(import_module(package), name, module)
+    sys.modules[former] = module
+    values = list(vars(module).values())
+    while values:
+        value: Any = values.pop()
+        if isinstance(value, (classmethod, staticmethod)):
+            values.append(value.__func__)
+        elif isinstance(value, (FunctionType, TypeVar, ParamSpec)) and value.__module__ == module.__name__:
+            value.__module__ = former
+        elif isinstance(value, type) and value.__module__ == module.__name__:
+            members = dict(vars(value))
+            value.__module__ = former
+            if "__firstlineno__" in members:  # Since Python 3.13, that assignment deletes it, and `inspect` needs it.
+                value.__firstlineno__ = members["__firstlineno__"]  # type: ignore[attr-defined]
+            values += members.values()

@@ -18,8 +18,6 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Iterator, NamedTuple
 
-from raftkv.former_modules import FORMER_NAMES
-
 PROJECT = Path(__file__).resolve().parent.parent
 PACKAGE = "raftkv.api.blocking"
 FOLDER = PROJECT / PACKAGE.replace(".", "/")
@@ -95,12 +93,6 @@ def tidied(text: str, path: Path) -> str:
     return text
 
 
-def with_released_name(text: str) -> str:
-    """The module with the call that lets earlier releases load the pickles of its classes."""
-    text = text.replace("\nfrom raftkv", "\nfrom raftkv.former_modules import keep_released_name\nfrom raftkv", 1)
-    return f"{text}\n\nkeep_released_name(__name__)\n"
-
-
 def without_parentheses(text: str) -> str:
     """`(await call()).name` without the parentheses, which only `await` needs."""
     while (start := text.find("(await ")) >= 0:
@@ -139,10 +131,7 @@ class Generator:
             path = FOLDER / f"{source.twin}.py"
             if path in files:
                 sys.exit(f"{source.module} asks for blocking/{path.name}, which is the twin of another module")
-            text = self._forwarding(source) if source.is_recipe else self._rewritten(source)
-            if f"{PACKAGE}.{source.twin}".removeprefix("raftkv.") in FORMER_NAMES:
-                text = with_released_name(text)
-            files[path] = tidied(text, path)
+            files[path] = tidied(self._forwarding(source) if source.is_recipe else self._rewritten(source), path)
         return files
 
     def _twin_module(self, module: str) -> str:
@@ -164,7 +153,7 @@ class Generator:
         """Every name that the twin of a recipe may need. `tidied` removes the others."""
         yield "import threading\nfrom contextlib import contextmanager\nfrom typing import Iterator, cast"
         yield f"from {self._adapter} import Blocking, BlockingHold, entered, iterate, run, run_or_abandon"
-        for name in re.findall(r"^(?:class |def |(?=\w+(?::| = )))(\w+)", source.text, re.MULTILINE):
+        for name in re.findall(r"^(?:class |def )?(\w+)(?=\(|:| = )", source.text, re.MULTILINE):
             yield f"from {source.module} import {name}"
         for statement in ast.parse(source.text).body:
             for node in statement.body if isinstance(statement, ast.If) else [statement]:  # `if TYPE_CHECKING:`

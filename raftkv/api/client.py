@@ -16,7 +16,6 @@ from raftkv.client.options import (
     make_options,
 )
 from raftkv.client.tls import Tls
-from raftkv.former_modules import keep_released_name
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -150,6 +149,3 @@ def _made_by(cls: Callable[P, AsyncClient]) -> Callable[P, AsyncClient]:
 
 
 connect = _made_by(AsyncClient)
-
-
-keep_released_name(__name__)

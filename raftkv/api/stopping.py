@@ -25,7 +25,6 @@ from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.base.owners import current_task
 from raftkv.client.recipes.base.reports import as_text, is_success
 from raftkv.errors import LockLost, RaftKVError
-from raftkv.former_modules import keep_released_name
 from raftkv.jobs.worker.work_call import handled_claim, handling_for
 
 if TYPE_CHECKING:
@@ -287,6 +286,3 @@ def _forget_in_child() -> None:
 
 if hasattr(os, "register_at_fork"):  # Windows has no forks.
     os.register_at_fork(after_in_child=_forget_in_child)
-
-
-keep_released_name(__name__)

@@ -21,7 +21,6 @@ from raftkv.client.process import fork
 from raftkv.client.process.signal_safe_lock import SignalSafeLock
 from raftkv.client.tls import Tls
 from raftkv.errors import ConfigError
-from raftkv.former_modules import keep_released_name
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -167,6 +166,3 @@ class Client(BaseClient):
 
     def _background_lock(self) -> SignalSafeLock:
         return self._background_locks.setdefault(fork.generation(), SignalSafeLock())
-
-
-keep_released_name(__name__)

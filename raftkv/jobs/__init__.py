@@ -14,5 +14,10 @@ docs/contributing/architecture.md follows one job through these folders.
     model/          a job as a value, with its state changes and options
 
 Each imports only what stands below it. older_clients/ has what serves only clients of earlier releases. The commands
-of jobs are started by the command line: see cli/raftkv_cli/jobs/.
+of jobs are started by the command line: see cli/raftkv_cli/jobs/. For what a signal does to a job, see "Stopping work"
+in docs/contributing/architecture.md.
 """
+
+from raftkv.former_modules import mark_as_moved
+
+mark_as_moved(__name__)

@@ -25,7 +25,6 @@ from raftkv.client.sansio.requests import Bytes, as_integer, as_seconds
 from raftkv.client.sansio.txn import Delete, Put
 from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, JobState, NotAcquired, RaftKVError
-from raftkv.former_modules import keep_released_name
 from raftkv.jobs.model.job import (
     NAME_BYTES_MAX,
     STATES,
@@ -1085,6 +1084,3 @@ def _checked_since(since: object) -> float:
 def _check_state(state: str | None) -> None:
     if state is not None and state not in STATES:
         raise InvalidRequest(f"the state must be one of {', '.join(STATES)}, not {state!r}")
-
-
-keep_released_name(__name__)

@@ -24,7 +24,6 @@ from raftkv.client.sansio.debug_log import warn
 from raftkv.client.sansio.requests import Bytes, as_bytes
 from raftkv.common.units import Revision
 from raftkv.errors import ClientClosed, Compacted, FencingTokenStale, LockLost, RaftKVError
-from raftkv.former_modules import keep_released_name
 from raftkv.locks.lock import LockQueue
 from raftkv.wire.queue_entries import CANDIDATE, READER, WRITER
 
@@ -311,6 +310,3 @@ class AsyncElection(AsyncFencedRecipe):
         if first is None:
             return None, revision
         return Leader(first.key, first.create_revision, first.value, first.mod_revision), revision
-
-
-keep_released_name(__name__)

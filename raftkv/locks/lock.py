@@ -37,7 +37,6 @@ from raftkv.client.sansio.requests import Bytes, as_bytes
 from raftkv.client.sansio.txn import CreateRevision, Delete, Put, Txn, missing
 from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, LockLost, NotAcquired, RaftKVError
-from raftkv.former_modules import keep_released_name
 from raftkv.wire.commands import Command
 from raftkv.wire.queue_entries import CANDIDATE, READER, WRITER
 
@@ -351,6 +350,3 @@ class AsyncLock(AsyncAcquirable):
         else:
             place.lease.check_owner()
             place.depth -= 1
-
-
-keep_released_name(__name__)

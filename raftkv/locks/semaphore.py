@@ -26,7 +26,6 @@ from raftkv.client.sansio.requests import Bytes, as_integer
 from raftkv.client.sansio.txn import CreateRevision, Delete, Get, ModRevision, Put, Value, exists, missing
 from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, LockLost, NotAcquired
-from raftkv.former_modules import keep_released_name
 
 WATCHED_MAX = 1_000
 RECHECK_S = 1.0
@@ -387,6 +386,3 @@ class AsyncSemaphore(AsyncAcquirable):
             .commit()
         )
         return moved.revision if moved.succeeded else 0
-
-
-keep_released_name(__name__)

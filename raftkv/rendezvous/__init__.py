@@ -1,7 +1,8 @@
 """Rendezvous: how the processes of a training run find each other. Start with store.py.
 
 A rank joins a round by opening the round's store (round.py). Under torchrun, the agent of its node has joined the round
-before (torchrun/agent.py). Nothing here imports torch: raftkv/torch/ adapts this package to torch's interfaces.
+before (torchrun/agent.py). Nothing here imports torch: raftkv/torch/ adapts this package to torch's interfaces. Ranks
+that use the init method `raftkv://` have no agent, and agree on their store there, in meeting.py.
 
     store.py                `kv.rendezvous`: the keys of a round, with the semantics of torch's TCPStore
     round.py                joining a round, and the shared lease that fences its writes
@@ -12,3 +13,7 @@ before (torchrun/agent.py). Nothing here imports torch: raftkv/torch/ adapts thi
     awaited.py              what the ranks wait for, and which ranks are missing
     runs.py, model.py       what `raftkv rendezvous` and the console show of a run
 """
+
+from raftkv.former_modules import mark_as_moved
+
+mark_as_moved(__name__)

@@ -27,7 +27,6 @@ from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.client.sansio.txn import Compare, CreateRevision, Get, Operation, Put, missing
 from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, LeaseNotFound, LockLost, PermissionDenied, RaftKVError
-from raftkv.former_modules import keep_released_name
 from raftkv.wire import causes
 
 PREFIX: Final = b"rdzv/"
@@ -284,6 +283,3 @@ def round_ended(reason: str = "", *, may_have_happened: bool = False) -> LockLos
         details={REASON: reason} if reason else {"cause": causes.ROUND_EXPIRED},
         may_have_happened=may_have_happened,
     )
-
-
-keep_released_name(__name__)

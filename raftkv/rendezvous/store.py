@@ -45,7 +45,6 @@ from raftkv.errors import (
     RaftKVError,
     Unsupported,
 )
-from raftkv.former_modules import keep_released_name
 from raftkv.rendezvous.round import RANKS, RANKS_BYTES_MAX, REPORTS_RANKS, Round, RoundIncarnation
 
 if TYPE_CHECKING:
@@ -806,6 +805,3 @@ class AsyncStore(PickledByArguments):
             return DeadlineExceeded(f"{text} {len(keys)} keys, the last of which came too late")
         names = ", ".join(repr(as_bytes(key)) for key in absent[:NAMES_MAX])
         return DeadlineExceeded(f"{text} {names}{' and more' if len(absent) > NAMES_MAX else ''} (of {len(keys)} keys)")
-
-
-keep_released_name(__name__)

@@ -18,7 +18,7 @@ import pytest
 
 import raftkv
 from raftkv.former_modules import FORMER_NAMES
-from tests.support.public import public_objects
+from tests.support.public import NOT_FOR_PROGRAMS
 from tests.upgrade import old_version
 from tests.upgrade.installation import unpacked
 
@@ -42,6 +42,13 @@ import pickle, sys
 loaded = pickle.load(sys.stdin.buffer)
 assert sys.modules["raftkv"].__file__.startswith(sys.argv[1])
 pickle.dump(loaded, sys.stdout.buffer)
+"""
+LIST_METHODS = """
+import inspect, pickle, sys, raftkv
+classes = {name: cls for name in dir(raftkv) if inspect.isclass(cls := getattr(raftkv, name)) and name != "FileLock"}
+is_public = lambda name, value: name[0] != "_" and inspect.isfunction(value) and "<" not in value.__qualname__
+methods = lambda cls: [name for name, value in inspect.getmembers(cls) if is_public(name, value)]
+pickle.dump({name: methods(cls) for name, cls in classes.items()}, sys.stdout.buffer)
 """
 
 
@@ -98,14 +105,48 @@ def test_the_pickles_of_a_release_load_and_can_be_used(release, endpoint, tmp_pa
 def test_the_pickles_of_this_version_load_in_the_last_release(endpoint, tmp_path):
     made = [pickle.loads(pickled) for *_, pickled in pickles_program.pickles(endpoint, "from-today")]
     returned = values()
-    # cloudpickle sends a function with references to the classes that it uses.
-    classes = [value for value in public_objects().values() if inspect.isclass(value)]
     sources = unpacked(old_version.LAST_RELEASE, tmp_path, "raftkv")
-    back = run(sources, "-c", LOAD_AND_PICKLE_AGAIN, str(sources), stdin=pickle.dumps((made, returned, classes)))
+    back = run(sources, "-c", LOAD_AND_PICKLE_AGAIN, str(sources), stdin=pickle.dumps((made, returned)))
     assert {"Client", "AsyncClient", "Guarded", "Jobs", "Lock", "Store"} <= {type(value).__name__ for value in made}
     assert [*map(type, back[0])] == [*map(type, made)]
     assert content(back[1]) == content(returned)
-    assert back[2] == classes
+
+
+@pytest.mark.slow
+def test_references_to_the_classes_and_methods_of_the_last_release_load_there(tmp_path):
+    """cloudpickle and dill send these with a function that uses a class, and with a bound method such as `kv.put`."""
+    sources = unpacked(old_version.LAST_RELEASE, tmp_path, "raftkv")
+    members = run(sources, "-c", LIST_METHODS)
+    classes = [getattr(raftkv, name) for name in members]
+    methods = [
+        getattr(getattr(raftkv, name), method)
+        for name in members
+        for method in members[name]
+        if method not in NOT_FOR_PROGRAMS.get(name, "").split()
+    ]
+    assert {raftkv.Client.put, raftkv.Jobs.submit, raftkv.AsyncLock.acquire} <= set(methods)
+    references = [*classes, *methods]
+    assert run(sources, "-c", LOAD_AND_PICKLE_AGAIN, str(sources), stdin=pickle.dumps(references)) == references
+
+
+@pytest.mark.slow
+@pytest.mark.integration
+def test_a_task_that_cloudpickle_sends_runs_in_the_last_release(endpoint, tmp_path):
+    """Ray and Dask send functions in this way."""
+    import cloudpickle
+
+    sources = unpacked(old_version.LAST_RELEASE, tmp_path, "raftkv")
+    with raftkv.Client(endpoint, timeout=60) as kv:
+        submit, connect = kv.jobs("sent").submit, raftkv.connect
+        kv.rendezvous("sent")  # cloudpickle sends only modules that are imported.
+
+        def task():
+            with raftkv.Client(endpoint, timeout=60) as client:
+                client.rendezvous("sent").set("a", "b")
+                return client.jobs("sent").show(submit("x").id).state, type(connect(endpoint)).__name__
+
+        call = "import pickle, sys; pickle.dump(pickle.load(sys.stdin.buffer)(), sys.stdout.buffer)"
+        assert run(sources, "-c", call, stdin=cloudpickle.dumps(task)) == ("queued", "AsyncClient")
 
 
 @pytest.mark.slow
@@ -138,3 +179,11 @@ def test_tools_find_a_moved_class_by_the_name_of_its_module(name):
 
 def test_the_annotations_of_a_moved_class_can_be_resolved():
     assert typing.get_type_hints(raftkv.Job)["id"] is str
+
+
+def test_the_finder_of_former_names_imports_nothing(monkeypatch):
+    """Python holds its global lock of imports meanwhile, so a second thread that loads a pickle could deadlock."""
+    with monkeypatch.context() as patch:
+        patch.setattr("builtins.__import__", None)
+        spec = raftkv._FormerModules.find_spec("raftkv.recipes.lock")
+    assert spec.name == "raftkv.recipes.lock"

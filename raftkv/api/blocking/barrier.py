@@ -5,7 +5,6 @@ from raftkv.client.recipes.barrier import AsyncBarrier, AsyncDoubleBarrier
 from raftkv.client.recipes.base.adapter import Blocking, run, run_or_abandon
 from raftkv.client.recipes.base.waiting import own_timeout
 from raftkv.client.sansio.requests import LeaseId
-from raftkv.former_modules import keep_released_name
 
 
 class Barrier(Blocking):
@@ -124,6 +123,3 @@ class DoubleBarrier(Participant):
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
         run_or_abandon(self._async._kv, self._async.__aexit__(kind, error, trace))
-
-
-keep_released_name(__name__)

@@ -2,7 +2,6 @@
 
 from raftkv.client.recipes.base.adapter import Blocking, run
 from raftkv.client.recipes.counter import AsyncCounter
-from raftkv.former_modules import keep_released_name
 
 
 class Counter(Blocking):
@@ -57,6 +56,3 @@ class Counter(Blocking):
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         run(self._async.set(number, timeout=timeout))
-
-
-keep_released_name(__name__)

@@ -7,7 +7,6 @@ from raftkv.api.blocking.holding import FencedRecipe
 from raftkv.client.recipes.base.adapter import entered, iterate, run, run_or_abandon
 from raftkv.client.sansio.requests import Bytes
 from raftkv.common.units import Revision
-from raftkv.former_modules import keep_released_name
 from raftkv.locks.election import AsyncElection, Leader, T
 
 
@@ -150,6 +149,3 @@ class Election(FencedRecipe):
             RaftKVError: The cluster has never been reached, or has refused the call.
         """
         return iterate(self._async.observe())
-
-
-keep_released_name(__name__)

@@ -6,7 +6,6 @@ from raftkv.api.blocking.holding import Participant
 from raftkv.client.recipes.base.adapter import iterate, run, run_or_abandon
 from raftkv.client.recipes.group import AsyncGroup, GroupMember
 from raftkv.client.sansio.requests import Bytes
-from raftkv.former_modules import keep_released_name
 
 
 class Group(Participant):
@@ -100,6 +99,3 @@ class Group(Participant):
             RaftKVError: The cluster has never been reached, or has refused the call.
         """
         return iterate(self._async.changes())
-
-
-keep_released_name(__name__)

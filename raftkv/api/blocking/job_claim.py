@@ -7,7 +7,6 @@ from typing import cast
 from raftkv.api.blocking.claims import ClaimBase
 from raftkv.client.recipes.base.adapter import run
 from raftkv.common.units import Revision
-from raftkv.former_modules import keep_released_name
 from raftkv.jobs.model.job import Job
 from raftkv.jobs.worker.claim import AsyncJobClaim
 
@@ -187,6 +186,3 @@ class JobClaim(ClaimBase):
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
         # The second case is a forked child that exits through its parent's block, and must not report.
         run(self._async.__aexit__(kind, error, trace))
-
-
-keep_released_name(__name__)

@@ -9,7 +9,6 @@ from raftkv.api.blocking.claims import WorkQueue
 from raftkv.api.blocking.job_claim import JobClaim
 from raftkv.client.recipes.base.adapter import iterate, run
 from raftkv.common.units import Revision
-from raftkv.former_modules import keep_released_name
 from raftkv.jobs.jobs import AsyncJobs
 from raftkv.jobs.model.job import Job, State
 from raftkv.jobs.model.options import NewJob, Payload
@@ -943,6 +942,3 @@ class Jobs(WorkQueue):
             ('queued', 1, 'no such image')
         """
         return run(self._async.fail_attempt(job_id, error, if_revision=if_revision))
-
-
-keep_released_name(__name__)

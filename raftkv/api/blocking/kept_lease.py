@@ -28,7 +28,6 @@ from raftkv.errors import (
     TooManyLeases,
     Unsupported,
 )
-from raftkv.former_modules import keep_released_name
 from raftkv.wire.commands import RESERVED, Answer, Command
 from raftkv.wire.layouts import LeasedTxnAnswer, view
 from raftkv.wire.leased_txn import put_of
@@ -385,6 +384,3 @@ class KeptLease:
             self.at_risk.set()
         else:
             self.at_risk.clear()
-
-
-keep_released_name(__name__)

@@ -7,7 +7,6 @@ from typing import Callable, cast
 from raftkv.api.blocking.holding import Acquirable
 from raftkv.client.recipes.base.adapter import run
 from raftkv.client.sansio.requests import Bytes
-from raftkv.former_modules import keep_released_name
 from raftkv.locks.lock import AsyncLock, Holder
 
 
@@ -90,6 +89,3 @@ class Lock(Acquirable):
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return run(self._async.queue())
-
-
-keep_released_name(__name__)

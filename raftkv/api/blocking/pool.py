@@ -11,7 +11,6 @@ from raftkv.client.recipes.base.holding import TTL_S
 from raftkv.client.recipes.pool import Amounts, AsyncGrant, AsyncPool, PoolInfo, PoolMachine, PoolRequest, PoolSettings
 from raftkv.client.sansio.requests import LiveLease
 from raftkv.common.units import Revision
-from raftkv.former_modules import keep_released_name
 
 
 class Grant(ClaimBase):
@@ -379,6 +378,3 @@ class Pool(Blocking):
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         run(self._async.release(request_id, token))
-
-
-keep_released_name(__name__)

@@ -6,7 +6,6 @@ from raftkv.api.blocking.claims import ClaimBase, WorkQueue
 from raftkv.client.recipes.base.adapter import iterate, run
 from raftkv.client.recipes.queue import AsyncClaim, AsyncQueue, Item, Payload
 from raftkv.client.sansio.requests import Bytes
-from raftkv.former_modules import keep_released_name
 
 
 class Claim(ClaimBase):
@@ -222,6 +221,3 @@ class Queue(WorkQueue):
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return run(self._async.remove(item))
-
-
-keep_released_name(__name__)

@@ -6,7 +6,6 @@ from raftkv.client.process.pickling import PickledByArguments
 from raftkv.client.recipes.base.adapter import BlockingHold, run
 from raftkv.client.sansio.requests import Bytes
 from raftkv.common.units import Revision
-from raftkv.former_modules import keep_released_name
 from raftkv.rendezvous.store import AsyncStore
 
 
@@ -360,6 +359,3 @@ class Store(PickledByArguments, BlockingHold):
     def _note_ranks(self, names: Sequence[str]) -> None:
         """Record the names of the participants by rank, so that `raftkv rendezvous` can show them."""
         run(self._async._note_ranks(names))
-
-
-keep_released_name(__name__)

@@ -2,7 +2,6 @@
 
 from raftkv.api.blocking.holding import Acquirable
 from raftkv.client.recipes.base.adapter import run
-from raftkv.former_modules import keep_released_name
 from raftkv.locks.semaphore import AsyncSemaphore, SemaphoreStatus
 
 
@@ -47,6 +46,3 @@ class Semaphore(Acquirable):
 
     standing = status
     """The older name of `status`."""
-
-
-keep_released_name(__name__)

@@ -20,7 +20,6 @@ from raftkv.client.sansio.requests import PAGE_KEYS, Bytes, LeaseId, Pager, as_b
 from raftkv.client.sansio.retry import LEADER_READ, READ, STALE_READ
 from raftkv.common.units import Revision
 from raftkv.errors import DeadlineExceeded, FencingTokenStale, InvalidRequest, PreconditionFailed
-from raftkv.former_modules import keep_released_name
 from raftkv.wire.commands import (
     DELETE_RANGE,
     GUARDED,
@@ -618,6 +617,3 @@ class Guarded(Writes):
                     raise FencingTokenStale(reason)
             command = requests.guarded(self._guards, command)
         return self._client._submit(command, kind, timeout_s)
-
-
-keep_released_name(__name__)

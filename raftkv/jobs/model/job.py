@@ -20,7 +20,6 @@ from raftkv.client.results import KeyValue
 from raftkv.common.limits import DEFAULT_LIMITS, KIB
 from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, JobState
-from raftkv.former_modules import keep_released_name
 from raftkv.jobs.model.document import FIRST_FIELDS, UNKNOWN_FIELDS, Codec
 from raftkv.jobs.model.resources import DEMAND
 from raftkv.jobs.older_clients.documents import stored_workers
@@ -783,6 +782,3 @@ def is_excluded(job: Job, state: str | None, labels: Mapping[str, str] | None, o
     if (state is not None and job.state != state) or (owner is not None and job.owner != owner):
         return True
     return any(job.labels.get(name) != value for name, value in as_labels(labels).items())
-
-
-keep_released_name(__name__)

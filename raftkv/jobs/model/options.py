@@ -12,7 +12,6 @@ from raftkv.client.recipes.base.waiting import check_duration
 from raftkv.client.sansio.requests import as_integer, as_seconds
 from raftkv.common.limits import KIB
 from raftkv.errors import InvalidRequest
-from raftkv.former_modules import keep_released_name
 from raftkv.jobs.model.document import RESERVED_LABELS
 from raftkv.jobs.model.job import (
     DOCUMENT_BYTES_MAX,
@@ -400,6 +399,3 @@ def _payload_text(payload: object) -> str:
         return json.dumps(value, ensure_ascii=False, sort_keys=True, allow_nan=False)
     except (TypeError, ValueError, RecursionError) as error:
         raise InvalidRequest(f"the payload of a job must be text or a JSON value: {error}") from None
-
-
-keep_released_name(__name__)

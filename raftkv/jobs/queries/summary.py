@@ -16,7 +16,6 @@ from raftkv.client.recipes.base.waiting import Deadline, revisions_until
 from raftkv.client.results import KeyValue
 from raftkv.common.units import Revision
 from raftkv.errors import Compacted, JobNotFound, NotAcquired, RaftKVError
-from raftkv.former_modules import keep_released_name
 from raftkv.jobs.model.job import (
     ENDED,
     QUEUED,
@@ -346,6 +345,3 @@ def no_job_has(labels: Mapping[str, str]) -> JobNotFound:
     return JobNotFound(
         f"no job of this queue has the labels {names}: check the queue and the labels, and whether the jobs are kept"
     )
-
-
-keep_released_name(__name__)

@@ -39,7 +39,6 @@ from raftkv.client.recipes.base.paging import after, page, read
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Delete, Get, ModRevision, Operation, Put
 from raftkv.errors import InvalidRequest, RaftKVError
-from raftkv.former_modules import keep_released_name
 from raftkv.jobs.model.job import NAME_BYTES_MAX, RUNNING, Job, shortened
 from raftkv.jobs.model.tenants import tenant_of
 from raftkv.jobs.storage.keys import USAGE_RECORD_TABLE, USAGE_SUM_TABLE
@@ -288,6 +287,3 @@ def _unpack_sums(entry: KeyValue, by: Grouping = "tenant") -> list[Usage]:
         return [Usage(day, name, *used) for used in _numbers(sums["seconds"]).items()]
     except _UNDECODABLE:
         return []
-
-
-keep_released_name(__name__)

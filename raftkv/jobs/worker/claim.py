@@ -22,7 +22,6 @@ from raftkv.errors import (
     JobNotFound,
     RaftKVError,
 )
-from raftkv.former_modules import keep_released_name
 from raftkv.jobs.model.job import Job, detached
 from raftkv.jobs.worker.claim_state import (
     CLOSED,
@@ -374,6 +373,3 @@ class AsyncJobClaim(AsyncClaimBase):
             self._own.become(
                 RETURNED, self._reporter.success(self.job.id, self.token, result, self._known, frees_slot=True)
             )
-
-
-keep_released_name(__name__)

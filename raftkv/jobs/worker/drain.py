@@ -20,7 +20,6 @@ from raftkv.client.recipes.base.waiting import Deadline, wait_keys
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Delete, Get, Put, exists, missing
 from raftkv.errors import Compacted, InvalidRequest, JobState, NoSpace, NotAcquired, PermissionDenied
-from raftkv.former_modules import keep_released_name
 from raftkv.jobs.model.job import NAME_BYTES_MAX, NOTE_BYTES_MAX, machine_of, shortened
 from raftkv.jobs.storage.keys import AT_WORK_TABLE, CLAIM_TABLE, JobKeys
 from raftkv.jobs.storage.table import JobTable
@@ -168,6 +167,3 @@ async def _held_by(table: JobTable, machine: str) -> dict[bytes, str]:
             own = [kv for kv in entries if kv.lease and machine_of(kv.value.decode(errors="replace")) == machine]
             held += (kv.key for kv in (table.claims_among(own) if part == CLAIM_TABLE else own))
     return {key: key[len(table.prefix) + 2 :].partition(b"/")[0].decode(errors="replace") for key in held}
-
-
-keep_released_name(__name__)

@@ -26,7 +26,6 @@ from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Delete, ModRevision, Put
 from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, RaftKVError
-from raftkv.former_modules import keep_released_name
 from raftkv.jobs.model.job import Job, machine_of
 from raftkv.jobs.model.resources import checked_resources, has_all
 from raftkv.jobs.placement.avoidance import Failures, is_late, is_minute_over, queued_at, retries_of
@@ -442,6 +441,3 @@ def _unpack(entry: KeyValue) -> _WorkerRecord | None:
     except (ValueError, RecursionError, InvalidRequest):
         pass
     return None
-
-
-keep_released_name(__name__)

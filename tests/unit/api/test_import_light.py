@@ -53,7 +53,7 @@ print(*sorted(sys.modules))
 
 def test_our_heavy_modules_exist():
     """Under a name that has changed, a module would never be found among those that are loaded."""
-    assert all(find_spec(name) for name in HEAVY if name.startswith("raftkv."))
+    assert all(find_spec(name).origin for name in HEAVY if name.startswith("raftkv."))
 
 
 def test_the_package_alone_imports_almost_nothing():
