@@ -17,7 +17,7 @@ class _FormerModules:
     def find_spec(cls, name: str, path: object = None, target: object = None) -> "Any":
         # Python holds its global lock of imports here, so an import could deadlock. The table has to wait.
         may_have_moved = name.startswith(("raftkv.client.", "raftkv.errors.", "raftkv.recipes"))
-        return type(__spec__)(name, cls, is_package=True) if may_have_moved else None
+        return type(__spec__)(name, cls, is_package=True) if may_have_moved else None  # type: ignore[arg-type]
 
     @staticmethod
     def create_module(spec: "Any") -> object:
@@ -30,12 +30,14 @@ class _FormerModules:
         pass
 
 
-# This comes before any other import, because another thread can already load a pickle while this file runs.
+# This comes first, because another thread can already load a pickle while this file runs.
 _sys.meta_path.append(_FormerModules)
 
-from typing import TYPE_CHECKING, Any  # noqa: E402
+TYPE_CHECKING = False  # Type checkers know this name. Importing `typing` would take longer than all of this file.
 
 if TYPE_CHECKING:
+    from typing import Any
+
     from raftkv import errors as errors
     from raftkv.api.blocking.barrier import Barrier as Barrier
     from raftkv.api.blocking.barrier import DoubleBarrier as DoubleBarrier
@@ -168,7 +170,7 @@ _HOME = {name: f"raftkv.{module}" for module, names in _NAMES.items() for name i
 # Type checkers must not see `__getattr__`, or they would accept names that do not exist.
 if not TYPE_CHECKING:
 
-    def __getattr__(name: str) -> Any:
+    def __getattr__(name: str) -> "Any":
         from importlib import import_module
 
         errors = import_module("raftkv.errors")

@@ -7,7 +7,8 @@ This module also re-exports the converters and the verbs' exceptions. They are d
 call.py can import them.
 """
 
-from typing import TYPE_CHECKING, Any, Callable, Literal, Mapping, NamedTuple, TypeAlias
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 
 from raftkv_cli.converters import OneOf as OneOf
 from raftkv_cli.converters import age as age

@@ -84,7 +84,7 @@ class BaseEngine(ABC, Generic[D]):
                 replies.append(error)
         return replies
 
-    def separate(self) -> ContextManager["BaseEngine[D]"]:
+    def separate(self) -> "ContextManager[BaseEngine[D]]":
         return nullcontext(self)
 
     def open_watch(self, state: "WatchState", timeout_s: float, reconnect_timeout_s: float | None) -> "Watch":
@@ -168,7 +168,7 @@ class NativeEngine(BaseEngine[NativeDispatcher]):
         return [replies.get(address) or ask_in_turn([address], timeout_s)[0] for address in addresses]
 
     @contextmanager
-    def separate(self) -> Iterator["NativeEngine"]:
+    def separate(self) -> "Iterator[NativeEngine]":
         options = self.options._replace(session=False, lifetime_s=float("inf"), connections_max=1)
         engine = NativeEngine(self.cluster_view.endpoints, options)
         dispatcher = engine._dispatcher

@@ -60,7 +60,7 @@ def test_the_package_alone_imports_almost_nothing():
     modules = loaded_by("import raftkv")
     assert modules.isdisjoint(HEAVY), modules & set(HEAVY)
     assert not [name for name in modules if name.startswith("raftkv.")]
-    assert "msgpack" not in modules
+    assert modules.isdisjoint({"msgpack", "typing"})
 
 
 def test_the_blocking_client_imports_neither_asyncio_nor_the_server():
@@ -127,6 +127,19 @@ for words in (["get", "k"], ["put", "k", "v"]):
 """
     )
     assert modules.isdisjoint(HEAVY), modules & set(HEAVY)
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 14), reason="`typing` compiles a forward reference only when it is used")
+def test_get_compiles_no_forward_reference(closed_address):
+    """`typing` compiles the text in `Iterator["Name"]`, and the first such call of a process takes a millisecond."""
+    loaded_by(
+        f"""
+import typing
+typing.ForwardRef.__init__ = None  # Quote the whole annotation, or use the classes of collections.abc.
+from raftkv_cli.main import main
+assert main(["get", "k", "--endpoints", {closed_address!r}, "--timeout", "0.1"]) == 4
+"""
+    )
 
 
 def test_the_table_of_verbs_imports_no_verb():
