@@ -8,8 +8,10 @@ import pytest
 from raftkv.jobs.storage import keys
 
 JOBS = "raftkv/jobs"
-READERS = ("raftkv/server/console/jobs.py", "raftkv/server/console/workers.py")
-"""These read a queue's keys from outside the package.
+MARK = f"{JOBS}/upkeep/queue_mark.py"
+"""It also recognizes queues of items, whose tables are not those of jobs."""
+READERS = (MARK, "raftkv/server/console/jobs.py", "raftkv/server/console/workers.py")
+"""These read a queue's keys from outside the queue's own code.
 
 server/upkeep.py is exempt: it recognizes the keys by patterns, because a member without queues never loads the recipes.
 """
@@ -33,7 +35,7 @@ def test_no_other_file_of_the_queue_or_the_fleet_spells_a_key(project):
     spelling = {
         name for name, path in files.items() if any(is_known(text) or ANY_TABLE.match(text) for text in constants(path))
     }
-    assert spelling == {f"{JOBS}/storage/keys.py"}
+    assert spelling - {MARK} == {f"{JOBS}/storage/keys.py"}
 
 
 def test_readers_of_a_queue_take_its_keys_from_there(project):
