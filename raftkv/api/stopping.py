@@ -19,7 +19,7 @@ from raftkv.client.process import stop_signals
 from raftkv.client.process.fork import inherited_error
 from raftkv.client.process.protected_children import protecting
 from raftkv.client.recipes.base import open_block
-from raftkv.client.recipes.base.hold import Hold, Lease, Recipe, hold_of
+from raftkv.client.recipes.base.hold import Hold, hold_of
 from raftkv.client.recipes.base.open_block import EXIT_CODE, Stopped, is_stop
 from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.base.owners import current_task
@@ -79,7 +79,7 @@ class stoppable:
         ...         check()
     """
 
-    def __init__(self, *holds: Recipe | Lease, save: Callable[[], object] | None = None) -> None:
+    def __init__(self, *holds: object, save: Callable[[], object] | None = None) -> None:
         if save is not None:
             check_save(save)
         self._holds = holds

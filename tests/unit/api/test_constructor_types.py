@@ -34,7 +34,6 @@ WRONG = {
     'KV.jobs("x").work(async_handler)': "work",
     'KV.jobs("x").work(generator)': "work",
     'raftkv.connect().jobs("x").work(plain_handler).close()': "work",
-    'raftkv.stoppable(KV.jobs("x"))': "stoppable",
     'KV.election("x").campaign(3)': "campaign",
     'KV.counter("x").add("1")': "add",
     'KV.pool("x").acquire("gpu")': "acquire",
@@ -54,7 +53,8 @@ def merge(lock: raftkv.Lock, job: raftkv.AsyncJobClaim, error: raftkv.Unreachabl
 
 def holds(a: raftkv.AsyncLock, b: raftkv.AsyncJobClaim, c: raftkv.AsyncKeptLease, kv: raftkv.Client) -> None:
     raftkv.stoppable(a, b, c, kv.lock("x"), kv.semaphore("x", 2), kv.election("x"), kv.lease(10))
-    raftkv.stoppable(kv.jobs("x").claim(), kv.queue("x").claim(), kv.pool("x").acquire({"gpu": 1}))
+    mixed = [kv.lock("x"), kv.lease(10), kv.jobs("x").claim()]  # mypy makes this a list of `object`
+    raftkv.stoppable(*mixed)
 
 def types(kv: raftkv.Client) -> None:
     token: int = kv.lock("x").acquire(5)

@@ -28,27 +28,12 @@ class Hold(NamedTuple):
     work: Work | None = None
 
 
-class Recipe(Protocol):
-    """A claim, a grant, a lock or the like, of either client."""
-
-    def _as_hold(self) -> Hold:
-        """Describe what the caller holds through this object. Raises NotHeld if that is nothing."""
-
-
-class Lease(Protocol):
-    """A kept lease, or an object of the program that resembles one."""
-
-    @property
-    def lost(self) -> object: ...
-
-    @property
-    def valid_for(self) -> float: ...
-
-
-def hold_of(held: Recipe | Lease) -> Hold:
+def hold_of(held: object) -> Hold:
     """Describe an argument of `stoppable`. Raises NotHeld, and TypeError for an object of another kind."""
-    if hasattr(held, "_as_hold"):
-        return held._as_hold()
+    if hasattr(held, "_as_hold"):  # a claim, a grant, a lock or the like, of either client
+        describe: Callable[[], Hold] = held._as_hold
+        return describe()
+    # What remains is a kept lease, or an object of the program that resembles one.
     if not (hasattr(held, "lost") and hasattr(held, "valid_for")):
         raise TypeError(f"write stoppable(claim, lock, ..., save=function): {held!r} is nothing that is held")
     hold = Hold("the lease", lambda: held.valid_for <= 0)
