@@ -42,6 +42,8 @@ class Resolver:
 def resolver(monkeypatch):
     made = Resolver()
     monkeypatch.setattr(socket, "getaddrinfo", made)
+    # A process shares its lookups, and the thread of the previous test's lookup may not have finished yet.
+    monkeypatch.setattr(name_lookup, "_lookups", {})
     yield made
     made.ended.set()
 
