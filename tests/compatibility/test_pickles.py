@@ -45,7 +45,8 @@ pickle.dump(loaded, sys.stdout.buffer)
 """
 LIST_METHODS = """
 import inspect, pickle, sys, raftkv
-classes = {name: cls for name in dir(raftkv) if inspect.isclass(cls := getattr(raftkv, name)) and name != "FileLock"}
+classes = {name: cls for name, cls in inspect.getmembers(raftkv, inspect.isclass) if "raftkv" in cls.__module__}
+classes.pop("FileLock", None)  # It inherits the methods of another package.
 is_public = lambda name, value: name[0] != "_" and inspect.isfunction(value) and "<" not in value.__qualname__
 methods = lambda cls: [name for name, value in inspect.getmembers(cls) if is_public(name, value)]
 pickle.dump({name: methods(cls) for name, cls in classes.items()}, sys.stdout.buffer)
