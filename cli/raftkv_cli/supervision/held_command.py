@@ -63,6 +63,8 @@ NOT_FOUND, NOT_EXECUTABLE = 127, 126
 CHECK_SECONDS = 0.05
 FORWARD_DELAY_SECONDS = 0.1
 REAP_SECONDS = 0.5
+LAST_THREAD_SECONDS = 5.0
+"""How long an orphan's other threads may take to exit after its first one. The last frees its memory and devices."""
 LISTENER_LAG_SECONDS = 0.1
 """How much sooner than this process the command may notice a signal that it and the listener have got."""
 
@@ -260,18 +262,31 @@ def say_overdue(rules: Rules, what: str) -> None:
 
 def reap_orphans(spared: set[int], ended: threading.Event, on_exit: Callable[[int], None]) -> None:
     """Reaps the zombies that this process has adopted, in a thread. The status of `spared` is needed."""
-    is_last = False
-    while not is_last:
-        is_last = ended.wait(REAP_SECONDS)
+    while not ended.wait(REAP_SECONDS):
+        _reap_once(spared, on_exit)
+    # A process with threads, such as srun, is a zombie as soon as its first thread has exited, which ends the wait for
+    # leftovers. But its exit code, which can say that the work has saved, is known only after its last thread.
+    gives_up_at = time.monotonic() + LAST_THREAD_SECONDS
+    while True:
+        _reap_once(spared, on_exit)
+        others = read_processes(set(all_pids()) - spared)
+        if not any(each.parent == os.getpid() and each.state == b"Z" for each in others):
+            return
+        if time.monotonic() >= gives_up_at:
+            return
+        time.sleep(POLL_SECONDS)
+
+
+def _reap_once(spared: set[int], on_exit: Callable[[int], None]) -> None:
+    with suppress(ChildProcessError):
+        if sys.platform == "linux" and not os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+            return  # no child has exited, and a machine can have thousands of processes
+    for pid in set(all_pids()) - spared:
         with suppress(ChildProcessError):
-            if sys.platform == "linux" and not os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
-                continue  # no child has exited, and a machine can have thousands of processes
-        for pid in set(all_pids()) - spared:
-            with suppress(ChildProcessError):
-                reaped, status = os.waitpid(pid, os.WNOHANG)
-                if reaped:
-                    code = os.waitstatus_to_exitcode(status)
-                    on_exit(code if code >= 0 else exit_codes.SIGNALLED - code)
+            reaped, status = os.waitpid(pid, os.WNOHANG)
+            if reaped:
+                code = os.waitstatus_to_exitcode(status)
+                on_exit(code if code >= 0 else exit_codes.SIGNALLED - code)
 
 
 def terminate_when_lost(rules: Rules, supervisor: Supervisor, ended: threading.Event, lost: threading.Event) -> None:

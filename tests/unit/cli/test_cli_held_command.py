@@ -7,6 +7,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from typing import Mapping, Sequence
 from unittest import mock
 
@@ -122,6 +123,27 @@ def test_a_program_under_timeout_gets_sigterm_only_from_that(monkeypatch, is_los
         else:
             Leftovers(Supervisor(0, mark), Rules(60), [], threading.Event()).after_signal(Sent.now(signal.SIGTERM))
     assert [pid for pid, number in told if number == signal.SIGTERM] == [child.pid]
+
+
+EXITS_THREAD_BY_THREAD = """
+import ctypes, os, sys, threading
+threading.Thread(target=lambda: (sys.stdin.read(), os._exit(75))).start()
+ctypes.CDLL(None).pthread_exit(None)
+"""
+
+
+@needs_linux("/proc")
+def test_the_exit_code_of_an_orphan_is_awaited_until_its_last_thread_has_exited(monkeypatch):
+    codes, ended = [], threading.Event()
+    ended.set()
+    with subprocess.Popen([sys.executable, "-S", "-c", EXITS_THREAD_BY_THREAD], stdin=subprocess.PIPE) as orphan:
+        wait_until(lambda: read_process(orphan.pid).state == b"Z", "its first thread to exit")
+        monkeypatch.setattr(held_command, "all_pids", lambda: [orphan.pid])
+        monkeypatch.setattr(held_command, "LAST_THREAD_SECONDS", 60.0)
+        # The last thread exits only after the first try to reap it.
+        monkeypatch.setattr(held_command, "time", mock.Mock(wraps=time, sleep=lambda _: orphan.stdin.close()))
+        held_command.reap_orphans(set(), ended, codes.append)
+    assert codes == [75]
 
 
 @pytest.mark.parametrize("words", [("job", "claim"), ("queue", "claim", "q")])
