@@ -197,6 +197,7 @@ class Server:
             budget=buffers.budget,
         )
         port.shortage = answer_budget.shortage
+        port.measure_memory = self.member.memory.measure
         # As in etcd, gRPC clients cannot connect to a new member until it has the data, so they use other members or
         # wait. Otherwise their writes would fail, because etcd's Go client retries a write only if it found no
         # connection for it.

@@ -16,7 +16,7 @@ from raftkv.wire import causes
 
 RESERVE_BYTES_MIN: Final = 16 * MIB
 RESERVE_BYTES_MAX: Final = 64 * MIB
-CHECKS_PER_LIMIT: Final = 100
+MEASUREMENTS_PER_LIMIT: Final = 100
 
 
 def with_fitting_buffers(limits: Limits, left_bytes: int) -> Limits:
@@ -65,17 +65,25 @@ class MemoryCheck:
         self._read_group = read_group
         self._read_used = read_used
         self._group: GroupMemory | None = None
-        self._checks = 0
+        self._measurements = 0
+        self._was_short_at_last_check = False
         self.shortage: Overloaded | None = None
 
     def check(self) -> bool:
-        """Check free memory. Call it several times a second. Returns True when a shortage begins or ends."""
+        """Measure free memory, several times a second. True if a shortage has begun or ended since the last check."""
+        self.measure()
+        was_short = self._was_short_at_last_check
+        self._was_short_at_last_check = self.shortage is not None
+        return was_short != self._was_short_at_last_check
+
+    def measure(self) -> None:
+        """Update `shortage`. Code that can use up the reserve between two checks calls this as it goes."""
         was_short, self.shortage = self.shortage is not None, None
-        if was_short or self._checks % CHECKS_PER_LIMIT == 0:
+        if was_short or self._measurements % MEASUREMENTS_PER_LIMIT == 0:
             self._group = self._read_group()  # the limit can be changed at any time (docker update)
-        self._checks += 1
+        self._measurements += 1
         if self._group is None:
-            return was_short
+            return
         limit_bytes = self._group.limit_bytes
         reserve_bytes = min(max(limit_bytes // 16, RESERVE_BYTES_MIN), RESERVE_BYTES_MAX)
         if was_short:
@@ -88,4 +96,3 @@ class MemoryCheck:
                 f"{left_bytes // MIB} MiB are left of {limit_bytes // MIB} MiB (the memory limit)",
                 details={"cause": causes.SHORT_OF_MEMORY},
             )
-        return was_short != (self.shortage is not None)

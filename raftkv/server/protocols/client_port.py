@@ -49,6 +49,9 @@ BACKLOG: Final = 4096  # A client that does not fit into the listen backlog trie
 ACCEPTS_MAX: Final = 128
 TLS_ACCEPTS_MAX: Final = 32
 HANDSHAKES_MAX: Final = 512  # At most this many TLS handshakes run at the same time.
+# Free memory is measured each time that this many connections have been accepted. Each takes about 20 KiB, and a crowd
+# can open a thousand between two of the member's periodic checks, which is more than the smallest reserve.
+CONNECTIONS_PER_MEASUREMENT: Final = 64
 FIRST_BYTES_DEADLINE_MS: Final = 5_000
 CLOSE_DEADLINE_S: Final = 0.5
 # At shutdown, tasks get this many iterations of the event loop to write their last responses.
@@ -111,6 +114,7 @@ class ClientPort:
         self._limits = limits
         # This returns an error while the member is short of memory. New connections are refused during that time.
         self.shortage: Callable[[], Overloaded | None] = lambda: None
+        self.measure_memory: Callable[[], None] = lambda: None  # This brings `shortage` up to date.
         self.tls = tls
         self._limiter = LogLimiter()
         self._servers: list[asyncio.Server] = []
@@ -236,6 +240,8 @@ class ClientPort:
     def admit(self, transport: asyncio.Transport) -> bool:
         """Register a new connection. Returns False when the limit is reached, or memory is short."""
         self.connections_accepted += 1
+        if self.connections_accepted % CONNECTIONS_PER_MEASUREMENT == 0:
+            self.measure_memory()
         # The port is not notified when a connection closes after its protocol handler took over. So the port
         # periodically removes closed connections from its set.
         if len(self._transports) >= min(self._sweep_at, self._limits.client_connections_max):

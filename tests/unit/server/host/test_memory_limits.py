@@ -41,6 +41,14 @@ def test_a_shortage_begins_near_the_limit_and_ends_with_some_distance() -> None:
     assert watch.shortage.message == "this member is short of memory: 31 MiB are left of 512 MiB (the memory limit)"
 
 
+def test_the_next_check_reports_a_shortage_that_was_measured_in_between() -> None:
+    watch = MemoryCheck(lambda: GroupMemory(64 * MIB, 0, ""), lambda _: 60 * MIB)
+    watch.measure()
+    assert watch.shortage is not None
+    assert watch.check()
+    assert not watch.check()
+
+
 def test_a_shortage_ends_when_the_limit_is_raised() -> None:
     limits = GroupMemory(64 * MIB, 0, "")
     watch = MemoryCheck(lambda: limits, lambda _: 60 * MIB)

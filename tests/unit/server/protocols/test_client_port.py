@@ -25,7 +25,13 @@ from raftkv.errors import (
     UserEmpty,
 )
 from raftkv.server.api.status import HealthCheckStats, MemberStatus
-from raftkv.server.protocols.client_port import SURPLUS_CONNECTIONS_MAX, ClientPort, build_health_port, detect_protocol
+from raftkv.server.protocols.client_port import (
+    CONNECTIONS_PER_MEASUREMENT,
+    SURPLUS_CONNECTIONS_MAX,
+    ClientPort,
+    build_health_port,
+    detect_protocol,
+)
 from raftkv.server.protocols.http import server as http_server
 from raftkv.server.protocols.http.server import PATHS, build_http_server
 from raftkv.server.replica.reconfiguration import read_request
@@ -648,6 +654,22 @@ def test_while_memory_is_short_new_clients_are_told_so(run: Run) -> None:
             assert parts(await rig.ask(request("/livez")))[0] == 200
             rig.port.shortage = lambda: None
             assert parts(await rig.ask(request("/status")))[0] == 200
+
+    run(scenario())
+
+
+def test_a_crowd_of_clients_is_refused_without_waiting_for_the_next_check_of_memory(run: Run) -> None:
+    async def scenario() -> None:
+        async with opened() as rig:
+
+            def measure_memory() -> None:
+                rig.port.shortage = lambda: Overloaded("short of memory")
+
+            rig.port.measure_memory = measure_memory
+            ends = [await rig.connect(b"RKV1") for _ in range(CONNECTIONS_PER_MEASUREMENT)]
+            assert "short of memory" in str(msgpack.unpackb(await rig.ask(b"RKV1")))
+            for _, writer in ends:
+                writer.close()
 
     run(scenario())
 
