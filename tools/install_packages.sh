@@ -2,7 +2,7 @@
 # Installs the system packages that a group of tests needs, if they are missing: tools/install_packages.sh GROUP...
 #
 # That takes root on Debian or Ubuntu. Otherwise it prints the command for it, and the tests that need the packages skip.
-# Only with `--only PACKAGE...` is that an error.
+# Only with `--only PACKAGE...` is that an error, and with `--conda FOLDER PROGRAM`, which needs micromamba instead of root.
 set -eu
 cd "$(dirname "$0")/.."
 
@@ -58,6 +58,13 @@ if test "${1:-}" = --only; then
     exit
 fi
 
+# Installs the current release of a program from conda-forge as FOLDER/bin/PROGRAM. Delete the folder to get a newer one.
+if test "${1:-}" = --conda; then
+    exists "$2/bin/$3" && exit
+    has micromamba || { echo "$3 is installed from conda-forge with micromamba, which is not here" >&2 && exit 1; }
+    exec micromamba create --yes --quiet --prefix "$2" --channel conda-forge "$3"
+fi
+
 for group; do
     case "$group" in
         network)  # namespaces, bad links, bad disks and bad clocks
@@ -81,7 +88,8 @@ for group; do
         systemd)
             has systemd-nspawn debootstrap || install "the runbooks" systemd-container debootstrap || true ;;
         *)
-            echo "usage: $0 network|browser|promtool|kubectl|postgresql|zookeeper|slurm|systemd ..., or $0 --only PACKAGE..." >&2
+            echo "usage: $0 network|browser|promtool|kubectl|postgresql|zookeeper|slurm|systemd ..." >&2
+            echo "   or: $0 --only PACKAGE..., or $0 --conda FOLDER PROGRAM" >&2
             exit 2 ;;
     esac
 done

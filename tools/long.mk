@@ -156,11 +156,10 @@ test-installs: $(DEV)
 
 # GitHub's workflow, with actionlint; needs micromamba.
 check-workflow: | venv
-	test -x $(VENV)/actionlint/bin/actionlint || \
-		micromamba create --yes --quiet --prefix "$(CURDIR)/$(VENV)/actionlint" --channel conda-forge actionlint
+	@tools/install_packages.sh --conda "$(CURDIR)/$(VENV)/actionlint" actionlint
 	$(VENV)/actionlint/bin/actionlint .github/workflows/*.yml
 
-# The compose cluster; needs a Docker engine, or RAFTKV_E2E_ENGINE=1 as root.
+# The compose cluster; needs a Docker engine, or RAFTKV_E2E_ENGINE=1 as root, with micromamba.
 test-compose: $(DEV) network-tools
 	$(PYTEST) tests/e2e -k "not runbooks"
 

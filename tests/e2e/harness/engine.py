@@ -3,7 +3,8 @@
 An engine of our own lives in a network namespace, with data, sockets and pid file in one temporary directory: its
 bridges, address translation and published ports never touch the machine's network, and the ports of the compose file
 are always free in it. Installing packages and starting a daemon is not something a test does unasked:
-RAFTKV_E2E_ENGINE=1 asks for it.
+RAFTKV_E2E_ENGINE=1 asks for it. That engine is used with the current Compose from conda-forge, because Debian's
+docker-compose 1.29 behaves differently from what most users have.
 """
 
 import contextlib
@@ -18,8 +19,10 @@ from typing import Iterator, Sequence
 from tests.support.waiting import wait_until
 
 PERMISSION = "RAFTKV_E2E_ENGINE"
-PACKAGES = ("docker.io", "docker-compose", "iptables", "iproute2", "debootstrap")
-TOOLS = ("dockerd", "docker-compose", "iptables", "ip", "nsenter")
+PACKAGES = ("docker.io", "iptables", "iproute2", "debootstrap")
+TOOLS = ("dockerd", "iptables", "ip", "nsenter")
+REPOSITORY = Path(__file__).resolve().parents[3]
+COMPOSE_PREFIX = REPOSITORY / ".venv" / "compose"
 START_SECONDS_MAX = 60.0
 STOP_SECONDS_MAX = 30.0
 
@@ -31,11 +34,8 @@ class EngineUnavailable(Exception):
 class Engine:
     """How to talk to an engine, and from where its published ports are reached."""
 
-    def __init__(self, host: str | None, namespace: str | None) -> None:
-        self.environment = dict(os.environ)
-        if host is not None:
-            # Debian's engine has only the classic builder, and its compose is to use that one.
-            self.environment |= {"DOCKER_HOST": host, "DOCKER_BUILDKIT": "0", "COMPOSE_DOCKER_CLI_BUILD": "0"}
+    def __init__(self, variables: dict[str, str], namespace: str | None) -> None:
+        self.environment = os.environ | variables
         self._namespace = namespace
 
     @property
@@ -49,8 +49,9 @@ class Engine:
 
     def compose_command(self) -> list[str]:
         """`docker compose` where the plugin is there, else docker-compose. Raises EngineUnavailable."""
-        if subprocess.run(["docker", "compose", "version"], capture_output=True, check=False).returncode == 0:
-            return ["docker", "compose"]
+        plugin = ["docker", "compose"]
+        if subprocess.run([*plugin, "version"], env=self.environment, capture_output=True, check=False).returncode == 0:
+            return plugin
         if shutil.which("docker-compose") is None:
             raise EngineUnavailable("neither `docker compose` nor docker-compose is installed")
         return ["docker-compose"]
@@ -94,7 +95,7 @@ def acquire_engine() -> Iterator[Engine]:
     if shutil.which("docker") is not None:
         answers = subprocess.run(["docker", "info"], capture_output=True, check=False).returncode == 0
         if answers:
-            yield Engine(host=None, namespace=None)
+            yield Engine({}, namespace=None)
             return
     if os.environ.get(PERMISSION) != "1":
         raise EngineUnavailable(
@@ -103,17 +104,21 @@ def acquire_engine() -> Iterator[Engine]:
     if os.geteuid() != 0:
         raise EngineUnavailable("no Docker engine answers, and only root can start one")
     install(TOOLS, PACKAGES)
+    _install_packages("--conda", str(COMPOSE_PREFIX), "docker-compose")
     with _private_engine() as engine:
         yield engine
 
 
 def install(tools: Sequence[str], packages: Sequence[str]) -> None:
     """Have Debian's packages installed if one of the tools is missing. Raises EngineUnavailable."""
-    if all(map(shutil.which, tools)):
-        return
-    script = Path(__file__).resolve().parents[3] / "tools" / "install_packages.sh"
+    if not all(map(shutil.which, tools)):
+        _install_packages("--only", *packages)
+
+
+def _install_packages(*arguments: str) -> None:
+    script = REPOSITORY / "tools" / "install_packages.sh"
     try:
-        run([str(script), "--only", *packages], seconds_max=1500)  # it may wait for another apt-get first
+        run([str(script), *arguments], seconds_max=1500)  # it may wait for another apt-get first
     except subprocess.CalledProcessError as error:
         raise EngineUnavailable(f"{' '.join(error.cmd)}: {error.stderr.strip()[-300:]}") from error
 
@@ -130,7 +135,15 @@ def _private_engine() -> Iterator[Engine]:
             raise EngineUnavailable(f"no network namespace can be made here: {error.stderr.strip()}") from error
         stack.callback(run, ["ip", "netns", "delete", namespace])
         run(["ip", "-n", namespace, "link", "set", "lo", "up"])
-        engine = Engine(f"unix://{directory}/docker.sock", namespace)
+        plugins = directory / "client" / "cli-plugins"
+        plugins.mkdir(parents=True)
+        (plugins / "docker-compose").symlink_to(COMPOSE_PREFIX / "bin" / "docker-compose")
+        variables = {
+            "DOCKER_HOST": f"unix://{directory}/docker.sock",
+            "DOCKER_CONFIG": str(plugins.parent),  # `docker` prefers the plugins in this folder to the machine's.
+            "DOCKER_BUILDKIT": "0",  # Debian has no buildx plugin, so images are built with the classic builder.
+        }
+        engine = Engine(variables, namespace)
         daemon = _start_daemon(engine, directory)
         stack.callback(_stop_daemon, daemon)
         wait_until(lambda: _answers(engine, daemon, directory), "dockerd", deadline_s=START_SECONDS_MAX)
