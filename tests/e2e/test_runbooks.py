@@ -8,7 +8,8 @@ import pytest
 
 from tests.support.lost_machines import LostMachines
 from tests.support.openssl_setup import AUTHORITY, COMPOSE_OVERRIDE, ISSUE
-from tests.support.runbook_commands import ComposeRunbook
+from tests.support.runbook import block
+from tests.support.runbook_commands import ComposeRunbook, inline
 from tests.support.waiting import wait_until
 
 from .harness.compose import MEMBERS, ComposeCluster
@@ -104,32 +105,53 @@ def test_grow_and_shrink(compose_cluster: ComposeCluster) -> None:
     file.write_text(before.replace(service, service + new).replace("  n3: {}", "  n3: {}\n  n4: {}"))
     compose_cluster.type(start)
     compose_cluster.wait_healthy("n4")
-    wait_until(lambda: voters(compose_cluster) == {*MEMBERS, "n4"}, "n4 to vote", deadline_s=WAIT_SECONDS)
+    wait_until(lambda: compose_cluster.voters() == {*MEMBERS, "n4"}, "n4 to vote", deadline_s=WAIT_SECONDS)
     compose_cluster.type(in_container("raftkv member remove n4"))
     remove = ComposeRunbook().remove
     compose_cluster.type(remove.replace("n5", "n4"))
     # `down --volumes` will not know this volume, and a later test adds a member with the same name.
     compose_cluster.engine.docker("volume", "rm", f"{compose_cluster.project}_n4")
     file.write_text(before)
-    assert voters(compose_cluster) == set(MEMBERS)
+    assert compose_cluster.voters() == set(MEMBERS)
 
 
-def voters(cluster: ComposeCluster) -> set[str]:
-    return {line.split()[0] for line in cluster.cli("member", "list").splitlines() if " voter" in line}
-
-
-def test_upgrade(compose_cluster: ComposeCluster) -> None:
+def test_upgrade_and_roll_back(compose_cluster: ComposeCluster) -> None:
     """The image gets another version, as after `git pull`."""
     build, replace = ComposeRunbook().upgrade
     before = compose_cluster.engine.docker("images", "-q", compose_cluster.image)
     (compose_cluster.context / "README.md").write_text("Another version\n")
-    compose_cluster.type(build)
-    leader = compose_cluster.leader()
+    old_images = running_images(compose_cluster)
+    # The tests use a repository of their own, so that they leave the images of a real cluster alone.
+    repository = compose_cluster.image.removesuffix(":local")
+    keep = block("Before you upgrade with compose").replace("raftkv:", f"{repository}:")
+    bring_back = inline("Rolling back", "docker tag ").replace("raftkv:", f"{repository}:")
+    compose_cluster.type(keep)
+    try:
+        compose_cluster.type(build)
+        replace_each_member(compose_cluster, replace)
+        assert compose_cluster.engine.docker("images", "-q", compose_cluster.image) != before
+        assert running_images(compose_cluster).isdisjoint(old_images)
+        wait_all_have(compose_cluster, "last")
+
+        new_image = compose_cluster.engine.docker("images", "-q", compose_cluster.image)
+        compose_cluster.type(bring_back)
+        replace_each_member(compose_cluster, replace)
+        assert running_images(compose_cluster) == old_images
+        wait_all_have(compose_cluster, "last")
+        compose_cluster.engine.docker("rmi", new_image)
+    finally:
+        compose_cluster.engine.docker("rmi", "--force", keep.split()[-1])
+
+
+def replace_each_member(cluster: ComposeCluster, command: str) -> None:
+    leader = cluster.leader()
     for member in (*(member for member in MEMBERS if member != leader), leader):
-        compose_cluster.type(replace.replace("n3", member))
-        compose_cluster.wait_healthy(member)
-    assert compose_cluster.engine.docker("images", "-q", compose_cluster.image) != before
-    wait_all_have(compose_cluster, "last")
+        cluster.type(command.replace("n3", member))
+        cluster.wait_healthy(member)
+
+
+def running_images(cluster: ComposeCluster) -> set[str]:
+    return {cluster.engine.docker("inspect", "--format", "{{.Image}}", cluster.container(member)) for member in MEMBERS}
 
 
 def test_tls_with_the_files_and_settings_of_0_6(compose_cluster: ComposeCluster) -> None:

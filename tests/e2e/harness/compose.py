@@ -130,6 +130,9 @@ class ComposeCluster:
         rows = json.loads(self.cli("status", "-o", "json"))
         return {row["name"]: row for row in rows if row["role"] != "unreachable"}
 
+    def voters(self) -> set[str]:
+        return {line.split()[0] for line in self.cli("member", "list").splitlines() if " voter" in line}
+
     def leader(self) -> str:
         def one_leader() -> str | None:
             leaders = [name for name, row in self.status().items() if row["role"] == "leader"]
