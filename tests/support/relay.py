@@ -43,6 +43,7 @@ class Relay:
         self._round_trip_s, self._bytes_per_s, self._queue_s = round_trip_s, bytes_per_s, queue_s
         self._connections: dict[asyncio.Task, tuple[socket.socket, socket.socket]] = {}
         self._muted: set[socket.socket] = set()
+        self._replies_until_cut = -1
         if path is None:
             self._listener = socket.create_server(("127.0.0.1", port))
             self._listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -69,6 +70,10 @@ class Relay:
     def lose_replies(self) -> None:
         """From now on requests on the open connections arrive, but their answers do not."""
         self._muted = {server for _, server in self._connections.copy().values()}
+
+    def cut_at_reply(self, number: int) -> None:
+        """Lets so many further replies pass, and then closes the connection in place of the next one."""
+        self._replies_until_cut = number
 
     def reset(self) -> None:
         """Resets all open connections; new ones work."""
@@ -129,6 +134,10 @@ class Relay:
                     self.sent_bytes += len(data)
                 else:
                     self.received_bytes += len(data)
+                    self._replies_until_cut -= 1
+                    if self._replies_until_cut == -1:
+                        self.replies_lost_count += 1
+                        break
                 if source in self._muted:
                     self.replies_lost_count += 1
                 else:

@@ -9,13 +9,12 @@ from typing import Any, Final, NamedTuple, Sequence
 
 from raftkv.client.etcd import rpcs
 from raftkv.client.etcd.idempotency import IDEMPOTENCY_PREFIX, EtcdSession, IdempotencyKey
-from raftkv.client.etcd.messages import branch_items, equals, kv_items, operation, read, writes
+from raftkv.client.etcd.lost_answer import rebuild_items
+from raftkv.client.etcd.messages import branch_items, equals, kv_items, operation, writes
 from raftkv.client.etcd.retry import Uncertain
 from raftkv.client.etcd.rpcs import Rpc, Steps
 from raftkv.common.units import Revision
 from raftkv.errors import (
-    AnswerDropped,
-    Compacted,
     FencingTokenStale,
     LeaseNotFound,
     PermissionDenied,
@@ -26,15 +25,10 @@ from raftkv.wire.commands import (
     COMPARE_CREATE,
     COMPARE_MOD,
     COMPARE_VERSION,
-    DELETE_RANGE,
-    PREV_KV,
-    PUT,
-    RANGE,
     Command,
     KeyValueItems,
 )
 from raftkv.wire.etcd import rpc_pb2 as rpc
-from raftkv.wire.layouts import DeleteCommand, PutCommand
 
 # Operations per nested transaction. etcd counts the nested and the outer operations against the same limit.
 NESTED_OPERATIONS_MAX = 64
@@ -104,8 +98,9 @@ def attempt(session: EtcdSession | None, idempotency_key: IdempotencyKey | None,
             # The key has this write's mark: an earlier attempt was applied, and only its answer was lost.
             if puts == 1 and found[0].value[1:] == idempotency_key.mark:
                 idempotency_key.version += 1
-                succeeded = found[0].value.startswith(_THEN)
-                return (yield from _rebuild_answer(request, succeeded, found[0].mod_revision))
+                succeeded, revision = found[0].value.startswith(_THEN), found[0].mod_revision
+                items = yield from rebuild_items(request.success if succeeded else request.failure, revision)
+                return Applied(revision, succeeded, items)
             yield from _check_key(session, idempotency_key, puts, exists=bool(found), again=again)
         return _refused(request, response.responses[0 if idempotency_key is None else 1 :])
 
@@ -282,50 +277,3 @@ def _with_uncertainty(error: RaftKVError, again: bool) -> RaftKVError:
     """
     error.may_have_happened = again
     return error
-
-
-# Lost answers, restored from history.
-
-
-def _rebuild_answer(request: Request, succeeded: bool, revision: Revision) -> Steps:
-    """Rebuild the lost answer of a transaction that was applied at `revision`. Raises AnswerDropped."""
-    branch = request.success if succeeded else request.failure
-    items: list[list[Any]] = []
-    try:
-        for position, command in enumerate(branch):
-            items.append((yield from _rebuild_item(branch, position, command, revision)))
-    except Compacted:
-        raise AnswerDropped("the write was applied, but its answer is compacted history") from None
-    return Applied(revision, succeeded, items)
-
-
-def _rebuild_item(branch: Sequence[Command], position: int, command: Command, revision: Revision) -> Steps:
-    kind = command[0]
-    # The revision before shows what a write has found, except for what the transaction itself had changed by then.
-    deletes = [earlier for earlier in branch[:position] if earlier[0] == DELETE_RANGE]
-    if kind == PUT:
-        previous = None
-        put = PutCommand(*command)
-        if put.flags & PREV_KV and not any(_covers(delete, put.key) for delete in deletes):
-            response = yield read(rpc.RangeRequest(key=put.key, revision=revision - 1))
-            previous = kv_items(response.kvs[0]) if response.kvs else None
-        return [PUT, revision, previous]
-    written = [PutCommand(*earlier).key for earlier in branch[:position] if earlier[0] == PUT]
-    if kind == DELETE_RANGE and not any(_covers(command, key) for key in written):
-        own = DeleteCommand(*command)
-        response = yield read(rpc.RangeRequest(key=own.key, range_end=own.range_end, revision=revision - 1))
-        kvs = [kv_items(kv) for kv in response.kvs if not any(_covers(delete, kv.key) for delete in deletes)]
-        return [DELETE_RANGE, revision, len(kvs), kvs if own.flags & PREV_KV else []]
-    # A read between two writes saw a state that no revision has, so its result cannot be rebuilt.
-    before, behind = writes(branch[:position]), writes(branch[position + 1 :])
-    if kind == RANGE and not (before and behind):
-        request = operation(command).request_range
-        request.revision = request.revision or (revision if before else revision - 1)
-        response = yield read(request)
-        return [RANGE, revision, [kv_items(kv) for kv in response.kvs], response.more, response.count]
-    raise AnswerDropped("the transaction was applied, but its answer was lost and cannot be told from history")
-
-
-def _covers(delete: Command, key: bytes) -> bool:
-    _, _, first_key, range_end, _ = delete  # DeleteCommand
-    return bool(first_key <= key and (range_end == b"\0" or key < range_end) if range_end else first_key == key)

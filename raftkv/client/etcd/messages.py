@@ -32,13 +32,14 @@ from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.hints import HINTS_FIELD
 from raftkv.wire.layouts import TxnCommand
 
-_OPERANDS: Final = {
+OPERANDS: Final = {
     COMPARE_VERSION: "version",
     COMPARE_CREATE: "create_revision",
     COMPARE_MOD: "mod_revision",
     COMPARE_VALUE: "value",
     COMPARE_LEASE: "lease",
 }
+"""For each target of a comparison, the field that has it, both in etcd's Compare and in its KeyValue."""
 
 
 def kv_items(kv: Any) -> KeyValueItems:
@@ -111,7 +112,7 @@ def txn_request(command: Command) -> Any:
 
 
 def compare(result: Any, target: Any, key: bytes, operand: Any, range_end: bytes = b"") -> Any:
-    return rpc.Compare(result=result, target=target, key=key, range_end=range_end, **{_OPERANDS[target]: operand})
+    return rpc.Compare(result=result, target=target, key=key, range_end=range_end, **{OPERANDS[target]: operand})
 
 
 def equals(target: int, key: bytes, operand: int) -> Any:

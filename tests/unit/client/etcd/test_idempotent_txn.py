@@ -9,9 +9,11 @@ import pytest
 
 from raftkv.api.blocking.lanes import Lane
 from raftkv.api.blocking.take import Take
+from raftkv.client.etcd import lost_answer
 from raftkv.client.etcd.idempotency import TTL_S
+from raftkv.client.etcd.messages import operation_items
 from raftkv.client.etcd.retry import EtcdRetry, Send
-from raftkv.client.etcd.rpcs import COMPACT, LEASE_REVOKE, Rpc
+from raftkv.client.etcd.rpcs import COMPACT, LEASE_GRANT, LEASE_REVOKE, Rpc
 from raftkv.client.etcd.rpcs import TXN as TXN_PATH
 from raftkv.client.etcd.wait_emulation import WaitEmulation
 from raftkv.client.sansio import requests
@@ -27,11 +29,15 @@ from raftkv.errors import (
     SessionExpired,
     Unsupported,
 )
+from raftkv.server.protocols.etcd.translate.requests import txn_command
 from raftkv.wire.commands import OK, PREV_KV, PUT, RANGE, TAKE, TXN
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.etcd.statuses import Status
 from raftkv.wire.protocol import WAIT
+from raftkv.wire.validate import validate
 from raftkv.wire.watching import UNTIL_EXISTS
+from tests.differential.stories import LEASE_IDS, StoryGenerator
+from tests.differential.twin import LIMITS
 from tests.support.seeds import seeds
 from tests.unit.client.etcd.paper_etcd import LOST, Call, PaperClient, PaperEtcd
 
@@ -114,11 +120,12 @@ def may_be(outcome: Any) -> bool:
     return not isinstance(outcome, RaftKVError) or outcome.may_have_happened
 
 
-def lose_answer_once(client: PaperClient, call: Call) -> None:
-    """The request is done, and its answer is lost."""
+def lose_answer_once(client: PaperClient, call: Call) -> Any:
+    """The request is done, and its answer is lost. Returns that answer."""
     step: Any = call.step
-    client.etcd.do(step.rpc)
+    response = client.etcd.do(step.rpc)
     call.step = call.retry.on_failure(client.etcd.now, 14, "Socket closed")
+    return response
 
 
 def quiet() -> PaperClient:
@@ -158,10 +165,51 @@ def test_reads_of_a_lost_answer_are_restored_at_its_revision() -> None:
         client.run(requests.put("k", "later"))
         items = next(items for items in finish(client, call)[3] if items[0] == RANGE)
         assert items[2][0][5] == seen
-    call = client.begin([TXN, 0, [], [requests.put("a", "1"), [*read], requests.put("b", "1")], []])
+    call = client.begin([TXN, 0, [], [requests.put("a", "1"), requests.range_("a", "c"), requests.put("b", "1")], []])
     lose_answer_once(client, call)
     with pytest.raises(AnswerDropped):
         raise finish(client, call)
+
+
+class BelowSessions(StoryGenerator):
+    """Draws no range that has the client's idempotency key, which is different each time."""
+
+    def __init__(self, seed):
+        super().__init__(seed)
+        self.keys = [b"a", b"a\0", b"aa", b"ab", b"b", b"c"]
+
+    def end(self):
+        return b"d" if (end := super().end()) == b"\0" else end
+
+    def range(self):
+        request = super().range()
+        request.range_end = b"d" if request.range_end == b"\0" else request.range_end
+        return request
+
+
+@pytest.mark.parametrize("seed", seeds(5, 40))
+def test_a_restored_answer_is_the_one_that_was_lost(seed, monkeypatch) -> None:
+    """The transactions are drawn, and most of them have nested ones."""
+    monkeypatch.setattr(lost_answer, "COMPARED_KEYS_PER_READ", 2)
+    generator, client = BelowSessions(seed), quiet()
+    restored = dropped = 0
+    for lease in LEASE_IDS:
+        client.etcd.do(Rpc(LEASE_GRANT, rpc.LeaseGrantRequest(ID=lease, TTL=1000), safe=True))
+    for _ in range(300):
+        generator.told = client.run(requests.put("last", ""))[1]  # This also settles the previous write.
+        drawn = txn_command(generator.txn(3, 128))
+        try:
+            validate(drawn, LIMITS)
+        except RaftKVError:
+            continue
+        call = client.begin([TXN, 0, [], [requests.put("last", ""), drawn], []])
+        response = lose_answer_once(client, call)
+        if isinstance(outcome := finish(client, call), AnswerDropped):
+            dropped += 1
+        elif not isinstance(response, Status):
+            assert outcome[3][-1] == operation_items(drawn, response.responses[-1], response.header.revision)
+            restored += 1
+    assert restored > 10 * dropped
 
 
 @pytest.mark.parametrize(("move_to", "is_compacted"), [(None, False), (None, True), ("out/", False)])
