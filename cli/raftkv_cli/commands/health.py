@@ -11,7 +11,7 @@ from typing import Sequence
 from raftkv.client.sansio.call_errors import mismatch_error
 from raftkv.client.sansio.endpoints import Handshake
 from raftkv.client.tls import TlsConnector
-from raftkv.errors import ClusterMismatch
+from raftkv.errors import ClusterMismatch, InvalidRequest
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.connection.connect import require_raftkv
@@ -57,6 +57,8 @@ def cluster_mismatches(ready: Sequence[str], settings: Settings, tls: TlsConnect
     for endpoint, greeting in greetings.items():
         if isinstance(greeting, ClusterMismatch):
             reasons[endpoint] = mismatch_error(endpoint, greeting).message
+        elif isinstance(greeting, InvalidRequest) and settings.cluster_name is None:
+            pass  # A port of `listen_metrics` refuses the handshake. It is made for this check, so that is no fault.
         elif not isinstance(greeting, Handshake):
             # The endpoint may be a proxy that passes only HTTP, so the answer of /readyz stands.
             write_message("health", f"warning: {endpoint}: its cluster was not checked: {greeting.message}")
@@ -117,7 +119,8 @@ def document(endpoint: str, reply: ProbeReply) -> dict[str, object]:
 VERB = Verb(
     description=(
         "Asks every endpoint whether it has a leader and is caught up. Exit code 0: all are healthy; 1: some are not; "
-        "4: none answered. A cluster and its restored or recovered copy of the same name are not healthy. "
+        "4: none answered. A cluster and its restored or recovered copy of the same name are not healthy, "
+        "which ports of listen_metrics cannot show. "
         "A member that serves reads but refuses writes is healthy, with a warning on stderr."
     ),
     run=run,

@@ -5,6 +5,7 @@ import threading
 
 import pytest
 
+from raftkv.errors import InvalidRequest
 from raftkv_cli.commands import health
 from raftkv_cli.connection.probe import ProbeReply, probe
 
@@ -162,6 +163,14 @@ def test_proxies_that_pass_only_http_are_healthy_with_a_warning(cli, servers):
     servers += [Server(b"HTTP/1.1 200 OK\r\n\r\nok") for _ in range(2)]
     result = cli("health", "--endpoints", ",".join(server.endpoint for server in servers))
     assert (result.code, result.stderr.count("its cluster was not checked")) == (0, 2)
+
+
+@pytest.mark.parametrize(("options", "warnings"), [((), 0), (("--cluster-name", "prod"), 2)])
+def test_metrics_ports_get_a_warning_only_if_a_name_should_be_checked(cli, servers, monkeypatch, options, warnings):
+    monkeypatch.setattr(health, "greet", lambda *_: InvalidRequest("this port serves only health checks"))
+    servers += [Server(b"HTTP/1.1 200 OK\r\n\r\nok") for _ in range(2)]
+    result = cli("health", "--endpoints", ",".join(server.endpoint for server in servers), *options)
+    assert (result.code, result.stderr.count("\n")) == (0, warnings)
 
 
 def test_health_shows_a_reason_with_brackets_in_full(cli, servers):
