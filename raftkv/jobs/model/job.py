@@ -167,9 +167,6 @@ class Job:
         sigterm: Which processes get SIGTERM when `raftkv job work` stops the job: "command", "all", or "" by default.
     """
 
-    # A list notes a job's place in these slots (storage/selection.py), which `vars`, copies and pickles leave out.
-    __slots__ = ("__dict__", "__weakref__", "_created", "_cursor")
-
     id: str
     payload: str
     state: State = SUBMITTED

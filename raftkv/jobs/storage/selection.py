@@ -5,10 +5,13 @@ number. Further pages therefore follow the order in which the jobs were stored: 
 A list of a state with an index follows the numbers, because jobs enter a state at any place anyway.
 
 A list without `after` is sorted by number, as programs expect. So its last job alone does not tell which jobs it has
-left out. Each listed job carries a Cursor that does, outside its fields.
+left out. A Cursor that does is noted for each listed job.
 """
 
 import re
+import weakref
+from dataclasses import dataclass
+from functools import partial
 from math import inf
 from typing import Final, Iterable, Mapping, NamedTuple, TypeAlias
 
@@ -55,6 +58,26 @@ class Cursor(NamedTuple):
         return 0 if self.passed == START else int(abs(self.passed[1]))
 
 
+@dataclass(slots=True)
+class _Note:
+    """What a list knows about a job that it has returned."""
+
+    job: "weakref.ref[Job]"
+    """Its callback removes the note when the job is freed."""
+    created: Revision
+    cursor: Cursor | None = None
+
+
+_notes: Final[dict[int, _Note]] = {}
+"""By the `id` of the job. An attribute or a slot of Job would show in programs that compare or encode jobs."""
+
+
+def _add_note(job: Job, created: Revision) -> _Note:
+    # The callback runs no Python code, in which the exception of a signal handler would be lost.
+    note = _notes[id(job)] = _Note(weakref.ref(job, partial(_notes.pop, id(job))), created)
+    return note
+
+
 class Selection(NamedTuple):
     """What a caller wants to list. `since` is the earliest time of submission, and `cursor` asks for a page."""
 
@@ -71,12 +94,13 @@ class Selection(NamedTuple):
 
     def after(self, job: Job) -> "Selection":
         """The selection of the page that follows a job. Raises InvalidRequest if the job's place is unknown."""
-        if not isinstance(job, Job) or not (self.has_index or hasattr(job, "_created")):
+        note = _notes.get(id(job))
+        if not isinstance(job, Job) or not (self.has_index or note):
             raise InvalidRequest(
                 "after must be a job that list() has returned for the same state, and not an id or a copy: "
                 "pass the last job of the previous page"
             )
-        cursor: Cursor | None = getattr(job, "_cursor", None)
+        cursor = None if note is None else note.cursor
         if cursor is not None and cursor.is_at_start:
             cursor = Cursor(self.newest_first)
         elif cursor is None or self.has_index or cursor.newest_first != self.newest_first:
@@ -105,7 +129,7 @@ class Selection(NamedTuple):
         return sorted(jobs, key=self._place_of)[: limit or None]
 
     def add_cursors(self, listed: list[Job]) -> None:
-        """Let each job of a finished list know which jobs the list has covered up to it."""
+        """Note for each job of a finished list which jobs the list has covered up to it."""
         if self.has_index:
             return  # The order number of a job is enough.
         places = [*map(self._place_of, listed)]
@@ -115,10 +139,12 @@ class Selection(NamedTuple):
                 cursor = Cursor(self.newest_first, first_page_end=end, first_page_order=place[1])
             else:
                 cursor = self.cursor._replace(passed=place)
-            object.__setattr__(job, "_cursor", cursor)
+            if (note := _notes.get(id(job))) is not None:
+                note.cursor = cursor
 
     def _place_of(self, job: Job) -> Place:
-        return self._place(getattr(job, "_created", 0), job.order)
+        note = _notes.get(id(job))
+        return self._place(0 if note is None else note.created, job.order)
 
     def _place(self, created: Revision, order: float) -> Place:
         if self.has_index:
@@ -127,17 +153,16 @@ class Selection(NamedTuple):
 
 
 def placed(job: Job | None, document: KeyValue) -> Job | None:
-    """Let a job know when its document was created, which a list without an index needs."""
+    """Note when a job's document was created, which a list without an index needs."""
     if job is not None:
-        object.__setattr__(job, "_created", document.create_revision)
+        _add_note(job, document.create_revision)
     return job
 
 
 def before_all_jobs() -> Job:
     """The `after` for a first page in the order of storing. Only such a page can be continued after a bare id."""
     job = Job("", "")
-    object.__setattr__(job, "_created", 0)
-    object.__setattr__(job, "_cursor", Cursor(newest_first=False))
+    _add_note(job, 0).cursor = Cursor(newest_first=False)
     return job
 
 

@@ -7,6 +7,7 @@ from dataclasses import asdict
 import pytest
 
 import raftkv
+from raftkv.jobs.storage import selection
 
 
 @pytest.mark.parametrize("state", [None, "cancelled"])
@@ -36,6 +37,18 @@ async def test_a_listed_job_is_like_any_other(jobs):
     assert (listed, vars(listed), asdict(listed), repr(listed)) == (shown, vars(shown), asdict(shown), repr(shown))
     assert pickle.dumps(listed) == pickle.dumps(shown)
     assert pickle.loads(pickle.dumps(listed)) == copy.copy(listed) == copy.deepcopy(listed) == shown
+    # Libraries that compare or encode objects prefer slots, or read every name of `dir`.
+    assert not hasattr(listed, "__slots__")
+    assert [name for name in dir(listed) if not hasattr(shown, name)] == []
+
+
+async def test_the_place_of_a_job_is_freed_with_it(jobs):
+    await jobs.submit("x", job_id="a")
+    (listed,) = await jobs.list()
+    number = id(listed)
+    assert number in selection._notes
+    del listed
+    assert number not in selection._notes
 
 
 async def test_only_a_listed_job_knows_its_place(jobs):
