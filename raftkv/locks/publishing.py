@@ -4,6 +4,7 @@ Nothing here deletes a file. A commit without an answer can still be applied, an
 input into its draft. The pointer is a bare name, so that machines can mount the folder at different places.
 """
 
+import errno
 import inspect
 import os
 import re
@@ -20,6 +21,7 @@ from raftkv.client.recipes.base.reports import is_success
 from raftkv.client.results import KeyValue, TxnResult
 from raftkv.client.sansio.outcome import mark_uncertain
 from raftkv.client.sansio.txn import CreateRevision, ModRevision, Put, Range, missing
+from raftkv.common.full_fsync import full_fsync
 from raftkv.errors import InvalidRequest, LockLost, OutcomeUnknown, PreconditionFailed, RaftKVError
 
 _RANDOM_BYTES: Final = 6
@@ -198,6 +200,10 @@ def _sync(path: str) -> None:
         return
     descriptor = os.open(path, os.O_RDWR if is_windows else os.O_RDONLY)
     try:
-        os.fsync(descriptor)
+        (full_fsync if sys.platform == "darwin" else os.fsync)(descriptor)
+    except OSError as error:
+        # Old CIFS and some FUSE file systems cannot sync a folder. A refusal would make `publish` unusable there.
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP) or not os.path.isdir(path):
+            raise
     finally:
         os.close(descriptor)

@@ -14,15 +14,16 @@ import struct
 import sys
 from typing import Final
 
+from raftkv.common.full_fsync import full_fsync
+
 IS_LINUX: Final = sys.platform == "linux"
 HAS_PWRITEV: Final = hasattr(os, "pwritev")  # A Python that was built for macOS 10 lacks it.
 
 # macOS counts page faults only for the whole process. That count includes those of the calling thread.
 RUSAGE_THREAD: Final[int] = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)
 
-# These three constants are from macOS's sys/fcntl.h and sys/syslimits.h.
+# These two constants are from macOS's sys/fcntl.h and sys/syslimits.h.
 _F_RDAHEAD: Final = 45
-_F_FULLFSYNC: Final = 51
 OPEN_MAX: Final = 10_240
 
 # These three constants are FS_IOC_GETFLAGS, FS_IOC_SETFLAGS and FS_NOCOW_FL from linux/fs.h.
@@ -36,7 +37,7 @@ def fsync(descriptor: int) -> None:
     if IS_LINUX:
         os.fsync(descriptor)
     else:
-        _full_fsync(descriptor)
+        full_fsync(descriptor)
 
 
 def fdatasync(descriptor: int) -> None:
@@ -44,25 +45,13 @@ def fdatasync(descriptor: int) -> None:
     if IS_LINUX:
         os.fdatasync(descriptor)
     else:
-        _full_fsync(descriptor)
+        full_fsync(descriptor)
 
 
 def finish_dsync_writes(descriptor: int) -> None:
     """Make durable what was written to this file with O_DSYNC. On Linux, it is durable already."""
     if not IS_LINUX:
-        _full_fsync(descriptor)
-
-
-def _full_fsync(descriptor: int) -> None:
-    """On macOS, fsync and O_DSYNC leave the data in the drive's cache. F_FULLFSYNC also flushes that cache."""
-    try:
-        fcntl.fcntl(descriptor, _F_FULLFSYNC)
-    except OSError as error:
-        # Some file systems, such as network shares, lack the command. After any other error, a second sync could report
-        # success for data that is lost.
-        if error.errno not in (errno.ENOTSUP, errno.ENOTTY):
-            raise
-        os.fsync(descriptor)
+        full_fsync(descriptor)
 
 
 def preallocate(descriptor: int, size_bytes: int) -> None:

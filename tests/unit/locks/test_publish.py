@@ -1,10 +1,14 @@
 """`Lock.publish` applies each input once, wherever it is interrupted."""
 
 import asyncio
+import errno
+import fcntl
 import os
 import random
-from contextlib import suppress
+import stat
+from contextlib import nullcontext, suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -81,6 +85,36 @@ def test_the_result_and_its_name_are_durable_before_the_pointer_moves(raftkv_clu
     with raftkv.Client() as kv, kv.lock("a") as lock:
         lock.publish("model", save, folder=tmp_path)
     assert [path for path in (tmp_path, *tmp_path.rglob("*")) if path.stat().st_ino not in synced] == []
+
+
+@pytest.mark.parametrize(
+    ("fails_for", "number", "is_published"),
+    [
+        (stat.S_ISDIR, errno.EINVAL, True),
+        (stat.S_ISDIR, errno.ENOTSUP, True),
+        (stat.S_ISDIR, errno.EIO, False),
+        (stat.S_ISREG, errno.EINVAL, False),
+    ],
+)
+def test_a_file_system_that_cannot_sync_folders(raftkv_cluster, tmp_path, monkeypatch, fails_for, number, is_published):
+    def sync(descriptor):
+        if fails_for(os.fstat(descriptor).st_mode):
+            raise OSError(number, "cannot sync")
+
+    monkeypatch.setattr(os, "fsync", sync)
+    with raftkv.Client() as kv, kv.lock("a") as lock:
+        with nullcontext() if is_published else pytest.raises(OSError, match="cannot sync"):
+            lock.publish("model", lambda old, new: Path(new).touch(), folder=tmp_path)
+        assert (kv.get("model") is not None) == is_published
+
+
+def test_on_macos_the_result_leaves_the_cache_of_the_drive(raftkv_cluster, tmp_path, monkeypatch):
+    commands = []
+    monkeypatch.setattr(publishing, "sys", SimpleNamespace(platform="darwin"))
+    monkeypatch.setattr(fcntl, "fcntl", lambda _, command: commands.append(command))
+    with raftkv.Client() as kv, kv.lock("a") as lock:
+        lock.publish("model", lambda old, new: Path(new).touch(), folder=tmp_path)
+    assert commands == [51, 51], "F_FULLFSYNC for the file and for its folder"
 
 
 async def test_asyncio_publishes_a_folder_and_refuses_mistakes(raftkv_cluster, tmp_path):
