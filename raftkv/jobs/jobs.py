@@ -18,8 +18,9 @@ from raftkv.client.recipes.base.entry_choice import checked_priority
 from raftkv.client.recipes.base.holding import TTL_S
 from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.base.operations import ClientOperations
-from raftkv.client.recipes.base.reports import as_text, warn
+from raftkv.client.recipes.base.reports import as_text
 from raftkv.client.recipes.base.waiting import Deadline, check_duration
+from raftkv.client.sansio.debug_log import warn
 from raftkv.client.sansio.outcome import REPEAT, CallOutcome, mark_partial
 from raftkv.client.sansio.requests import Bytes, as_integer, as_seconds
 from raftkv.client.sansio.txn import Delete, Put

@@ -8,8 +8,8 @@ from raftkv.api.blocking.jobs import Jobs
 from raftkv.client.recipes.base.adapter import blocking, run
 from raftkv.client.recipes.base.idle_workers import WAKE_UP_KEY
 from raftkv.client.recipes.base.names import prefix_of
-from raftkv.client.recipes.base.reports import warn
 from raftkv.client.recipes.base.waiting import Deadline
+from raftkv.client.sansio.debug_log import warn
 from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.common.durations import plain_number
 from raftkv.errors import PermissionDenied

@@ -76,7 +76,8 @@ class ClaimBase(BlockingHold):
 
         Returns:
             An object with the client's methods for writing. They raise FencingTokenStale, and change nothing, once the
-            claim or grant is lost or released.
+            claim or grant is lost or released. After the holder has seen the loss of its lease, they do so even if the
+            cluster still has the claim or grant, because the work may have stopped early.
 
         Raises:
             NotHeld: The caller is a forked child of the holder.

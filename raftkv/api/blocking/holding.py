@@ -109,7 +109,8 @@ class FencedRecipe(Participant):
 
         Returns:
             An object with the client's methods for writing. They raise FencingTokenStale, and change nothing, once the
-            hold is lost or released.
+            hold is lost or released. After the holder has seen the loss of its lease, they do so even if the cluster
+            still has the hold, because the work may have stopped early.
 
         Raises:
             NotHeld: The caller holds nothing through this object.

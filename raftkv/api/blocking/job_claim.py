@@ -18,7 +18,8 @@ class JobClaim(ClaimBase):
     completes the job, and any other exception fails the attempt. An interruption (Ctrl-C, a signal that terminates the
     program, or a cancelled task) gives the job back. A timeout around the whole block cancels the task too, so
     limit a job's time with `run_limit` instead. A block that has seen `lost` set may have stopped early, so its normal
-    exit gives the job back and raises FencingTokenStale.
+    exit gives the job back and raises FencingTokenStale. Its guard refuses every write from then on, and that error
+    gives the job back, too. Work that has finished anyway passes its result to `complete`.
 
     Results, errors and progress can be any value, and are stored as text: bytes are decoded, an exception is stored
     with its type and message, and numbers, lists and dictionaries become JSON.
@@ -71,13 +72,15 @@ class JobClaim(ClaimBase):
         return cast("threading.Event", self._async.lost)
 
     def heartbeat(self, progress: object = "", *, link: str = "") -> Job:
-        """Report the progress of the job, and check that the claim is still held.
+        """Report the progress of the job, and raise an error if the cluster says that the claim is lost.
 
         Only a report with `progress` or `link` restarts the job's `progress_limit`.
 
         A text does not halt the work in an outage. The first report fails after about 5 seconds with a warning. Later
         ones return at once while the claim is certainly valid, and the latest text is stored when the cluster answers.
-        A call without `progress`, with a new `link`, or for a job with `progress_limit` waits for the cluster.
+        So in an outage, a call with a text also returns for a job that has been cancelled. Before a step that must not
+        run for such a job, call `heartbeat()` without a text, which waits for the cluster. So does a call with a new
+        `link`, or for a job with `progress_limit`.
 
         Args:
             progress: The progress, which is stored as text of at most 1 KiB. By default the previous text stays.

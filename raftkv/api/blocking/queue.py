@@ -16,7 +16,8 @@ class Claim(ClaimBase):
     `ttl` seconds, unless the queue was given a `lease=`.
 
     A block that has seen `lost` set, or a `valid_for` of 0, may have stopped early. Unless it has called `ack`, its end
-    returns the item and raises LockLost.
+    returns the item and raises LockLost. Its guard refuses every write from then on. Neither uses an attempt, unless
+    the claim has expired in the cluster, too.
 
     A loop variable keeps the last claim until the next one arrives, so call `nack` for an item that you skip. An item
     that `nack` returns with a delay counts as claimed until the delay has passed. A delay lasts at least as long as the

@@ -204,7 +204,8 @@ class AsyncClaim(AsyncClaimBase):
     `ttl` seconds, unless the queue was given a `lease=`.
 
     A block that has seen `lost` set, or a `valid_for` of 0, may have stopped early. Unless it has called `ack`, its end
-    returns the item and raises LockLost.
+    returns the item and raises LockLost. Its guard refuses every write from then on. Neither uses an attempt, unless
+    the claim has expired in the cluster, too.
 
     A loop variable keeps the last claim until the next one arrives, so call `nack` for an item that you skip. An item
     that `nack` returns with a delay counts as claimed until the delay has passed. A delay lasts at least as long as the
@@ -350,7 +351,8 @@ class AsyncClaim(AsyncClaimBase):
             if ending is Ending.DONE:
                 await self.ack()
             else:
-                await self._return(0.0, waits=ending is not Ending.INTERRUPTED, counts=ending is not Ending.STOPPED)
+                counts = ending in (Ending.FAILED, Ending.INTERRUPTED)
+                await self._return(0.0, waits=ending is not Ending.INTERRUPTED, counts=counts)
             if ending is Ending.SAW_LOSS:
                 raise self._lost_error()
         except RaftKVError as failure:

@@ -6,6 +6,7 @@ At debug level it shows new and lost connections, retries, and switches to anoth
 import sys
 from typing import TYPE_CHECKING, Final
 
+from raftkv.common.printable import printable
 from raftkv.errors import RaftKVError
 
 if TYPE_CHECKING:
@@ -37,10 +38,14 @@ def debug(text: str, *values: object) -> None:
 
 
 def warn(text: str, *values: object) -> None:
-    """Log a warning. A program that has not set up `logging` gets it on standard error."""
-    import logging
+    """Log a warning. A program that has not set up `logging` gets it on standard error.
 
-    logging.getLogger("raftkv.client").warning(text, *values)
+    The values may be users' text, such as the id of a job, so their control characters are escaped.
+    """
+    import logging  # imported late, so that it does not slow the start of the command line
+
+    shown = (value if str(value).isprintable() else printable(str(value)) for value in values)
+    logging.getLogger("raftkv.client").warning(text, *shown)
 
 
 def _described(value: object) -> object:

@@ -19,10 +19,10 @@ from raftkv.client.recipes.base.idle_workers import IDLE_S, UPKEEP_S
 from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.outages import PAUSE_S, through_outages, while_valid
 from raftkv.client.recipes.base.paging import page, read
-from raftkv.client.recipes.base.reports import warn
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.pool import AsyncPool
 from raftkv.client.results import KeyValue
+from raftkv.client.sansio.debug_log import warn
 from raftkv.client.sansio.txn import Get, Operation, Put
 from raftkv.errors import ClientClosed, ClusterMismatch, InvalidRequest, LeaseNotFound, LockLost, NoSpace, RaftKVError
 from raftkv.jobs.fleet.loops import keep_trying, noting_full, side_by_side, wait_for_event

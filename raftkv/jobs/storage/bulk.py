@@ -3,8 +3,8 @@
 from typing import AsyncIterator, Callable, Final, Literal, Mapping, Sequence
 
 from raftkv.client.recipes.base.paging import page, ranges_of
-from raftkv.client.recipes.base.reports import warn
 from raftkv.client.results import TxnResult
+from raftkv.client.sansio.debug_log import warn
 from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.client.sansio.txn import Compare
 from raftkv.errors import JobNotFound, JobState, RequestTooLarge, TooManyOperations

@@ -49,6 +49,8 @@ class ClaimState:
     """The report that is prepared or under way, in the states "returned" and "reporting"."""
     ended_at: float | None = None
     """When the work finished, in seconds since 1970. It is set only if other requests are made before the report."""
+    unsent_text: str | None = None
+    """The latest progress while an outage keeps it from being stored. The report that releases the claim stores it."""
 
     def become(self, state: State, report: Report | None = None) -> None:
         """Change the state if the table allows it. Otherwise the claim is past that state, and nothing changes."""

@@ -2,18 +2,20 @@
 
 The work can do without a stored text, and has to go on and to notice its signals. So after one failed report, later
 texts are only noted. A thread or task renews the claim as soon as the cluster answers, and stores the latest text.
+If the work finishes first, its last report stores that text.
 """
 
 from contextlib import suppress
 from typing import Final
 
 from raftkv.client.options import DEFAULT_TIMEOUT_S, LanTimeout
-from raftkv.client.recipes.base.adapter import LeaseHandle, runtime_of
+from raftkv.client.recipes.base.adapter import runtime_of
 from raftkv.client.recipes.base.outages import is_temporary
-from raftkv.client.recipes.base.reports import warn
+from raftkv.client.sansio.debug_log import warn
 from raftkv.common.units import Revision
 from raftkv.errors import RaftKVError
 from raftkv.jobs.model.job import Job
+from raftkv.jobs.worker.claim_state import ClaimState
 from raftkv.jobs.worker.reporting import Reporter
 
 TIMEOUT_S_MAX: Final = LanTimeout(DEFAULT_TIMEOUT_S)
@@ -21,16 +23,15 @@ TIMEOUT_S_MAX: Final = LanTimeout(DEFAULT_TIMEOUT_S)
 
 
 class ProgressSender:
-    def __init__(self, reporter: Reporter, lease: LeaseHandle, job: Job, token: Revision) -> None:
+    def __init__(self, reporter: Reporter, own: ClaimState, job: Job, token: Revision) -> None:
         self._reporter = reporter
-        self._lease = lease
+        self._own = own
+        self._lease = own.lease
         self._token = token
         self._job = job
         """The job after the last report that has succeeded."""
         self._link = ""
         """The last link that was stored."""
-        self._unsent: str | None = None
-        """The latest text, from a failed report until the next successful renewal."""
 
     async def send(self, text: str, link: str) -> Job:
         """Report a text and a link, either of which may be empty. Raises RaftKVError."""
@@ -39,15 +40,18 @@ class ProgressSender:
         if not (is_dispensable and self._lease.valid_for > 0):
             self._job = await self._send_patiently(text, link)
             self._link = link or self._link
-        elif self._unsent is not None:
-            self._unsent = text
+        elif self._own.unsent_text is not None:
+            self._own.unsent_text = text
         else:
             await self._try_once(text)
         return self._job
 
     async def _send_patiently(self, text: str, link: str) -> Job:
-        if text and self._unsent is not None:
-            self._unsent = text  # An older text must not replace this one later.
+        if text and self._own.unsent_text is not None:
+            self._own.unsent_text = text  # An older text must not replace this one later.
+        return await self._report(text, link)
+
+    async def _report(self, text: str, link: str) -> Job:
         report = self._reporter.progress(self._job.id, self._token, text, link)
         return await self._reporter.send(self._job.id, self._token, report)
 
@@ -60,13 +64,16 @@ class ProgressSender:
             if not is_temporary(error) or self._lease.valid_for <= 0:
                 raise
             warn("the progress of job %s is stored when the cluster answers again: %s", self._job.id, error.message)
-            self._unsent = text
+            self._own.unsent_text = text
             runtime_of(kv).spawn(self._catch_up(), "raftkv-progress")
 
     async def _catch_up(self) -> None:
         try:
             with suppress(RaftKVError):  # If the claim is lost, the next report raises that.
-                await self._send_patiently("", "")
-                self._job = await self._send_patiently(self._unsent or "", "")
+                await self._report("", "")
+                stored = None
+                while (latest := self._own.unsent_text) != stored:  # The work may note a newer text meanwhile.
+                    self._job = await self._report(latest or "", "")
+                    stored = latest
         finally:
-            self._unsent = None
+            self._own.unsent_text = None

@@ -13,8 +13,9 @@ from typing import Callable, Final, NamedTuple
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.claims import SharedLease
 from raftkv.client.recipes.base.outages import as_one_write, through_outages, while_valid
-from raftkv.client.recipes.base.reports import as_text, warn
+from raftkv.client.recipes.base.reports import as_text
 from raftkv.client.recipes.base.waiting import Deadline
+from raftkv.client.sansio.debug_log import warn
 from raftkv.client.sansio.txn import Delete, Operation, Put, exists
 from raftkv.common.units import Revision
 from raftkv.errors import (
@@ -42,7 +43,7 @@ from raftkv.jobs.model.job import (
 )
 from raftkv.jobs.storage.table import Attempt, Change, JobTable, is_claim
 from raftkv.jobs.worker.batching import Batcher
-from raftkv.jobs.worker.claim_state import Report
+from raftkv.jobs.worker.claim_state import ClaimState, Report
 from raftkv.jobs.worker.handover import confirm_end, revoke_if_detached
 from raftkv.jobs.worker.read_ahead import is_plain
 from raftkv.jobs.worker.registry import WorkerTable
@@ -219,7 +220,7 @@ class Reporter:
                     await confirm_end(self.table, job_id, token)
                     open_claims.pop((job_id, token), None)
                     raise
-                changed = change(attempt, attempt.claim.value.decode(errors="replace"))
+                changed = change(_with_unsent_text(attempt, own), attempt.claim.value.decode(errors="replace"))
                 if changed.state != RUNNING:
                     backdate(changed, ended_at)
                 if batcher is not None and changed.state != SUCCEEDED:
@@ -286,3 +287,8 @@ class Reporter:
             if since and (changed.state != RUNNING or is_same_attempt):
                 return job
         return None
+
+
+def _with_unsent_text(attempt: Attempt, own: ClaimState | None) -> Attempt:
+    text = None if own is None else own.unsent_text
+    return attempt._replace(job=replaced(attempt.job, progress=shortened(text, TEXT_BYTES_MAX))) if text else attempt

@@ -11,7 +11,8 @@ from contextlib import suppress
 from math import prod
 from typing import Any, Final
 
-from raftkv.client.recipes.base.reports import as_text, warn
+from raftkv.client.recipes.base.reports import as_text
+from raftkv.client.sansio.debug_log import warn
 from raftkv.jobs.model.job import DOCUMENT_BYTES_MAX
 
 VALUES_MAX: Final = DOCUMENT_BYTES_MAX // len("0, ")

@@ -44,9 +44,11 @@ from raftkv.client.recipes.base.ending import Ending
 from raftkv.client.recipes.base.handler_threads import handler_mark, running_threads, wait_for_threads, wait_to_end
 from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.base.outages import is_temporary
-from raftkv.client.recipes.base.reports import as_text, is_interrupt, warn
+from raftkv.client.recipes.base.reports import as_text, is_interrupt
 from raftkv.client.recipes.base.waiting import check_duration
+from raftkv.client.sansio.debug_log import warn
 from raftkv.client.sansio.requests import as_integer, as_seconds
+from raftkv.common.printable import printable
 from raftkv.errors import InvalidRequest, NotAcquired, RaftKVError
 from raftkv.jobs.worker.batching import Batcher, Slots
 from raftkv.jobs.worker.claim import AsyncJobClaim
@@ -129,10 +131,10 @@ def _on_raised(claim: AsyncJobClaim, error: BaseException, call: WorkCall) -> No
 
 def _log(claim: AsyncJobClaim, error: BaseException, was_stopped: bool) -> None:
     """`was_stopped` says that the work was stopped before its claim was closed, so that an error is to be expected."""
-    if not was_stopped and claim._ending(error) is Ending.FAILED:
+    if not was_stopped and claim._ending(error) in (Ending.FAILED, Ending.SAW_LOSS):
         import logging
 
-        logging.getLogger("raftkv.worker").error("job %s has not succeeded", claim.id, exc_info=error)
+        logging.getLogger("raftkv.worker").error("job %s has not succeeded", printable(claim.id), exc_info=error)
 
 
 async def _announce_stop(claims: Sequence[AsyncJobClaim]) -> None:

@@ -24,7 +24,7 @@ async def claim_of(kv, ttl=14_400, **options):
 
 async def until_caught_up(cluster, claim):
     for _ in range(5_000):
-        if claim._progress._unsent is None:
+        if claim._own.unsent_text is None:
             return
         await asyncio.sleep(0)
         cluster.advance(0.05)
@@ -42,6 +42,45 @@ async def test_texts_return_at_once_and_the_latest_is_stored(memory_cluster, kv,
     await until_caught_up(memory_cluster, claim)
     assert (await observer.show("a")).progress == "step 99"
     assert (await claim.heartbeat("step 100")).progress == "step 100"
+
+
+@pytest.mark.parametrize(
+    "end",
+    [lambda claim: claim.complete("done"), lambda claim: claim.fail("broken"), lambda claim: claim.nack()],
+    ids=["complete", "fail", "nack"],
+)
+async def test_the_last_text_is_stored_if_the_work_finishes_in_the_outage(memory_cluster, kv, observer, end):
+    claim = await claim_of(kv)
+    outage(memory_cluster, kv, OUTAGE_S)
+    await claim.heartbeat("step 1")
+    await claim.heartbeat("step 2")
+    await end(claim)
+    assert (await observer.show("a")).progress == "step 2"
+
+
+async def test_a_text_that_is_noted_while_the_previous_one_is_written_is_stored(memory_cluster, kv, observer):
+    claim, texts = await claim_of(kv), ["step 2"]
+    outage(memory_cluster, kv, 1)
+    await claim.heartbeat("step 1")
+
+    async def note_another(command, send):
+        if texts and "step 1" in str(command):
+            await claim.heartbeat(texts.pop())
+        return await send()
+
+    intercept(kv, note_another)
+    await until_caught_up(memory_cluster, claim)
+    assert (await observer.show("a")).progress == "step 2"
+
+
+async def test_the_id_of_a_job_stays_text_in_the_log(memory_cluster, kv, caplog):
+    await kv.jobs("x").submit("x", job_id="a\nforged \x1b[2J")
+    claim = await kv.jobs("x", ttl=3600).claim(0)
+    outage(memory_cluster, kv, OUTAGE_S)
+    await claim.heartbeat("step 1")
+    await claim.complete()
+    assert len(caplog.messages) >= 2
+    assert all(line.isprintable() and r"a\nforged \x1b[2J" in line for line in caplog.messages)
 
 
 @pytest.mark.parametrize("answered", range(3))

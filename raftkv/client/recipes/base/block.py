@@ -13,8 +13,8 @@ from typing import Any, Awaitable, Callable, Coroutine, Final, Generator, Generi
 from raftkv.client.recipes.base.adapter import is_blocking
 from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.outages import Valid, is_temporary, release
-from raftkv.client.recipes.base.reports import warn
 from raftkv.client.recipes.base.runtime import ASYNCIO
+from raftkv.client.sansio.debug_log import warn
 from raftkv.errors import ClientClosed, RaftKVError
 
 CANCELLED_WAIT_S: Final = 1.0

@@ -82,13 +82,6 @@ def _is_from_signal(error: BaseException) -> bool:
     return False
 
 
-def warn(text: str, *values: object) -> None:
-    """Log a warning about a report, in places where no exception can tell the program."""
-    import logging  # imported late, so that it does not slow the start of the command line
-
-    logging.getLogger("raftkv.client").warning(text, *values)
-
-
 def failure(error: BaseException) -> str:
     """The error text to record for an attempt that has failed with this exception."""
     if isinstance(error, SystemExit):

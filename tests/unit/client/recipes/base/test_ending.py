@@ -7,7 +7,7 @@ import pytest
 
 from raftkv.client.recipes.base.ending import Ending, ending_of
 from raftkv.client.recipes.base.open_block import EXIT_CODE, Stopped
-from raftkv.errors import NotAcquired
+from raftkv.errors import FencingTokenStale, LockLost, NotAcquired
 
 ALL = "saw_stop saw_loss is_unfinished"
 
@@ -25,6 +25,10 @@ ALL = "saw_stop saw_loss is_unfinished"
         (OSError(), "saw_loss is_unfinished", Ending.FAILED),
         (BaseExceptionGroup("", [Stopped(), OSError()]), "", Ending.FAILED),
         (SystemExit(75), "", Ending.FAILED),  # The program has chosen this code itself, and nothing has stopped it.
+        (FencingTokenStale(), "saw_loss", Ending.SAW_LOSS),
+        (ExceptionGroup("", [FencingTokenStale(), LockLost()]), "saw_loss", Ending.SAW_LOSS),
+        (ExceptionGroup("", [FencingTokenStale(), OSError()]), "saw_loss", Ending.FAILED),
+        (FencingTokenStale(), "", Ending.FAILED),
         (None, "saw_loss is_unfinished", Ending.SAW_LOSS),
         (SystemExit(0), "saw_loss", Ending.SAW_LOSS),
         (None, "is_unfinished", Ending.STOPPED),
