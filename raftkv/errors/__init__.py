@@ -98,7 +98,8 @@ class DeadlineExceeded(RaftKVError):
     """The request was not completed before its deadline.
 
     The cluster was slow or unavailable, or the condition of a wait did not hold in time. Check `may_have_happened`
-    before you repeat a write, and consider a longer `timeout`.
+    before you repeat a write, and consider a longer `timeout`. If the `cause` in `details` is `not_sent`, the call has
+    waited behind other work of its own program: make fewer calls at once.
     """
 
     code = "deadline_exceeded"
@@ -535,7 +536,8 @@ class Unreachable(RaftKVError):
     """No member of the cluster could be reached; nothing was sent.
 
     The message lists each address with its reason. Check the endpoints, the TLS settings, and that the members are
-    running. If `details` has `lacks`, the member runs but has no store yet.
+    running. With a short `timeout`, "timed out" can also mean that the members or the program were too busy to connect.
+    If `details` has `lacks`, the member runs but has no store yet.
     """
 
     code = "unreachable"

@@ -18,6 +18,7 @@ NO_ROUTE: Final = "no_route"
 CONNECTION_REFUSED: Final = "connection_refused"
 TIMED_OUT: Final = "timed_out"  # The connection or its handshake was not completed in time.
 NO_ANSWER: Final = "no_answer"  # A request on an open connection got no answer in time.
+NOT_SENT: Final = "not_sent"  # A call has spent its time waiting in the client.
 CLOSED_BEFORE_GREETING: Final = "closed_before_greeting"
 MAY_NEED_TLS: Final = "may_need_tls"
 MAY_NEED_CLIENT_CERTIFICATE: Final = "may_need_client_certificate"

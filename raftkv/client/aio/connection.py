@@ -249,6 +249,8 @@ class Connection(MemberConnection):
         or suspected to be broken.
         """
         self.draining = False
+        self.is_buffer_full = False
+        """Whether the write buffer is full, because the link or the member takes the requests too slowly."""
         self.served_writes = 0
         self.last_write: AsyncCall | None = None
         """During `on_answers`: how many writes have just been served, and the last one that was answered."""
@@ -266,7 +268,6 @@ class Connection(MemberConnection):
         self._flushing = False
         # True if the last write held a single request. The next lone request is then sent without waiting for others.
         self._sends_one = False
-        self._paused = False
         self._suspect: asyncio.TimerHandle | None = None
 
     # Sending calls.
@@ -435,11 +436,11 @@ class Connection(MemberConnection):
         self._link.on_closed(self, calls, self.closed.result())
 
     def pause_writing(self) -> None:
-        self._paused = True
+        self.is_buffer_full = True
         self._update_usable()
 
     def resume_writing(self) -> None:
-        self._paused = False
+        self.is_buffer_full = False
         self._update_usable()
         self._link.on_writable(self)
 
@@ -447,5 +448,5 @@ class Connection(MemberConnection):
         self.usable = (
             self.wire.handshake is not None
             and self.wire.broken is None
-            and not (self.draining or self._paused or self._suspect)
+            and not (self.draining or self.is_buffer_full or self._suspect)
         )

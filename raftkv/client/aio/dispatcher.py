@@ -534,6 +534,10 @@ class AsyncNativeDispatcher:
         """Fail or extend the timed-out attempts on one connection. Returns its earliest remaining deadline."""
         waiters = connection.waiters
         if not waiters:
+            if connection.is_buffer_full:
+                # The buffer holds only abandoned requests, and no attempt is left that would notice a silent member.
+                self._avoid(connection)
+                link.retire(connection)
             return NEVER
         # A tick is at most a quarter of the attempt timeout, and each tick pings a silent member. So a working member
         # has answered something within half of the attempt timeout, however slow the calls are.
@@ -563,7 +567,7 @@ class AsyncNativeDispatcher:
                 self._avoid(connection)
                 link.retire(connection)
             self._execute(call, decision, now)
-        if not waiters and connection.backlog_at >= due[0][1].sent_at:
+        if not waiters and (connection.is_buffer_full or connection.backlog_at >= due[0][1].sent_at):
             # The writes that timed out may be unread in the socket. The member would begin them with new timeouts.
             self._avoid(connection)
             link.retire(connection)

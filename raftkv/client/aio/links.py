@@ -83,9 +83,11 @@ class Link:
 
     def submit(self, call: AsyncCall, now: float, connect_timeout_s: float) -> None:
         """Send the call, or queue it until a connection is usable."""
+        assert call.retry is not None, "the slow path has one"
         connection = self.connection
-        if connection is not None and connection.usable:
-            assert call.retry is not None, "the slow path has one"
+        if connection is not None and connection.is_buffer_full:
+            call.retry.on_buffer_full()
+        elif connection is not None and connection.usable:
             suspects_before = max(now - self._options.idle_s, call.retry.suspects_before)
             if connection.waiters or connection.received_at >= suspects_before:
                 connection.send(call, now)

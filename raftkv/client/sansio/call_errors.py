@@ -117,8 +117,12 @@ def timeout_error(
     uncertain: bool,
     reached: bool,
     mismatches: Mapping[str, ClusterMismatch],
+    was_delayed: bool = False,
 ) -> RaftKVError:
-    """The error of a call whose deadline passed: short, with every member that was asked and its last answer."""
+    """The error of a call whose deadline passed: short, with every member that was asked and its last answer.
+
+    `was_delayed` says that the call has waited in the client, and that nothing shows an outage of the whole cluster.
+    """
     seen = ", ".join(f"{address} ({_short(error)})" for address, error in tried.items())
     said = f": {seen}" if seen else ""  # empty when the only member asked has not answered yet
     details = {
@@ -135,6 +139,14 @@ def timeout_error(
         return unanswered
     if not reached and mismatches:
         return ClusterMismatch(f"no member of the cluster answered {within}{said}", details=details)
+    outcome = ", nothing was changed" if is_write else ""
+    if not reached and was_delayed:
+        return DeadlineExceeded(
+            f"not sent {within}{outcome}: the call has waited behind other work of this program; "
+            "make fewer calls at once, or give them a longer timeout",
+            details={**details, "cause": causes.NOT_SENT},
+            may_have_happened=False,
+        )
     if not reached:
         return Unreachable(f"no member could be reached {within}: {seen or 'none was tried'}", details=details)
     codes = {error.code for error in tried.values()}
@@ -144,7 +156,6 @@ def timeout_error(
         return MembershipBusy(
             f"another membership change was still in progress after {timeout_s:.3g} s{said}", details=details
         )
-    outcome = ", nothing was changed" if is_write else ""
     return DeadlineExceeded(f"no answer {within}{outcome}{said}", details=details, may_have_happened=False)
 
 

@@ -12,7 +12,7 @@ from raftkv.client.results import KeyValue, RangeResult, range_result
 from raftkv.common.units import Revision
 from raftkv.errors import DeadlineExceeded, InvalidRequest, LeaseTtlTooLarge, RaftKVError
 from raftkv.wire import builders
-from raftkv.wire.causes import CONDITION_NOT_MET, causes_of_call
+from raftkv.wire.causes import CONDITION_NOT_MET, NOT_SENT, cause_of, causes_of_call
 from raftkv.wire.commands import (
     COMPARE_VALUE,
     COMPARE_VERSION,
@@ -461,7 +461,7 @@ def has_run_out(error: RaftKVError) -> bool:
     A member has then answered so, or there is no answer because the client's own timer fired first.
     """
     is_served = not error.details.get("endpoints") or CONDITION_NOT_MET in causes_of_call(error)
-    return isinstance(error, DeadlineExceeded) and is_served
+    return isinstance(error, DeadlineExceeded) and is_served and cause_of(error) != NOT_SENT
 
 
 def wait_timeout_error(command: Command, timeout_s: float, error: RaftKVError | None = None) -> DeadlineExceeded:

@@ -11,6 +11,7 @@ Decision: Send, ExtendAttempt, Wait or Stop. Both clients and the simulator run 
 - A write that was sent and not answered is "uncertain". It is retried only in a session (dissertation 6.3), and
   otherwise fails with OutcomeUnknown.
 - An attempt that the call's deadline cuts short does not replace a member's earlier answer in the call's error.
+- A call that was delayed in the client and never sent fails with Unreachable only if every address has failed.
 - A call without an explicit timeout is extended while the cluster is starting (`awaits_start`).
 - PinnedRetry is for calls to one particular member: `status`, `defragment`, `backup`.
 
@@ -106,6 +107,11 @@ LEAVE_PAUSE_S: Final = 5.0
 LOGINS_MAX: Final = 3
 START_S_MAX: Final = 30.0
 """How long a call may take while the cluster is just starting."""
+DELAYED_SHARE_MIN: Final = 0.5
+"""A call is delayed once it has waited in the client for more than this share of its timeout.
+
+The members have then had less time to answer than the client has used up, so their silence proves little.
+"""
 
 
 def default_attempt_timeout_s(timeout_s: float) -> float:
@@ -158,6 +164,7 @@ class Retry:
         "_has_paused",
         "_hops",
         "_is_awaiting_leader",
+        "_is_behind_full_buffer",
         "_kind",
         "_listener",
         "_logins",
@@ -171,6 +178,7 @@ class Retry:
         "_timeout_s",
         "_unserved_since",
         "_visited",
+        "_waited_s",
         "_was_answered",
         "current",
         "deadline",
@@ -221,6 +229,8 @@ class Retry:
         self._has_paused = False  # in the current round through the members
         self._was_answered = False  # by a greeting or a refusal
         self._is_awaiting_leader = False  # the attempt's member is alive, and no other could answer sooner
+        self._waited_s = 0.0  # in the client: for the window, for a place in the pool, or for the CPU
+        self._is_behind_full_buffer = False  # whether an attempt has waited for room in a connection's send buffer
         self._rounds = self._hops = self._logins = self._silences = 0
 
     def attempt_s(self, address: str) -> float:
@@ -239,8 +249,17 @@ class Retry:
 
     def start(self, now: float) -> Decision:
         """The first decision of a call."""
+        self.on_waited(now - self._started_at)
         self._cluster_view.probe_slow_members(now)
         return self._next_attempt(now)
+
+    def on_waited(self, waited_s: float) -> None:
+        """The call has waited this long in the client before an attempt could begin."""
+        self._waited_s += waited_s
+
+    def on_buffer_full(self) -> None:
+        """The attempt waits on an open connection, because earlier requests fill its send buffer."""
+        self._is_behind_full_buffer = True
 
     def adopt_attempt(self, address: str, sent_at: float, attempt_deadline: float) -> None:
         """Record a first attempt that the dispatcher made without a Retry, on the leader's connection."""
@@ -303,6 +322,9 @@ class Retry:
             self.deadline = self._started_at + START_S_MAX if is_starting else min(self.deadline, now + self._timeout_s)
         cause = causes.cause_of(error)
         if cause == causes.TIMED_OUT:
+            if self._is_delayed and is_cut_short(error, now, self.deadline):
+                # The call had too little time left to connect, so later calls must not avoid this address.
+                return self._next_attempt(now)
             self._connect_timeouts[address] = self._connect_timeouts.get(address, 0) + 1
         self._cluster_view.on_unreachable(address, now, cause)
         return self._next_attempt(now)
@@ -615,6 +637,18 @@ class Retry:
             return True
         return bool(self._connect_timeouts) and not self._was_answered
 
+    @property
+    def _is_delayed(self) -> bool:
+        """Whether the call has lost its time in the client. If no member has ever answered, that explains nothing."""
+        has_waited = 0 < DELAYED_SHARE_MIN * self._timeout_s < self._waited_s
+        return self._is_behind_full_buffer or (has_waited and self._cluster_view.was_reached)
+
+    def _have_all_failed(self, now: float) -> bool:
+        """Whether each address has failed since its last answer, for any call and however long ago."""
+        view = self._cluster_view
+        working = [address for address in view.candidates(now) if not view.is_unreachable(address, float("-inf"))]
+        return not working
+
     def _expired(self, now: float) -> Stop:
         if self._is_unanswered():
             self._cluster_view.on_unanswered(self._timeout_s)
@@ -625,6 +659,7 @@ class Retry:
             uncertain=self.uncertain,
             reached=self.reached,
             mismatches=self._mismatches,
+            was_delayed=self._is_delayed and not self._have_all_failed(now),
         )
         if isinstance(error, ClusterMismatch) and any(map(self._cluster_view.has_member_at, self._mismatches)):
             error.details[REPLACED] = True
@@ -735,6 +770,9 @@ class PinnedRetry(Retry):
 
     def _is_unanswered(self) -> bool:
         return False  # one member says nothing about the others
+
+    def _have_all_failed(self, now: float) -> bool:
+        return self._cluster_view.is_unreachable(self._address, float("-inf"))
 
     def _back_off(self, now: float) -> Decision:
         return self._next_attempt(now)

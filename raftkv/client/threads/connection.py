@@ -330,10 +330,12 @@ class Borrower:
     The places are free again as soon as `is_over` is set, or the borrower is garbage collected.
     """
 
-    __slots__ = ("__weakref__", "is_over")
+    __slots__ = ("__weakref__", "is_over", "waited_s")
 
     def __init__(self) -> None:
         self.is_over = False
+        self.waited_s = 0.0
+        """How long the latest `borrow` has waited for its place."""
 
     @property
     def may_be_shed(self) -> bool:
@@ -444,8 +446,10 @@ class Pool:
         or ProtocolError if no connection can be opened, DeadlineExceeded if all places stayed borrowed until the
         deadline, and ClientClosed.
         """
+        asked_at = self._clock()
         place = self._take(borrower, address, deadline)
         try:
+            borrower.waited_s = place.since - asked_at
             connection = place.connection
             check_s = min(connect_timeout_s, deadline - self._clock())
             place.is_new = connection is None or not self._is_reusable(connection, session, check_s, suspects_before)

@@ -117,6 +117,7 @@ class BlockingCall(Borrower):
 
     def __init__(self, kind: int, started_at: float, timeout_s: float, attempt_timeout_s: float) -> None:
         self.is_over = False
+        self.waited_s = 0.0
         self.kind = kind
         self.started_at = started_at
         self.deadline = started_at + timeout_s
@@ -373,6 +374,7 @@ class NativeDispatcher:
             error.may_have_happened = retry.uncertain
             raise
         except RaftKVError as error:
+            retry.on_waited(call.waited_s)
             with self._lock:
                 return retry.on_unreachable(monotonic(), error)
         try:

@@ -4,6 +4,7 @@ The promises, by the names with which they fail:
     goodput    at twice and ten times the capacity, at least 80 % of the capacity succeeds
     certain    nearly all other writes fail as certainly not done
     held back  at ten times the capacity, nearly all excess stays in the clients: a real leader could not decode it
+    reachable  no write of an overload raises Unreachable, because the members serve throughout
     idle       nothing is applied later than IDLE_S after the last timeout
     neighbour  a quiet client keeps its lease, and its writes succeed
     patient    no write fails if all can be served in time: in a burst, through a pause or a failover, or from far away
@@ -18,7 +19,7 @@ from unittest.mock import patch
 import raftkv
 from raftkv.client.sansio.session import WINDOW
 from raftkv.common.limits import KIB, Limits
-from raftkv.errors import RaftKVError
+from raftkv.errors import RaftKVError, Unreachable
 from tests.sim.knobs import Knobs
 from tests.sim.networks.runtime import Loop, Thread, installed
 from tests.sim.networks.scenario import require
@@ -143,6 +144,8 @@ class Scenario:
         goodput = sum(0 <= began + flood_s - at < counted_s for at in self._succeeded_at) / counted_s / self._capacity
         require(goodput >= 0.8, f"goodput: {goodput:.0%}")
         require(self._unknown <= UNKNOWN_SHARE_MAX * len(self._errors), "certain: too many outcomes are unknown")
+        unreachable = [error for error in self._errors if isinstance(error, Unreachable)]
+        require(not unreachable, f"reachable: {len(unreachable)} writes have failed with {unreachable[:1]}")
         if self.load == "tenfold":
             sent = sum("leader's queue" in error.message for error in self._errors) / len(self._errors)
             require(sent <= SENT_SHARE_MAX, f"held back: the leader has got {sent:.0%} of the excess")
