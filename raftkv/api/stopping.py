@@ -58,6 +58,10 @@ class stoppable:
     `except Exception` turns a stop into a success. Work that has just finished can therefore run again, unless it has
     called `complete` or `ack` inside the block.
 
+    On Linux, the children that `multiprocessing` starts inside the block, such as the workers of a Pool, survive a
+    signal to all processes. The exceptions get a warning when they start: children of the start method "spawn", and
+    those of a fork server that has been running since before the first block.
+
     Args:
         *holds: The claims, locks, semaphores, elections, grants and leases that the work needs. Acquire them first.
         save: A function without arguments that saves the state of the work. The holds last while it runs, and this

@@ -44,8 +44,8 @@ class stoppable:
     does its torchrun. The others exit with 0, and their torchrun waits for a replacement.
 
     The end of the block checks too, so neither `break` nor `except` hides a stop. The workers of a DataLoader that are
-    forked inside the block survive a signal to all processes. The program's own handlers still get the signals, apart
-    from Lightning's.
+    started inside the block survive a signal to all processes, as the children in `raftkv.stoppable` do. The program's
+    own handlers still get the signals, apart from Lightning's.
 
     All ranks enter the block. It makes a process group of gloo, with the timeout of the default group: at its start, or
     in the first check after `init_process_group`. Without a default group, the process decides alone.

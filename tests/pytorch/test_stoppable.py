@@ -166,6 +166,31 @@ def test_a_stop_is_no_success(raftkv_cluster, monkeypatch, leave):
         assert (kv.jobs("x").show("a").state, len(saves)) == ("queued", 1)
 
 
+SERVED_LOADER = """
+import multiprocessing, os, time, raftkv.torch
+from torch.utils.data import DataLoader
+
+def signal_all(batch):
+    os.system("kill -TERM 0")
+    time.sleep(0.1)
+    return batch
+
+if __name__ == "__main__":
+    multiprocessing.set_start_method("forkserver")
+    with raftkv.torch.stoppable(save=lambda: print("saved", batch)) as check:
+        for batch in DataLoader(range(100), num_workers=1, collate_fn=signal_all):
+            check()
+"""
+
+
+def test_a_loader_from_a_fork_server_survives_a_signal_to_all_processes(start, tmp_path):
+    """That is the default from Python 3.14 on."""
+    (tmp_path / "train.py").write_text(SERVED_LOADER)
+    node = start(sys.executable, str(tmp_path / "train.py"))
+    assert node.wait(120) == 75, output_of(node)
+    assert "saved [0]" in output_of(node) and "Traceback" not in output_of(node)
+
+
 def test_children_from_before_the_block_get_one_warning(monkeypatch, caplog):
     from raftkv.torch import stopping
 

@@ -3,29 +3,42 @@
 Slurm, systemd and `job claim` signal all processes. The step of a parent whose workers have been killed would fail or
 hang before its next check. So these children accept a stop signal only from their parent, for as long as that runs.
 Only a blocked signal shows its sender, and bypasses the handler of a DataLoader.
+
+A child of the fork server, the default from Python 3.14 on, is protected in the same way. `multiprocessing` has no
+hooks for that, so two of its functions are wrapped. A child of `spawn` is not protected: programs choose that method
+for processes such as ranks, whose parent only waits, and relies on the signal to stop them.
 """
 
 import _thread
+import multiprocessing.context
+import multiprocessing.spawn
 import multiprocessing.util
 import os
 import signal
 import subprocess
 import sys
 from contextlib import contextmanager
-from typing import Any, Collection, Iterator
+from functools import cache, partial
+from typing import Any, Callable, Collection, Final, Iterator, Sequence
 
 from raftkv.client.process import fork
 from raftkv.client.process.stop_signals import make_main_thread_wakeable, run_in_child, wake_main_thread
+
+_CAN_PROTECT: Final = hasattr(signal, "sigwaitinfo")  # macOS and Windows lack it.
 
 _blocks: list[Collection[int]] = []
 """The signals of each open block of `protecting`. A child inherits them, and so protects its own children."""
 _blocked: set[int] = set()
 """The signals from which this process is protected."""
+_helpers: dict[int, set[int]] = {}
+"""The signals that the fork server and the resource tracker block, by process id, if they were started in a block."""
 
 
 @contextmanager
 def protecting(numbers: Collection[int]) -> Iterator[None]:
     """Protect the children that any thread forks during the block from these signals."""
+    if _CAN_PROTECT:
+        _wrap_multiprocessing()
     _blocks.append(numbers)
     try:
         yield
@@ -33,15 +46,25 @@ def protecting(numbers: Collection[int]) -> Iterator[None]:
         _blocks.remove(numbers)
 
 
-def _protect_child(_: object) -> None:
-    numbers = {number for signals in _blocks for number in signals}
-    if numbers and hasattr(signal, "sigwaitinfo"):
-        _blocked.update(numbers)
-        signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
-        _unblock_for_subprocesses(numbers)
-        make_main_thread_wakeable()
-        inherited = {int(number): signal.getsignal(number) for number in numbers}
-        fork.new_thread("raftkv-signals", _filter_signals, os.getppid(), inherited).start()
+def _stop_signals() -> set[int]:
+    return {number for signals in _blocks for number in signals}
+
+
+def _protect_fork(_: object) -> None:
+    # A child of the fork server gets here too, when it is protected already.
+    if _CAN_PROTECT and _blocks and not _blocked:
+        parent = os.getppid()
+        _protect(parent, lambda: os.getppid() == parent)
+
+
+def _protect(parent: int, is_parent_alive: Callable[[], bool]) -> None:
+    numbers = _stop_signals()
+    _blocked.update(numbers)
+    signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+    _unblock_for_subprocesses(numbers)
+    make_main_thread_wakeable()
+    inherited = {int(number): signal.getsignal(number) for number in numbers}
+    fork.new_thread("raftkv-signals", _filter_signals, parent, is_parent_alive, inherited).start()
 
 
 def _unblock_in_child() -> None:
@@ -57,21 +80,27 @@ def _unblock_for_subprocesses(numbers: Collection[int]) -> None:
     start = popen.__init__
 
     def start_unblocked(*arguments: Any, **options: Any) -> None:
-        mask = signal.pthread_sigmask(signal.SIG_UNBLOCK, numbers)
-        try:
+        with _changed_mask(signal.SIG_UNBLOCK, numbers):
             start(*arguments, **options)
-        finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     popen.__init__ = start_unblocked
 
 
-def _filter_signals(parent: int, inherited: dict[int, Any]) -> None:
+@contextmanager
+def _changed_mask(how: int, numbers: Collection[int]) -> Iterator[None]:
+    mask = signal.pthread_sigmask(how, numbers)
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def _filter_signals(parent: int, is_parent_alive: Callable[[], bool], inherited: dict[int, Any]) -> None:
     while True:
         info = signal.sigwaitinfo(inherited)
         handler = signal.getsignal(info.si_signo)
         has_own_handler = callable(handler) and handler is not inherited[info.si_signo]
-        if info.si_pid not in (parent, os.getpid()) and os.getppid() == parent and not has_own_handler:
+        if info.si_pid not in (parent, os.getpid()) and is_parent_alive() and not has_own_handler:
             continue
         if (data := sys.modules.get("torch.utils.data")) and data.get_worker_info() and not has_own_handler:
             os._exit(0)  # A DataLoader reports any other exit as an error.
@@ -83,5 +112,97 @@ def _filter_signals(parent: int, inherited: dict[int, Any]) -> None:
             signal.raise_signal(info.si_signo)
 
 
+# Children that inherit nothing from their parent but the blocked signals: those of the fork server, and of `spawn`.
+
+
+@cache
+def _wrap_multiprocessing() -> None:
+    """The wrappers stay, because the fork server outlasts the block, and later children have to unblock its signals."""
+    util: Any = multiprocessing.util
+    spawn: Any = multiprocessing.spawn
+    util.spawnv_passfds = partial(_start_interpreter, util.spawnv_passfds)
+    spawn.get_preparation_data = partial(_preparation_data, spawn.get_preparation_data)
+
+
+def _start_interpreter(start: Callable[..., int], path: object, args: Sequence[object], passfds: object) -> int:
+    """Start a child of `spawn`, or else the fork server or the resource tracker."""
+    numbers = _stop_signals()
+    if "--multiprocessing-fork" in args:
+        if numbers:
+            _warn_once('was started by "spawn"', "forkserver")
+        with _changed_mask(signal.SIG_UNBLOCK, _blocked):
+            return start(path, args, passfds)
+    # Without its fork server, a parent takes all children for killed. Both helpers exit when their last user does.
+    with _changed_mask(signal.SIG_BLOCK, numbers):
+        process_id = start(path, args, passfds)
+    _helpers[process_id] = numbers
+    return process_id
+
+
+def _preparation_data(get: Callable[[str], dict[str, Any]], name: str) -> dict[str, Any]:
+    """What a new child unpickles before it imports the program. It ignores the keys that it does not know."""
+    data = get(name)
+    return data | {"raftkv": _FirstCalls(data["sys_path"])}
+
+
+class _FirstCalls:
+    """Its pickle makes a child of the fork server call `_begin_served_child`."""
+
+    def __init__(self, import_path: list[str]) -> None:
+        self._import_path = import_path
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        calls = []
+        if getattr(multiprocessing.context.get_spawning_popen(), "method", "") == "forkserver":
+            numbers = _stop_signals()
+            server = sys.modules["multiprocessing.forkserver"]._forkserver._forkserver_pid
+            inherited = numbers if server is None else _helpers.get(server, set())  # A missing server starts next.
+            if inherited:
+                # The child may find raftkv only on the program's import path.
+                calls.append(_Call(multiprocessing.spawn.prepare, {"sys_path": self._import_path}))
+                calls.append(_Call(_begin_served_child, os.getpid(), inherited, numbers))
+            elif numbers:
+                # A protected child whose server is killed would be left behind, because its parent forgets it.
+                _warn_once("comes from a fork server that has been running since before the block", "fork")
+        return tuple, (calls,)
+
+
+class _Call:
+    """Unpickling it calls the function."""
+
+    def __init__(self, function: Callable[..., object], *arguments: object) -> None:
+        self._call = function, arguments
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._call
+
+
+def _begin_served_child(parent: int, inherited: set[int], numbers: set[int]) -> None:
+    """Protect a child of the fork server from `numbers`, and unblock the other signals that it has `inherited`."""
+
+    def is_parent_alive() -> bool:
+        process = multiprocessing.parent_process()  # It is None until the program is imported.
+        return process is None or process.is_alive()
+
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, inherited - numbers)
+    if numbers:
+        _wrap_multiprocessing()
+        _blocks.append(numbers)
+        _protect(parent, is_parent_alive)
+
+
+@cache
+def _warn_once(cause: str, method: str) -> None:
+    import logging  # imported late, so that it does not slow the start of the command line
+
+    logging.getLogger("raftkv.client").warning(
+        "a child process in a `stoppable` block %s. Unless it handles the signal itself, a signal to all processes "
+        "kills it, and the step may then hang without a save. To protect it, begin the program with "
+        '`multiprocessing.set_start_method("%s")`, and choose no other method',
+        cause,
+        method,
+    )
+
+
 run_in_child(_unblock_in_child)
-multiprocessing.util.register_after_fork(_protect_child, _protect_child)
+multiprocessing.util.register_after_fork(_protect_fork, _protect_fork)

@@ -1,0 +1,159 @@
+"""The children of a fork server survive a signal to all processes inside `raftkv.stoppable`, as forked ones do."""
+
+import os
+import signal
+import subprocess
+import sys
+import textwrap
+from contextlib import suppress
+
+import pytest
+
+pytestmark = [pytest.mark.slow, pytest.mark.integration]
+
+PROGRAM = """
+import multiprocessing, os, signal, sys, time
+from concurrent.futures import ProcessPoolExecutor
+import raftkv
+
+def signal_all(number):
+    os.system(f"kill -{int(number)} 0")
+    time.sleep(0.1)
+    return "step"
+
+def save():
+    print("saved", flush=True)
+
+def sleep(ready):
+    ready.set()
+    time.sleep(600)
+
+def exit_code_after(number, context=multiprocessing):
+    (child := context.Process(target=sleep, args=[ready := context.Event()])).start()
+    ready.wait()
+    os.system(f"kill -{int(number)} {child.pid}")
+    child.join()
+    return child.exitcode
+
+def with_a_child(method):
+    print(exit_code_after(signal.SIGTERM, multiprocessing.get_context(method)), flush=True)
+
+def with_a_pool():
+    with multiprocessing.Pool(1) as pool:
+        print(pool.apply(signal_all, [signal.SIGTERM]), flush=True)
+
+def with_a_handler():
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(3))
+    signal_all(signal.SIGTERM)
+    time.sleep(600)
+
+def outlive_the_parent(parent):
+    os.kill(parent, signal.SIGKILL)
+    multiprocessing.parent_process().join()
+    signal_all(signal.SIGTERM)
+    time.sleep(600)
+
+if __name__ == "__main__":
+    if sys.version_info < (3, 14):
+        multiprocessing.set_start_method("forkserver")
+"""
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Returns the words of stdout, stderr and the exit code. All processes must exit, because they share the pipes."""
+
+    def run(main):
+        (tmp_path / "train.py").write_text(PROGRAM + textwrap.indent(textwrap.dedent(main), "    "))
+        pipe, words = subprocess.PIPE, [sys.executable, tmp_path / "train.py"]
+        with subprocess.Popen(words, stdout=pipe, stderr=pipe, text=True, start_new_session=True) as process:
+            try:
+                output, errors = process.communicate(timeout=60)
+            finally:
+                with suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGKILL)
+        return output.split(), errors, process.returncode
+
+    return run
+
+
+@pytest.mark.parametrize("name", ["SIGTERM", "SIGUSR1"])
+@pytest.mark.parametrize("pool", ["multiprocessing.Pool(2)", "ProcessPoolExecutor(2)"])
+def test_the_step_finishes_and_the_program_saves(run, pool, name):
+    assert run(f"""
+        with raftkv.stoppable(save=save) as check, {pool} as pool:
+            print(*pool.map(signal_all, [signal.{name}]))
+            check()
+    """) == (["step", "saved"], "", 75)
+
+
+def test_a_later_block_is_protected_and_children_between_blocks_are_not(run):
+    assert run("""
+        with raftkv.stoppable(), multiprocessing.Pool(1) as pool:
+            pool.apply(os.getpid)
+        print(exit_code_after(signal.SIGTERM), exit_code_after(signal.SIGUSR1), flush=True)
+        with raftkv.stoppable(save=save):
+            with_a_pool()
+    """) == ([str(-signal.SIGTERM), str(-signal.SIGUSR1), "step", "saved"], "", 75)
+
+
+def test_the_parent_can_terminate_a_child_at_any_time(run):
+    assert run("""
+        with raftkv.stoppable():
+            for pause in (0, 0.01, 0.5):
+                (child := multiprocessing.Process(target=time.sleep, args=[600])).start()
+                time.sleep(pause)
+                child.terminate()
+                child.join()
+                print(child.exitcode)
+    """) == ([str(-signal.SIGTERM)] * 3, "", 0)
+
+
+def test_a_child_with_a_handler_gets_the_signal(run):
+    assert run("""
+        with raftkv.stoppable(save=save):
+            (child := multiprocessing.Process(target=with_a_handler)).start()
+            child.join()
+            print(child.exitcode)
+    """) == (["3", "saved"], "", 75)
+
+
+def test_the_children_of_a_child_are_protected(run):
+    assert run("""
+        with raftkv.stoppable(save=save):
+            (child := multiprocessing.Process(target=with_a_pool)).start()
+            child.join()
+    """) == (["step", "saved"], "", 75)
+
+
+def test_a_child_without_its_parent_is_not_protected(run):
+    assert run("""
+        with raftkv.stoppable():
+            multiprocessing.Process(target=outlive_the_parent, args=[os.getpid()]).start()
+            time.sleep(600)
+    """) == ([], "", -signal.SIGKILL)
+
+
+@pytest.mark.parametrize("parent", ["program", "forkserver", "fork"])
+def test_a_child_of_spawn_stops_at_the_signal_and_its_start_is_warned_of(run, parent):
+    output, errors, code = run(f"""
+        with raftkv.stoppable():
+            if {parent!r} == "program":
+                with_a_child("spawn")
+                with_a_child("spawn")
+            else:
+                multiprocessing.get_context({parent!r}).Process(target=with_a_child, args=["spawn"]).start()
+                multiprocessing.active_children()[0].join()
+    """)
+    assert (set(output), code) == ({str(-signal.SIGTERM)}, 0)
+    assert errors.count('multiprocessing.set_start_method("forkserver")') == errors.count("\n") == 1
+
+
+def test_a_fork_server_from_before_the_block_is_warned_of(run):
+    output, errors, code = run("""
+        exit_code_after(signal.SIGTERM)
+        with raftkv.stoppable():
+            print(exit_code_after(signal.SIGTERM), exit_code_after(signal.SIGTERM))
+    """)
+    assert (output, code) == ([str(-signal.SIGTERM)] * 2, 0)
+    assert errors.count('multiprocessing.set_start_method("fork")') == errors.count("\n") == 1
