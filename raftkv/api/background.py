@@ -5,13 +5,16 @@ import threading
 from concurrent.futures import Future
 from functools import partial
 from inspect import isawaitable, iscoroutinefunction
-from typing import Any, Callable, Coroutine, Final, Mapping, NoReturn, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Callable, Coroutine, Final, Mapping, NoReturn, Protocol, TypeVar
 
 from raftkv.api.client import AsyncClient
 from raftkv.client.engine_choice import Factory
 from raftkv.client.options import ASYNC_CLIENT_NAME, CLIENT_NAME, Options
 from raftkv.client.process import fork
 from raftkv.errors import InvalidRequest, RaftKVError
+
+if TYPE_CHECKING:
+    from raftkv.client.engine import Engine
 
 T = TypeVar("T")
 
@@ -24,6 +27,9 @@ class Starter(Protocol):
     _engine_factory: Factory
     _options: Options
 
+    @property
+    def _kv_engine(self) -> "Engine[Any]": ...
+
     def _overridden(self) -> Mapping[str, Callable[..., Any]]: ...
 
 
@@ -35,6 +41,10 @@ class BackgroundClient(AsyncClient):
         if options.client_name == CLIENT_NAME:
             options = options._replace(client_name=ASYNC_CLIENT_NAME)
         self._open_engine(starter._engine_factory, options)
+        # The members may have moved since the endpoints were given, and may move while one of the two clients is idle.
+        view, starters_view = self._kv_engine.cluster_view, starter._kv_engine.cluster_view
+        view.inherit_endpoints(starters_view.moved_endpoints())
+        view.learn_from(starters_view)
         # A subclass may confine its verbs to a prefix, or forbid some. Started calls must not get around that.
         for name, method in starter._overridden().items():
             if iscoroutinefunction(getattr(AsyncClient, name, None)):

@@ -455,7 +455,7 @@ class AsyncBaseClient(PickledByArguments, AsyncRecipes):
     @property
     def endpoints(self) -> tuple[str, ...]:
         """The endpoints that the client was given."""
-        return self._kv_engine.cluster_view.endpoints
+        return self._kv_engine.cluster_view.given_endpoints
 
     async def __aenter__(self) -> Self:
         return self
@@ -492,7 +492,14 @@ class AsyncBaseClient(PickledByArguments, AsyncRecipes):
     def __reduce__(self) -> Any:
         """Pickle the client as its arguments, so that unpickling creates an equal new client.
 
+        After a move of the members, the pickle has their new addresses, too.
+
         Raises InvalidRequest if the client has a password, unless it is being passed to a new process.
         """
         check_login(self._options.login, *self._made_with)
-        return super().__reduce__()
+        moved = self._kv_engine.cluster_view.moved_endpoints()
+        # The state is a dict, which a release without `__setstate__` can load, too.
+        return (*super().__reduce__(), {"_moved_endpoints": moved}) if moved else super().__reduce__()
+
+    def __setstate__(self, state: Mapping[str, Any]) -> None:
+        self._kv_engine.cluster_view.inherit_endpoints(state["_moved_endpoints"])

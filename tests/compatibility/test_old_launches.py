@@ -5,6 +5,7 @@ import json
 from raftkv_cli.jobs.dispatch import kubernetes, squeue
 from raftkv_cli.jobs.dispatch.executor import Assignment, digest
 from raftkv_cli.jobs.dispatch.slurm import Slurm
+from tests.support.moves import endpoints_of
 
 SCOPE = "5ac3e291"
 TEMPLATE = "#!/bin/bash\n#SBATCH --time=4:00:00\n"
@@ -26,7 +27,8 @@ def test_batch_jobs_are_recognized(monkeypatch):
     pending = empty._replace(id="12", run="0", state="PENDING", comment=f"raftkv:{SCOPE}:{VERSION}:7:fit%201 notes")
     claimed = empty._replace(id="13", run="1", state="RUNNING", comment="somebody has changed this")
     monkeypatch.setattr(squeue, "batch_jobs", lambda selection: [pending, claimed])
-    found = Slurm(TEMPLATE, "train", 60, {}, print).launches(SCOPE, {"tune": f"node-1:{SCOPE}/13/1"})
+    slurm = Slurm(TEMPLATE, "train", 60, {}, endpoints_of("n1:1"), print)
+    found = slurm.launches(SCOPE, {"tune": f"node-1:{SCOPE}/13/1"})
     assert [launch[:4] for launch in found] == [
         (f"{SCOPE}/12/0", "fit 1", 7, "pending"),
         (f"{SCOPE}/13/1", "tune", 0, "running"),

@@ -18,6 +18,7 @@ import pytest
 
 import raftkv
 from raftkv.former_modules import FORMER_NAMES
+from tests.support.moves import move
 from tests.support.public import NOT_FOR_PROGRAMS
 from tests.upgrade import old_version
 from tests.upgrade.installation import unpacked
@@ -111,6 +112,18 @@ def test_the_pickles_of_this_version_load_in_the_last_release(endpoint, tmp_path
     assert {"Client", "AsyncClient", "Guarded", "Jobs", "Lock", "Store"} <= {type(value).__name__ for value in made}
     assert [*map(type, back[0])] == [*map(type, made)]
     assert content(back[1]) == content(returned)
+
+
+@pytest.mark.slow
+def test_a_client_that_has_followed_a_move_loads_in_the_last_release(tmp_path):
+    sources = unpacked(old_version.LAST_RELEASE, tmp_path, "raftkv")
+    with raftkv.Client("n1:1") as kv:
+        for members in ("n1:1", "n2:1"):
+            move(kv._kv_engine.cluster_view, members)
+        pickled = pickle.dumps(kv)
+    assert b"n2:1" in pickled
+    with run(sources, "-c", LOAD_AND_PICKLE_AGAIN, str(sources), stdin=pickled) as back:
+        assert back.endpoints == ("n1:1",)
 
 
 @pytest.mark.slow

@@ -1,7 +1,8 @@
 """Decides which connection options reach the COMMAND of a verb such as `raftkv lock`, as environment variables.
 
-The caller's variables are never changed. The options fill in the missing ones, but only if both describe one cluster:
-the endpoints of one cluster with the certificates or the name of another would reach neither.
+The options fill in the variables that the caller lacks, but only if both describe one cluster: the endpoints of one
+cluster with the certificates or the name of another would reach neither. The caller's variables are not changed, except
+for the endpoints of that same cluster after its members have moved.
 """
 
 import os
@@ -12,6 +13,7 @@ from typing import Iterable
 from raftkv.client.sansio.endpoints import split_address
 from raftkv.errors import ConfigError
 from raftkv_cli.call import Call
+from raftkv_cli.connection.command_endpoints import CommandEndpoints
 from raftkv_cli.connection.settings import checked_endpoints
 from raftkv_cli.output import write_message
 
@@ -19,9 +21,16 @@ FILES = ("--cacert", "--cert", "--key")
 INSECURE = "--insecure-skip-tls-verify"
 
 
-@cache  # a worker runs many commands, and warns once
 def cluster_variables(call: Call) -> dict[str, str]:
-    """Returns the variables to add for COMMAND, or warns that the options name another cluster. It gets no login."""
+    """Returns the variables to set for a COMMAND that starts now. It gets no login."""
+    if (missing := _missing_variables(call)) is None:
+        return {}
+    return missing | CommandEndpoints(call.settings, call.client._kv_engine.cluster_view).moved_variables()
+
+
+@cache  # a worker runs many commands, and warns once
+def _missing_variables(call: Call) -> dict[str, str] | None:
+    """Returns the variables that the options add. If they name another cluster, it warns and returns None."""
     given = given_options(call)
     # An empty variable counts as unset.
     inherited = {name: value for name in given if (value := os.environ.get(variable_of(name), "").strip())}
@@ -34,7 +43,7 @@ def cluster_variables(call: Call) -> dict[str, str]:
             f"{other} and {variable_of(other)} may name different clusters: COMMAND keeps the caller's variables, "
             f"and gets none of these options; unset {variable_of(other)} to pass them on",
         )
-        return {}
+        return None
     kept = {*inherited, *(("--cert", "--key") if {"--cert", "--key"} & {*differing} else ())}
     return {variable_of(name): value for name, value in given.items() if name not in kept}
 

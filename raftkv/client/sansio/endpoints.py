@@ -204,6 +204,8 @@ class SharedMembers:
         self.known = KnownMembers({})
         self.shares_network = False
         """Whether this client has had an endpoint that a member advertises."""
+        self.has_moved = False
+        """Whether a member has been removed, or has changed its address, since this client first met the cluster."""
 
 
 class ClusterView:
@@ -214,7 +216,9 @@ class ClusterView:
 
     def __init__(self, endpoints: Sequence[str]) -> None:
         assert endpoints, "parse_endpoints gives one at least"
-        self.endpoints: tuple[str, ...] = tuple(endpoints)
+        self.given_endpoints: tuple[str, ...] = tuple(endpoints)
+        self.endpoints = self.given_endpoints
+        """The given endpoints, unless `inherit_endpoints` has added some."""
         self.leader_id: NodeId = NO_NODE
         self._shared = SharedMembers()
         self.slow_ids: frozenset[NodeId] = frozenset()
@@ -257,6 +261,28 @@ class ClusterView:
             self.was_reached = True
             self._in_use = Route(round_trip_s=other._in_use.round_trip_s)
             self.leader_id = other.leader_id
+
+    def moved_endpoints(self) -> tuple[str, ...]:
+        """The endpoints for another process that this client starts now, or () if the given ones will do.
+
+        The current members come first, because an address whose machine is gone costs a timeout. No given endpoint is
+        dropped, because it may be a balancer. Behind a tunnel or a balancer, no advertised address is usable.
+        """
+        endpoints = self.endpoints
+        if self._shared.has_moved and not all(map(self.has_member_at, endpoints)):
+            current = filter(self.is_usable, self.member_addresses())
+            endpoints = tuple(dict.fromkeys((*current, *endpoints)))
+        return () if endpoints == self.given_endpoints else endpoints
+
+    def inherit_endpoints(self, moved: Sequence[str]) -> None:
+        """Begin with the `moved_endpoints` of the client of which this one is a copy."""
+        # A copy that has taken other endpoints from its own environment may be meant for another cluster.
+        if set(self.given_endpoints) <= set(moved):
+            self.endpoints = tuple(moved)
+
+    def member_addresses(self) -> list[str]:
+        """The endpoints and advertised addresses that lead to a current member, whether or not they work from here."""
+        return [address for address in self._addresses() if self.has_member_at(address)]
 
     def are_members_since(self, version: Version) -> bool:
         """Whether at least one member has completed a handshake, and all that did have this version or a newer one."""
@@ -354,6 +380,8 @@ class ClusterView:
         # A member may be behind, and a notice may have waited for hours in the socket of an idle connection.
         is_outdated = cluster_id == shared.known.cluster_id and 0 < applied_index < shared.known.applied_index
         if members and not is_outdated:
+            if set(self._advertised()) - {peer.address for peer in members}:
+                shared.has_moved = True
             shared.known = KnownMembers({peer.id: peer for peer in members}, cluster_id, applied_index)
 
     def on_refusal(self, address: str, now: float) -> None:

@@ -11,9 +11,11 @@ from typing import Mapping, Sequence
 import pytest
 
 from raftkv.jobs.model.job import Job
+from raftkv_cli.connection.command_endpoints import CommandEndpoints
 from raftkv_cli.jobs.dispatch import slurm, squeue
 from raftkv_cli.jobs.dispatch.executor import ExecutorError, digest
 from raftkv_cli.jobs.dispatch.slurm import Slurm
+from tests.support.moves import endpoints_of, move
 
 SCOPE = "0123abcd"
 TEMPLATE = "#!/bin/bash\n#SBATCH --time=4:00:00\n"
@@ -86,8 +88,8 @@ def fake_slurm(monkeypatch: pytest.MonkeyPatch) -> FakeSlurm:
     return fake
 
 
-def executor(template: str = TEMPLATE) -> Slurm:
-    return Slurm(template, "train", 60, {}, print)
+def executor(template: str = TEMPLATE, endpoints: CommandEndpoints | None = None) -> Slurm:
+    return Slurm(template, "train", 60, {}, endpoints or endpoints_of("n1:1"), print)
 
 
 def listed(holders: Mapping[str, str], template: str = TEMPLATE) -> list[tuple[str, str, str]]:
@@ -151,6 +153,25 @@ def test_other_batch_jobs_of_the_user_are_not_listed(fake_slurm: FakeSlurm, comm
 def test_a_new_template_replaces_only_pending_batch_jobs(fake_slurm: FakeSlurm, state: str, launch_state: str) -> None:
     fake_slurm.add(state)
     assert [state for _, state, _ in listed({}, f"{TEMPLATE}module load cuda\n")] == [launch_state]
+
+
+@pytest.mark.parametrize(
+    ("given", "members", "state"),
+    [
+        ("n1:1,n2:1", "n2:1,n4:1", "pending"),
+        ("n1:1,n2:1", "n4:1,n5:1", "stuck"),
+        ("balancer:1", "n4:1,n5:1", "pending"),
+    ],
+)
+def test_a_pending_batch_job_is_replaced_only_if_all_its_members_are_gone(
+    fake_slurm: FakeSlurm, given: str, members: str, state: str
+) -> None:
+    endpoints = endpoints_of(given, members="n1:1,n2:1")
+    executor(endpoints=endpoints).start(Job("fit", "true", order=7), SCOPE)
+    move(endpoints.view, members)
+    assert [launch.state for launch in executor(endpoints=endpoints).launches(SCOPE, {})] == [state]
+    executor(endpoints=endpoints).start(Job("tune", "true", order=8), SCOPE)
+    assert executor(endpoints=endpoints).launches(SCOPE, {})[1].state == "pending"
 
 
 @pytest.mark.parametrize("job_id", ["fit", "two words", "a:1:b", "100%25"])

@@ -8,9 +8,11 @@ import subprocess
 import pytest
 
 import raftkv
+from raftkv.client.sansio.endpoints import ClusterView
 from raftkv.client.tls import Tls
 from raftkv.errors import InvalidRequest
 from raftkv.jobs.fleet.logs import LOGS_MAX, with_log
+from raftkv_cli.connection.command_endpoints import CommandEndpoints
 from raftkv_cli.connection.settings import Settings
 from raftkv_cli.jobs.work import hardware, launch, state, supervisor
 from raftkv_cli.jobs.work.causes import cause_of, last_lines
@@ -66,9 +68,10 @@ def test_a_job_gets_no_login():
     assert launch.shared_variables({**logins, "PATH": "/s/3/bin"}, settings, "s/3") == {
         "PATH": "/s/3/bin",
         "PYTHONUNBUFFERED": "1",
-        "RAFTKV_ENDPOINTS": "a:1,b:1",
         "RAFTKV_CACERT": "/ca.pem",
     }
+    endpoints = CommandEndpoints(settings, ClusterView(settings.endpoints))
+    assert endpoints.variables() == {"RAFTKV_ENDPOINTS": "a:1,b:1"}
 
 
 def test_every_name_has_a_file_of_its_own(tmp_path):

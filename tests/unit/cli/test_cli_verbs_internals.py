@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.client.recipes.pool import PoolRequest
+from raftkv.client.sansio.endpoints import ClusterView
 from raftkv.errors import PermissionDenied
 from tests.contract.cli.exit_codes import OK
 
@@ -39,7 +40,8 @@ def test_a_pool_that_may_not_be_read_can_be_used(cli, monkeypatch):
     grant = SimpleNamespace(id="r", key=b"g/r", token=7, machine="m1", machines={}, valid_for=9.0, ends_in=None)
     grant.lost, grant.preempted, grant.release = threading.Event(), threading.Event(), lambda: None
     pool = SimpleNamespace(info=info, acquire=lambda *_, **options: grant)
-    client = SimpleNamespace(pool=lambda name: pool, get=lambda key, **options: None)
+    engine = SimpleNamespace(cluster_view=ClusterView(["n1:1"]))
+    client = SimpleNamespace(pool=lambda name: pool, get=lambda key, **options: None, _kv_engine=engine)
     monkeypatch.setattr("raftkv_cli.call.open_client", lambda settings: nullcontext(client))
     script = "echo $RAFTKV_GRANT_ID $RAFTKV_GRANT_KEY $RAFTKV_GRANT_TOKEN $RAFTKV_GRANT_MACHINE"
     for options in ((), ("--max-run", "9")):

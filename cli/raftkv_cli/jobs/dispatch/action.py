@@ -40,8 +40,8 @@ DISPATCH = Action(
     description=(
         "Each launch claims its job, and runs the payload as a script, or the command of the pod's first container. "
         "Nothing before the claim uses an attempt: the job waits with the executor's reason, and the pause between its "
-        "launches grows from 5 seconds to 4 minutes. A launch that cannot start, or has an older template, is replaced "
-        "after 5 minutes.\n\n"
+        "launches grows from 5 seconds to 4 minutes. A launch that cannot start, has an older template, or in Slurm "
+        "has only the endpoints of removed members, is replaced after 5 minutes.\n\n"
         "The dispatcher stores nothing, so it can be killed, run twice, and started during an outage."
     ),
     examples=(

@@ -10,6 +10,7 @@ from typing import Final, Iterator
 from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.errors import NoSpace, RaftKVError
 from raftkv_cli.call import Call
+from raftkv_cli.connection.command_endpoints import CommandEndpoints
 from raftkv_cli.connection.connect import is_etcd, login
 from raftkv_cli.holds.cluster_variables import given_options, variable_of
 from raftkv_cli.jobs.dispatch.executor import Executor, ExecutorError, Unusable, digest
@@ -106,7 +107,8 @@ def _executor(call: Call, name: str, log: _Log) -> Executor:
         variables.setdefault("RAFTKV_ENDPOINTS", ",".join(call.settings.endpoints))
     if call.settings.user is not None:
         variables |= {"RAFTKV_USER": call.settings.user, "RAFTKV_PASSWORD": call.settings.password or ""}
-    return Slurm(template, queue, ttl_s, variables, log.say)
+    endpoints = CommandEndpoints(call.settings, call.client._kv_engine.cluster_view)
+    return Slurm(template, queue, ttl_s, variables, endpoints, log.say)
 
 
 def _read(path: str) -> str:

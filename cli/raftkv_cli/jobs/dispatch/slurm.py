@@ -12,6 +12,7 @@ from typing import Callable, Final, Hashable, Mapping, Sequence
 from urllib.parse import quote, unquote
 
 from raftkv.jobs.model.job import Job, machine_of
+from raftkv_cli.connection.command_endpoints import CommandEndpoints
 from raftkv_cli.jobs.dispatch import directives, squeue
 from raftkv_cli.jobs.dispatch.directives import Directive, directive, value_of
 from raftkv_cli.jobs.dispatch.executor import (
@@ -35,9 +36,16 @@ _IS_FULL: Final = b"sleeping and retrying"
 
 class Slurm:
     def __init__(
-        self, template: str, queue: str, ttl_s: float, variables: Mapping[str, str], say: Callable[[str], None]
+        self,
+        template: str,
+        queue: str,
+        ttl_s: float,
+        variables: Mapping[str, str],
+        endpoints: CommandEndpoints,
+        say: Callable[[str], None],
     ) -> None:
-        """With `variables`, a launch reaches raftkv. Raises Unusable."""
+        """With `variables`, a launch reaches raftkv until its members move. Raises Unusable."""
+        self._endpoints = endpoints
         self.grace_s = 0.0
         self._queue = queue
         self._ttl_s = ttl_s
@@ -84,6 +92,7 @@ class Slurm:
     def launches(self, scope: str, holders: Mapping[str, str]) -> list[Launch]:
         # A claim proves the ownership too, even if somebody has changed the comment.
         claimed = {launch_id_of(worker).rpartition("/")[0]: job_id for job_id, worker in holders.items()}
+        members = set(map(_tag, self._endpoints.view.member_addresses()))
         found = []
         for batch in squeue.batch_jobs("--me"):
             launch_id = f"{scope}/{batch.id}/{batch.run}"
@@ -95,15 +104,20 @@ class Slurm:
             # Slurm keeps a record of some refusals, which lacks the words of sbatch.
             if mark and (batch.has_run or batch.state != "FAILED"):
                 launch = _launch(batch, launch_id, unquote(mark[3]), int(mark[2]))
-                if launch.state == "pending" and mark[1] != self._version:
+                version, *tags = mark[1].split("_")  # A batch job of 0.9.0 has no tags.
+                if launch.state == "pending" and version != self._version:
                     launch = launch._replace(state="stuck", text=f"{launch.text}, and has an older template")
+                elif launch.state == "pending" and tags and members and members.isdisjoint(tags):
+                    # Its variables were fixed by sbatch, so it would get its nodes and never reach the cluster.
+                    launch = launch._replace(state="stuck", text=f"{launch.text}, and has only outdated endpoints")
                 found.append(launch)
         return found
 
     def start(self, job: Job, scope: str) -> None:
         own = self._directives_of(job)
         defaults = [directive("job-name", quote(job.id)[:NAME_CHARACTERS_MAX]), directive("open-mode", "append")]
-        mark = f"raftkv:{scope}:{self._version}:{job.order}:{quote(job.id)}"
+        version = "_".join([self._version, *map(_tag, self._endpoints.addresses())])
+        mark = f"raftkv:{scope}:{version}:{job.order}:{quote(job.id)}"
         options = [f"--comment={mark} {value_of(own, 'comment')}".rstrip()]
         exported = self._environment.get("SBATCH_EXPORT", value_of(own, "export", "ALL")).split(",")
         if "ALL" not in map(str.upper, exported):
@@ -118,10 +132,16 @@ class Slurm:
     def _sbatch(self, lines: Sequence[Directive], command: str, *options: str) -> None:
         # `set -a` hands the template's variables and functions, such as `conda`, to the payload.
         script = "\n".join([self._first_line, *map(str, lines), "set -a", self._commands, command, ""])
-        output_of("sbatch", *options, given=script, environment=self._environment, hopeless=_IS_FULL)
+        environment = self._environment | self._endpoints.moved_variables()
+        output_of("sbatch", *options, given=script, environment=environment, hopeless=_IS_FULL)
 
     def remove(self, handle: str) -> None:
         slurm("scancel", "--state=PENDING", handle)
+
+
+def _tag(endpoint: str) -> str:
+    """A short name of an endpoint, for the comment of a batch job."""
+    return digest(endpoint)[:4]
 
 
 def _launch(batch: BatchJob, launch_id: str, job_id: str, order: int) -> Launch:

@@ -60,6 +60,8 @@ class Setup(NamedTuple):
     """The `notice` of the worker's pool."""
     pause: Callable[[], None] = lambda: None
     """Makes the worker take no jobs until it can start a supervisor again."""
+    endpoints: Callable[[], Mapping[str, str]] = dict
+    """Returns RAFTKV_ENDPOINTS for a job that starts now."""
 
 
 class NotStarted(Exception):
@@ -206,6 +208,7 @@ class Attempt:
             # torchrun would kill its ranks 30 s after SIGTERM.
             "TORCH_ELASTIC_SHUTDOWN_TIMEOUT": str(math.ceil(max(setup.grace_seconds, setup.notice_seconds))),
             **setup.variables,
+            **setup.endpoints(),
             **({"PWD": os.path.abspath(directory)} if directory else {}),
             **launch.job_variables(self._started),
             "RAFTKV_JOB_RESULT_FILE": str(self._record.result_path),

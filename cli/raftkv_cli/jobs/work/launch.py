@@ -45,7 +45,7 @@ def command_of(payload: str) -> list[str]:
 
 
 def shared_variables(environment: Mapping[str, str], settings: Settings, password: str) -> dict[str, str]:
-    """Returns the environment that all jobs inherit. It names the cluster, but has none of the worker's credentials."""
+    """Returns the environment that all jobs inherit. It has none of the worker's credentials, and no endpoints."""
 
     def has_password(value: str) -> bool:
         logins = (password, f"{settings.user}:{password}")
@@ -58,7 +58,6 @@ def shared_variables(environment: Mapping[str, str], settings: Settings, passwor
         or not (name.startswith(OWN_PREFIXES) or name in SYSTEMD_VARIABLES or has_password(value))
     }
     found.pop(HIP_VARIABLE, None)
-    found["RAFTKV_ENDPOINTS"] = ",".join(settings.endpoints)
     if settings.cluster_name:
         found["RAFTKV_CLUSTER_NAME"] = settings.cluster_name
     if settings.tls is not None and settings.tls.ca_file:

@@ -26,7 +26,9 @@ from raftkv.jobs.model.options import KNOWS_SIGTERM, RUNS_COMMANDS
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import text_of
+from raftkv_cli.connection.command_endpoints import CommandEndpoints
 from raftkv_cli.connection.connect import client_arguments, is_etcd
+from raftkv_cli.connection.settings import Settings
 from raftkv_cli.exit_codes import Failed, UsageError
 from raftkv_cli.jobs.work import guards, hardware, launch, state
 from raftkv_cli.jobs.work.attempt import Attempt, Setup, can_supervise
@@ -88,7 +90,8 @@ def work(call: Call, queues: list[str], given: Mapping[str, object]) -> None:
         say(f"worker {worker} has {has} for the jobs of {','.join(queues)}")
         if gpus.problem:
             say(gpus.problem)
-        asyncio.run(serve(setup, gpus, arguments, queues, options, call.options.get("--idle-timeout"), opened))
+        idle_timeout = call.options.get("--idle-timeout")
+        asyncio.run(serve(setup, gpus, call.settings, arguments, queues, options, idle_timeout, opened))
 
 
 def state_directory(given: str, name: str) -> Path:
@@ -114,6 +117,7 @@ def log_directory(given: str) -> str:
 async def serve(
     setup: Setup,
     gpus: Gpus,
+    settings: Settings,
     arguments: dict[str, Any],
     queues: list[str],
     options: dict[str, Any],
@@ -127,6 +131,7 @@ async def serve(
         await through_outages(kv, Deadline(None), "the jobs of the last worker", lambda: free_old_jobs(kv, records))
         members = await through_outages(kv, Deadline(None), "the members", kv.members)
         setup = setup._replace(guards=await guards.take(guards.guards_of(members, setup.machine, gpus.uuids), opened))
+        setup = setup._replace(endpoints=CommandEndpoints(settings, kv._kv_engine.cluster_view).variables)
         machine = Machine(kv, queues, **options)
         received: list[int] = []
         mismatches: list[ClusterMismatch] = []
