@@ -90,7 +90,8 @@ class AsyncElection(AsyncFencedRecipe):
         """Be the leader for the length of a block, which begins with `campaign` and ends with `resign`.
 
         The block is not interrupted when leadership is lost. Check `lost`, write through `guard()`, or use
-        `keep_leading`.
+        `keep_leading`. Its end then raises LockLost, also in place of `sys.exit(0)`. To exit with 0 after a loss, catch
+        that error outside the block.
 
         Args:
             value: The value to proclaim, such as the leader's address. None means HOST:PID.

@@ -138,8 +138,8 @@ class AsyncSemaphore(AsyncAcquirable):
     """A semaphore with weights and priorities; made by `kv.semaphore(name, capacity)`.
 
     Its `with` block acquires and releases a share. The end of the block raises LockLost if the share was lost
-    meanwhile, unless the block has raised an exception itself. Tasks or threads can use the same object, and each of
-    them then gets a share of its own.
+    meanwhile, unless the block has raised an exception itself, other than `sys.exit(0)`. Tasks or threads can use the
+    same object, and each of them then gets a share of its own.
     """
 
     _holders_table = b"h/"

@@ -14,8 +14,9 @@ class Lock(Acquirable):
     """A fair lock with a fencing token; made by `kv.lock(name)`.
 
     Its `with` block acquires and releases it. The end of the block raises LockLost if the lock was lost meanwhile,
-    unless the block has raised an exception itself. Tasks, threads and the calls that a thread pool runs can share the
-    object, and each of them is then a separate owner.
+    unless the block has raised an exception itself. `sys.exit(0)` is no such exception, because it would report work
+    that has stopped early as a success. Tasks, threads and the calls that a thread pool runs can share the object, and
+    each of them is then a separate owner.
 
     No request overtakes another, so readers cannot starve a writer. An owner that waits for a lock that it holds
     through another object gets a warning in the log.

@@ -321,7 +321,8 @@ class AsyncGrant(AsyncClaimBase):
     """The resources that a pool has granted to a request; returned by `acquire`.
 
     The grant lasts until `release` or the end of its `with` block, until its lease expires or is revoked, or until the
-    cluster revokes it after `max_run`.
+    cluster revokes it after `max_run`. The end of the block raises LockLost if the grant was lost meanwhile, also in
+    place of `sys.exit(0)`.
 
     Attributes:
         id: The id of the request.
