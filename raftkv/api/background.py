@@ -42,6 +42,7 @@ class BackgroundClient(AsyncClient):
             options = options._replace(client_name=ASYNC_CLIENT_NAME)
         self._open_engine(starter._engine_factory, options)
         # The members may have moved since the endpoints were given, and may move while one of the two clients is idle.
+        starter._kv_engine.read_notices()
         view, starters_view = self._kv_engine.cluster_view, starter._kv_engine.cluster_view
         view.inherit_endpoints(starters_view.moved_endpoints())
         view.learn_from(starters_view)

@@ -497,6 +497,7 @@ class AsyncBaseClient(PickledByArguments, AsyncRecipes):
         Raises InvalidRequest if the client has a password, unless it is being passed to a new process.
         """
         check_login(self._options.login, *self._made_with)
+        self._kv_engine.read_notices()
         moved = self._kv_engine.cluster_view.moved_endpoints()
         # The state is a dict, which a release without `__setstate__` can load, too.
         return (*super().__reduce__(), {"_moved_endpoints": moved}) if moved else super().__reduce__()

@@ -99,6 +99,9 @@ class AsyncEngine(Protocol[AsyncWatch_co]):
     async def hash(self, password: str) -> str:
         """Hash a password, so that the password itself need not be sent. This can take tens of milliseconds."""
 
+    def read_notices(self) -> None:
+        """Update `cluster_view` with what the members have sent since the last call. It does not wait."""
+
     def check_loop(self) -> None:
         """Raise InvalidRequest if this is not the engine's event loop."""
 
@@ -135,6 +138,8 @@ class Engine(Protocol[Watch_co]):
     def lease_renewer(self) -> Renewer: ...
 
     def hash(self, password: str) -> str: ...
+
+    def read_notices(self) -> None: ...
 
     def check_loop(self) -> None: ...
 

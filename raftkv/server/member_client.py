@@ -71,6 +71,9 @@ class MemberEngine:
     def new_session(self, window: int) -> AsyncSubmit:
         return self._execute
 
+    def read_notices(self) -> None:
+        """There are none, because this engine has no connections."""
+
     def check_loop(self) -> None:
         """There is nothing to check, because the member has only one event loop."""
 

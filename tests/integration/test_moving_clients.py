@@ -140,6 +140,9 @@ def test_what_a_client_starts_follows_the_cluster(real_cluster, run, tmp_path):
     with contextlib.ExitStack() as stack:
         kv, starts_later = (stack.enter_context(raftkv.Client(endpoints, timeout=DEADLINE_S)) for _ in range(2))
         stack.enter_context(starts_later.lock("held"))
+        quiet, quiet_parent = (stack.enter_context(raftkv.Client(endpoints, timeout=DEADLINE_S)) for _ in range(2))
+        for client in (quiet, quiet_parent):
+            client.put("quiet", "before")
         lock = stack.enter_context(kv.lock("merge"))
         waiter = run(endpoints, "lock", "merge", "--", "raftkv", "put", "under-lock", "after")
         wait_until(lambda: len(lock.queue()) == 2, "the waiter", deadline_s=DEADLINE_S)
@@ -150,9 +153,9 @@ def test_what_a_client_starts_follows_the_cluster(real_cluster, run, tmp_path):
         all_at_once(real_cluster)
 
         assert outcomes(kv, succeeded, "after") == succeeded
-        for client in (kv, starts_later):
+        for client in (kv, starts_later, quiet):
             client.start(lambda kv: kv.put("started", "after")).result()
-        child = multiprocessing.get_context("spawn").Process(target=put_in_child, args=(kv, "spawned"))
+        child = multiprocessing.get_context("spawn").Process(target=put_in_child, args=(quiet_parent, "spawned"))
         child.start()
         child.join(DEADLINE_S)
         with pickle.loads(pickle.dumps(kv)) as copy, pickle.loads(pickle.dumps(copy)) as copy_of_copy:

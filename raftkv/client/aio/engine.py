@@ -112,6 +112,9 @@ class AsyncBaseEngine(ABC, Generic[D]):
 
         return await asyncio.to_thread(hash_password, password)
 
+    def read_notices(self) -> None:
+        """Do nothing: the event loop reads them as they arrive."""
+
     def check_loop(self) -> None:
         if self._dispatcher is not None:
             check_loop(self._dispatcher.home)

@@ -16,7 +16,7 @@ from raftkv.client.process import fork
 from raftkv.client.sansio.endpoints import ClusterView
 from raftkv.client.sansio.requests import as_timeout
 from raftkv.client.sansio.retry import LONG_READ, STALE_READ
-from raftkv.client.threads.dispatcher import Dispatcher, NativeDispatcher
+from raftkv.client.threads.dispatcher import Dispatcher, NativeDispatcher, poll_connections
 from raftkv.errors import ClientClosed, RaftKVError
 from raftkv.wire.commands import Answer, Command
 from raftkv.wire.protocol import STATUS
@@ -108,6 +108,10 @@ class BaseEngine(ABC, Generic[D]):
         from raftkv.wire.passwords import hash_password
 
         return hash_password(password)
+
+    def read_notices(self) -> None:
+        fork.notice()  # A forked child must not read from the sockets of its parent.
+        poll_connections(self._dispatcher)
 
     def check_loop(self) -> None:
         """Do nothing: a blocking engine needs no event loop, and works inside any."""
