@@ -268,9 +268,14 @@ class ClusterView:
         The current members come first, because an address whose machine is gone costs a timeout. No given endpoint is
         dropped, because it may be a balancer. Behind a tunnel or a balancer, no advertised address is usable.
         """
+
+        def is_outdated(address: str) -> bool:
+            # A member that has changed its address keeps its id, so only a failure shows that its other name is old.
+            return not self.has_member_at(address) or self.is_unreachable(address, float("-inf"))
+
         endpoints = self.endpoints
-        if self._shared.has_moved and not all(map(self.has_member_at, endpoints)):
-            current = filter(self.is_usable, self.member_addresses())
+        if self._shared.has_moved and any(map(is_outdated, endpoints)):
+            current = sorted(filter(self.is_usable, self.member_addresses()), key=is_outdated)
             endpoints = tuple(dict.fromkeys((*current, *endpoints)))
         return () if endpoints == self.given_endpoints else endpoints
 

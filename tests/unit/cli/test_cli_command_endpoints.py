@@ -41,6 +41,15 @@ def test_an_advertised_address_counts_for_other_names_once_the_cluster_was_met_t
     assert view.moved_endpoints() == ("n5:1", "alias:1")
 
 
+def test_another_name_of_a_member_is_outdated_once_that_member_has_changed_its_address():
+    view = ClusterView(["alias:1"])
+    view.on_handshake("alias:1", greeting("n1:1"))
+    view.on_unreachable("alias:1", 0.0)
+    assert view.moved_endpoints() == (), "an outage is no move"
+    view.on_handshake("n1:2", greeting("n1:2"))
+    assert view.moved_endpoints() == ("n1:2", "alias:1")
+
+
 @pytest.mark.parametrize(("tls", "expected"), [(Tls(), "https://n4:1,https://n1:1"), (Tls("ca.pem"), "n4:1,n1:1")])
 def test_a_command_still_uses_tls(tls, expected):
     endpoints = endpoints_of("n1:1", tls=tls)
