@@ -198,7 +198,8 @@ def _warn_once(cause: str, method: str) -> None:
     logging.getLogger("raftkv.client").warning(
         "a child process in a `stoppable` block %s. Unless it handles the signal itself, a signal to all processes "
         "kills it, and the step may then hang without a save. To protect it, begin the program with "
-        '`multiprocessing.set_start_method("%s")`, and choose no other method',
+        '`multiprocessing.set_start_method("%s")`, and choose no other method. An executor with `max_tasks_per_child` '
+        'also needs `mp_context=multiprocessing.get_context("forkserver")`',
         cause,
         method,
     )
