@@ -588,8 +588,9 @@ class FakeObject:
 
     def __init__(self, answers, members):
         self._answers, self._members, self._async = answers, members, Internals()
-        # `defrag --all` asks whether a member's address may be that of a balancer.
-        self._kv_engine = types.SimpleNamespace(cluster_view=types.SimpleNamespace(must_seek=lambda *_: False))
+        # `defrag --all` asks whether an address may be that of a balancer, and `lock` whether the members have moved.
+        view = types.SimpleNamespace(must_seek=lambda *_: False, moved_endpoints=tuple)
+        self._kv_engine = types.SimpleNamespace(cluster_view=view)
 
     def __getattr__(self, name):
         if name.startswith("_"):

@@ -41,6 +41,10 @@ def client_of(recipe):
     return recipe._kv
 
 
+def lease_id_of(hold):
+    return hold._lease.id
+
+
 def login_of(kv):
     """The user and the password of a client."""
     return kv._options.login

@@ -140,5 +140,6 @@ def _covers(command: Command, key: bytes) -> bool:
 
 
 def _bounds(command: Command) -> tuple[bytes, bytes]:
-    _, _, first_key, range_end, *_ = command  # DeleteCommand or RangeCommand
+    """A RangeCommand has its bounds at the same positions."""
+    _, _, first_key, range_end, *_ = command  # DeleteCommand
     return first_key, range_end

@@ -14,7 +14,7 @@ from raftkv.errors import InvalidRequest, JobState, NoSpace, NotAcquired, Permis
 from raftkv.jobs.model.job import STATES, Job
 from raftkv.jobs.older_clients import indexes
 from raftkv.jobs.older_clients.indexes import StateIndexRepair
-from raftkv.jobs.storage import listing
+from raftkv.jobs.storage import listing, selection
 from raftkv.jobs.storage.entries import INDEXED_STATES
 from raftkv.jobs.storage.table import JobTable
 from raftkv.wire.commands import RANGE, TXN
@@ -248,3 +248,12 @@ async def test_one_worker_at_a_time_reads_the_changes(kv, memory_cluster, monkey
         memory_cluster.advance(3_600)
         await asyncio.gather(*workers())
     assert len(begun) == 2, "one more for the entry that was stored; then the queue is idle"
+
+
+async def test_the_place_of_a_job_is_freed_with_it(jobs):
+    await jobs.submit("x", job_id="a")
+    (listed,) = await jobs.list()
+    number = id(listed)
+    assert number in selection._notes
+    del listed
+    assert number not in selection._notes

@@ -7,7 +7,6 @@ from dataclasses import asdict
 import pytest
 
 import raftkv
-from raftkv.jobs.storage import selection
 
 
 @pytest.mark.parametrize("state", [None, "cancelled"])
@@ -40,15 +39,6 @@ async def test_a_listed_job_is_like_any_other(jobs):
     # Libraries that compare or encode objects prefer slots, or read every name of `dir`.
     assert not hasattr(listed, "__slots__")
     assert [name for name in dir(listed) if not hasattr(shown, name)] == []
-
-
-async def test_the_place_of_a_job_is_freed_with_it(jobs):
-    await jobs.submit("x", job_id="a")
-    (listed,) = await jobs.list()
-    number = id(listed)
-    assert number in selection._notes
-    del listed
-    assert number not in selection._notes
 
 
 async def test_only_a_listed_job_knows_its_place(jobs):

@@ -9,7 +9,7 @@ from raftkv.client.sansio.requests import has_run_out
 from raftkv.client.sansio.retry import LEADER_READ, LONG_READ, READ, WRITE, PinnedRetry, Send, Stop
 from raftkv.errors import DeadlineExceeded, Overloaded, Unreachable
 from raftkv.wire import causes
-from tests.unit.client.sansio.test_retry import DEADLINE, PEERS, A, B, C, greet, known_cluster, retry
+from tests.unit.client.sansio.views import DEADLINE, PEERS, A, B, C, greet, known_cluster, retry
 
 STARTED_AT = 100.0
 REFUSED = connect_error(ConnectionRefusedError(111, "Connection refused"))
