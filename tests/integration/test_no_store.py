@@ -145,6 +145,18 @@ def test_a_member_without_a_store_refuses_everything(make_cluster):
         kv.get("a/1", stale=True)
 
 
+def test_a_member_answers_http_before_it_greets_and_greets_although_its_peers_are_silent(real_cluster):
+    """Until its peers have answered or refused, it cannot know that its cluster was not replaced."""
+    victim, *others = real_cluster.nodes
+    for node in others:
+        node.pause()
+    victim.kill()
+    victim.start()
+    wait_until(lambda: victim.http_get("/livez")[0] == 200, "the member to live")
+    with victim.connect() as connection:
+        assert connection.hello_answer["member_name"] == victim.name
+
+
 def test_grpc_clients_cannot_connect_to_a_new_member_until_it_has_the_data(make_cluster, closed_address):
     """Go's client never reopens a watch that was refused with `no leader`."""
     cluster = make_cluster(size=1).start()

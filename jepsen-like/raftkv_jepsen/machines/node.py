@@ -108,8 +108,20 @@ class Node:
         self.paused = False
 
     def connect(self, **options: Any) -> NativeConnection:
-        """A raw connection to this member, as `login` if there is one."""
-        return NativeConnection(self.client_endpoint, **{"login": self.login, **options})
+        """A raw connection to this member, as `login` if there is one.
+
+        A member that starts answers HTTP at once, but greets nobody until it has asked its peers. This waits for that.
+        """
+
+        def greeted() -> NativeConnection | None:
+            try:
+                return NativeConnection(self.client_endpoint, **{"login": self.login, **options})
+            except Unreachable as error:
+                if error.message.startswith("this member is starting, and checks"):
+                    return None
+                raise
+
+        return wait_until(greeted, f"{self.name} to greet clients")
 
     def http_get(self, path: str, timeout_s: float = DEADLINE_S) -> tuple[int, str]:
         """Status and body; status 0 when the member cannot be reached."""
@@ -143,7 +155,7 @@ class Node:
         if not self.running or self.paused:
             return None
         try:
-            with self.connect(timeout_s=HTTP_TIMEOUT_S) as connection:
+            with NativeConnection(self.client_endpoint, login=self.login, timeout_s=HTTP_TIMEOUT_S) as connection:
                 return connection.status()
         except (OSError, ConnectionEnded, Unreachable):  # a member without a store cannot check a login
             return None
