@@ -12,8 +12,8 @@ from raftkv_cli.jobs.dispatch import directives, squeue
 from raftkv_cli.jobs.dispatch.executor import ExecutorError, Unusable, output_of
 from raftkv_cli.jobs.dispatch.loop import BEHIND, Dispatcher, Limits
 from raftkv_cli.jobs.dispatch.rule import Launch, Situation, decide
-from raftkv_cli.jobs.dispatch.verdict import verdict_of
 from raftkv_cli.supervision.exit_cause import KilledByWarning, Outcome
+from raftkv_cli.supervision.verdict import verdict_of
 from tests.support.waiting import wait_until
 
 QUEUED = Job("a", "", state="queued", order=1, history=[{"state": "running", "who": "node:used"}])

@@ -20,7 +20,6 @@ from raftkv_cli.holds.waiting import wait_to_acquire
 from raftkv_cli.jobs.dispatch import squeue
 from raftkv_cli.jobs.dispatch.executor import Assignment, ExecutorError, last_line
 from raftkv_cli.jobs.dispatch.kubernetes import launch_id_for
-from raftkv_cli.jobs.dispatch.verdict import verdict_of
 from raftkv_cli.jobs.job_command import is_completed, job_variables, read_result
 from raftkv_cli.jobs.options import queue_of, resources
 from raftkv_cli.output import write_message
@@ -28,6 +27,7 @@ from raftkv_cli.spec import UsageError
 from raftkv_cli.stop_signals import StopSignals
 from raftkv_cli.supervision.exit_cause import Work
 from raftkv_cli.supervision.held_command import check_runnable, run_while_held
+from raftkv_cli.supervision.verdict import verdict_of
 
 POLL_S: Final = 0.2
 ASK_AGAIN_S: Final = 5.0
