@@ -8,16 +8,20 @@ import time
 from typing import Mapping
 
 import raftkv
+from raftkv.jobs.placement.dispatchers import SLURM, DispatcherRecord
 from raftkv_cli.jobs.dispatch.daemon import INTERVAL_S, PENDING_MAX
+from raftkv_cli.jobs.dispatch.executor import Avoided, Demand, Site
 from raftkv_cli.jobs.dispatch.loop import Dispatcher, Limits
 from raftkv_cli.jobs.dispatch.rule import Launch
 from raftkv_jepsen.machines.cluster import Cluster
 
 START_S = 0.05
+NODES = 1_000
 
 
 class Executor:
     grace_s = 0.0
+    site = Site([f"node-{number}" for number in range(NODES)])
 
     def __init__(self) -> None:
         self.listed: dict[str, Launch] = {}
@@ -25,15 +29,21 @@ class Executor:
     def connect(self) -> str:
         return ""
 
-    def demand(self, job: raftkv.Job) -> None:
-        return None
+    def survey(self) -> None:
+        pass
+
+    def demand(self, job: raftkv.Job) -> Demand:
+        return Demand()
 
     def launches(self, scope: str, holders: Mapping[str, str]) -> list[Launch]:
         return list(self.listed.values())
 
-    def start(self, job: raftkv.Job, scope: str) -> None:
+    def start(self, job: raftkv.Job, scope: str, avoided: Avoided) -> None:
         time.sleep(START_S)
         self.listed[job.id] = Launch(f"{scope}/{job.order}", job.id, job.order, "pending", "pending", handle=job.id)
+
+    def adjust(self, launch: Launch, job: raftkv.Job, avoided: Avoided) -> bool:
+        return False
 
     def remove(self, handle: str) -> None:
         del self.listed[handle]
@@ -43,7 +53,8 @@ def measure(kv: raftkv.Client, count: int) -> None:
     jobs = kv.jobs("bench")
     jobs.submit_all(raftkv.NewJob("true", job_id=str(number), attempts=1) for number in range(count))
     executor = Executor()
-    dispatcher = Dispatcher(jobs, executor, "0" * 8, Limits(PENDING_MAX, 0, INTERVAL_S), lambda _: None)
+    record = DispatcherRecord(SLURM, "0" * 8)
+    dispatcher = Dispatcher(jobs, executor, record, Limits(PENDING_MAX, 0, INTERVAL_S), lambda _: None)
     dispatcher.run_pass()
     claim = kv.jobs("bench", worker=f"node:{executor.listed['0'].id}").claim(job_id="0")
     killed_at = time.time()  # At worst, a job is killed just after a pass has listed the launches.

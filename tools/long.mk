@@ -116,7 +116,7 @@ test-patroni: $(DEV)
 # TEST_SLURM_ROUNDS=20 repeats the table of interruptions, and TEST_SLURM_OUTAGE_S=600 makes the outage longer.
 test-slurm: $(DEV) torch
 	@tools/install_packages.sh slurm
-	$(PYTEST) tests/slurm
+	$(PYTEST) tests/slurm tests/integration/test_runners.py
 
 # Kubernetes' API server, with raftkv as its etcd, the Helm chart and `job dispatch`; needs micromamba and root; eight minutes.
 test-kubernetes: $(DEV)

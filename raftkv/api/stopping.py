@@ -24,6 +24,7 @@ from raftkv.client.recipes.base.open_block import EXIT_CODE, Stopped, is_stop
 from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.base.owners import current_task
 from raftkv.client.recipes.base.reports import as_text, is_success
+from raftkv.common.exit_codes import SAVE_DONE, SAVE_SKIPPED
 from raftkv.errors import LockLost, RaftKVError
 from raftkv.jobs.worker.work_call import handled_claim, handling_for
 
@@ -248,6 +249,8 @@ class _Block:
             if isinstance(error, Exception) and self._must_exit:
                 # The signal may have killed a child process, which is not the fault of the work.
                 _log.warning("nothing was saved, because the work has failed after a signal", exc_info=error)
+                if self._has_save:
+                    open_block.note_save(SAVE_SKIPPED)
                 raise self._stop() from error
             yield False
         if error is None and self._was_signalled:  # The signal has arrived after the last check.
@@ -277,6 +280,8 @@ class _Block:
         outer = [block for block in self._outer if block._call is self._call and block._thread is self._thread]
         for block in outer:
             block._was_stopped = True
+        if not outer and self._call is None:
+            open_block.note_save(SAVE_DONE)
         is_awaited = any(block._task for block in self._outer)
         return Stopped() if outer or is_awaited or self._call is not None else SystemExit(EXIT_CODE)
 

@@ -39,6 +39,7 @@ from raftkv.jobs.model.job import (
 )
 from raftkv.jobs.model.options import NewJob, Payload, new_job_from
 from raftkv.jobs.placement.avoidance import Failures
+from raftkv.jobs.placement.dispatchers import read_dispatched_machines, read_dispatchers
 from raftkv.jobs.queries.explain import reason
 from raftkv.jobs.queries.queue_watch import QueueWatches
 from raftkv.jobs.queries.summary import JobSummary, summarize, wait_for_all
@@ -61,7 +62,7 @@ from raftkv.jobs.worker import executor_reports, gone
 from raftkv.jobs.worker.claim import AsyncJobClaim
 from raftkv.jobs.worker.drain import DrainedMachine
 from raftkv.jobs.worker.job_worker import JobWorker
-from raftkv.jobs.worker.registry import Worker, WorkerTable
+from raftkv.jobs.worker.registry import Worker, WorkerTable, as_worker
 from raftkv.jobs.worker.work_call import StopEvent
 from raftkv.jobs.worker.work_loop import HandlerResult, work_async
 
@@ -514,8 +515,12 @@ class AsyncJobs(AsyncWorkQueue):
         """
         await self.kv.txn().then(Delete(self._table.paused_key), wake_workers(self._prefix)).commit()
 
-    async def workers(self) -> Sequence[Worker]:
+    async def workers(self, *, dispatchers: bool = False) -> Sequence[Worker]:
         """List the workers of this queue, with their resources, their jobs, and the failures of their machines.
+
+        Args:
+            dispatchers: Also list each `raftkv job dispatch` that answers, with the jobs of its launches. Its
+                `resources` are `dispatcher`, which is "slurm" or "kubernetes", and its `host`.
 
         Returns:
             The workers, sorted by name.
@@ -523,7 +528,11 @@ class AsyncJobs(AsyncWorkQueue):
         Raises:
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        return await self._workers.list()
+        found = await self._workers.list()
+        records = await read_dispatchers(self._table.kv, self._prefix) if dispatchers else []
+        return sorted(
+            [*found, *(as_worker(one, found) for one in records if not one.is_silent)], key=lambda one: one.name
+        )
 
     async def reinstate(self, worker: str) -> None:
         """Let a machine that was drained, set aside or suspect claim all jobs again, for example after its repair.
@@ -546,7 +555,7 @@ class AsyncJobs(AsyncWorkQueue):
         The drain outlasts a restart of the machine. Workers before version 0.3.2 ignore it, which logs a warning.
 
         Args:
-            machine: The name of a worker, with or without `:NUMBER`.
+            machine: The name of a worker, with or without `:NUMBER`, of a node of Slurm, or of a dispatcher.
             reason: A text that is shown with the drained machine.
 
         Returns:
@@ -559,6 +568,7 @@ class AsyncJobs(AsyncWorkQueue):
         """
         name = drains.machine_named(as_text(machine))
         known = {worker.machine for worker in await self._workers.list()}
+        known |= await read_dispatched_machines(self._table.kv, self._prefix)
         older = await self._workers.ignoring_drains(name)
         # The write comes last, so that its outcome is that of the call.
         await drains.drain(self._table, name, as_text(reason), self._worker)

@@ -3,19 +3,22 @@
 The functions that send requests block, and take the queue or the claim of a blocking client.
 """
 
-from typing import AsyncIterator, Callable, Iterator, Mapping, Protocol, Sequence
+from typing import Any, AsyncIterator, Callable, Coroutine, Iterator, Mapping, Protocol, Sequence
 
 from raftkv.client.recipes.base.adapter import iterate, run
 from raftkv.client.recipes.base.paging import pages
 from raftkv.common.units import Revision
 from raftkv.jobs.jobs import AsyncJobs
 from raftkv.jobs.model.job import Job, State, as_id, with_cause
+from raftkv.jobs.placement.avoidance import Failures
 from raftkv.jobs.queries import explain
 from raftkv.jobs.storage.bulk import Action
 from raftkv.jobs.storage.keys import AT_WORK_TABLE
 from raftkv.jobs.storage.selection import before_all_jobs
 from raftkv.jobs.submitting import Unfinished
+from raftkv.jobs.worker import executor_reports
 from raftkv.jobs.worker.claim import AsyncJobClaim
+from raftkv.jobs.worker.registry import Worker
 
 
 class BlockingJobs(Protocol):
@@ -124,15 +127,53 @@ def finish_notifications(jobs: BlockingJobs) -> None:
     run(jobs._async._upkeep.finish_notifications())
 
 
-def add_cause(jobs: BlockingJobs, job_id: str, worker_suffix: str, cause: str) -> None:
+def add_cause(jobs: BlockingJobs, job_id: str, worker_suffix: str, cause: str, *, is_outside: bool) -> None:
     """Record why an attempt has ended, if only its executor knows that. Raises RaftKVError."""
-    run(jobs._async._table.change(job_id, lambda job: with_cause(job, worker_suffix, cause)))
+    run(jobs._async._table.change(job_id, lambda job: with_cause(job, worker_suffix, cause, is_outside=is_outside)))
 
 
-def give_back(claim: BlockingClaim, why: str) -> None:
-    """Like `nack`, with a reason for the job's history. Raises RaftKVError."""
+def give_back(claim: BlockingClaim, why: str, *, is_unsaved: bool) -> None:
+    """Like `nack`, with a reason for the job's history, and perhaps the mark UNSAVED. Raises RaftKVError."""
     own = claim._async
-    run(own._end(own._reporter.give_back(own.id, own.token, 0.0, own._known, why)))
+    run(own._end(own._reporter.give_back(own.id, own.token, 0.0, own._known, why, is_unsaved)))
+
+
+def fail(claim: BlockingClaim, error: str, *, retry: bool, is_unsaved: bool) -> None:
+    """Like the claim's `fail`, and perhaps with the mark UNSAVED. Raises RaftKVError."""
+    own = claim._async
+    run(own._end(own._reporter.failure(own.id, own.token, error, retry, own._known, is_unsaved)))
+
+
+def fail_finally(jobs: BlockingJobs, queued: Job, error: str) -> Job:
+    """Fail a queued job that has not changed since it was read, whatever attempts it has left. Raises RaftKVError."""
+    own = jobs._async
+    return run(executor_reports.fail_finally(own._table, queued.id, queued.revision, own._worker, error))
+
+
+def examine_nodes(jobs: BlockingJobs, queued: Sequence[Job], in_a_row: Mapping[str, int]) -> Failures:
+    """Make the nodes suspect on which these jobs fail repeatedly, and return all failures. Raises RaftKVError."""
+    table = jobs._async._workers.failures
+    failures = run(table.read())
+    if run(table.examine(queued, failures._replace(in_a_row=in_a_row), needs_evidence=False)):
+        return run(table.read())
+    return failures
+
+
+def note_success_on(jobs: BlockingJobs, worker: str) -> None:
+    """Forget the failures of a worker's machine, which a claim by id does not do by itself. Raises RaftKVError."""
+    workers = jobs._async._workers
+    if run(jobs._async._table.kv.get_kv(workers.failures_key(worker))) is not None:
+        run(workers.forget_failures(worker))
+
+
+def claiming_workers(jobs: BlockingJobs) -> Sequence[Worker]:
+    """The workers that may take another job, which a launch does not. Raises RaftKVError."""
+    return run(jobs._async._workers.list(with_holders=False))
+
+
+def run_with(claim: BlockingClaim, step: Callable[[AsyncJobClaim], Coroutine[Any, Any, object]]) -> None:
+    """Run a function of fleet/logs.py for this claim. Raises RaftKVError."""
+    run(step(claim._async))
 
 
 def delays_next_attempt(claim: BlockingClaim) -> bool:

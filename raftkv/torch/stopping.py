@@ -23,8 +23,9 @@ from raftkv.api.stopping import check_save
 from raftkv.client.process import stop_signals
 from raftkv.client.process.fork import inherited_error
 from raftkv.client.process.protected_children import protecting
-from raftkv.client.recipes.base.open_block import EXIT_CODE
+from raftkv.client.recipes.base.open_block import EXIT_CODE, note_save
 from raftkv.client.recipes.base.reports import StopCode, as_text, is_success
+from raftkv.common.exit_codes import SAVE_DONE
 
 _log = logging.getLogger(__name__)
 
@@ -136,6 +137,7 @@ class stoppable:
         finally:
             self._is_saving = False
         stop_signals.keep_catching()
+        note_save(SAVE_DONE)
         # With any other code, the agent of an unaffected node would use up one of its restarts.
         return SystemExit(EXIT_CODE if self._was_signalled else StopCode(0))
 

@@ -116,6 +116,7 @@ def run(tmp_path):
     yield start
     for process in started:
         process.kill()
+    instant_slurm.kill_all(tmp_path / "slurm")
 
 
 def outcomes(kv, queues, name):

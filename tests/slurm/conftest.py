@@ -1,18 +1,17 @@
 """A Slurm for each test, and a shell on its login node."""
 
 import os
-import shlex
 import shutil
-import sys
 from contextlib import ExitStack
 
 import pytest
 
 import raftkv
-from raftkv_jepsen.machines.process import Process, log_tail, raftkv_environment
+from raftkv_jepsen.machines.process import log_tail
 from tests.slurm.daemons import PROGRAMS, in_debian_13, running_slurm
 from tests.slurm.dispatcher import PAGE
 from tests.support.replay import PROJECT
+from tests.support.runners import Login
 
 
 @pytest.fixture
@@ -30,22 +29,8 @@ def shell(slurm, healthy, tmp_path):
     """Starts a script in the test's folder, as on a login node."""
     (tmp_path / "examples").mkdir()
     (tmp_path / "examples/slurm").symlink_to(PROJECT / "tests/slurm/copied_example")
-    python = ["env", f"PYTHONPATH={PROJECT}:{PROJECT}/cli", "/usr/bin/python3"] if slurm.prefix else [sys.executable]
-    (tools := tmp_path / "bin").mkdir()
-    for name, words in {"raftkv": [*python, "-m", "raftkv"], "python": python}.items():
-        (tools / name).write_text(f'#!/bin/sh\nexec {shlex.join(words)} "$@"\n')
-        (tools / name).chmod(0o755)
-    variables = {"PATH": f"{tools}:{os.environ['PATH']}", "RAFTKV_ENDPOINTS": healthy.endpoints, **slurm.variables}
     with ExitStack() as stack:
-
-        def start(script):
-            process = Process(
-                [*slurm.prefix, "sh", "-ec", script], tmp_path / "shell.out", environment=raftkv_environment(variables)
-            )
-            stack.callback(process.kill)
-            return process
-
-        yield start
+        yield Login(tmp_path, stack, {"RAFTKV_ENDPOINTS": healthy.endpoints, **slurm.variables}, slurm.prefix).start
     for log in sorted(tmp_path.glob("*.out")):
         print(log.name, log_tail(log))
 

@@ -35,6 +35,7 @@ MARKERS_OF_PATH = {
     "systemd": ("long",),
     "upgrade": ("long",),
     "integration/test_kill.py": (),  # It has the killed leader of `make test`, and marks its other tests itself.
+    "integration/test_runners.py": (),  # Its quick form is a part of `make test`, too.
     # CI repeats these on the newest Python.
     "contract/client": ("interpreter",),
     "unit/api": ("interpreter",),

@@ -30,6 +30,7 @@ from raftkv_cli.spec import Action, Argument, Failed, Option, Verb, integer_at_l
 from raftkv_cli.stop_signals import StopSignals
 from raftkv_cli.supervision.exit_cause import Work
 from raftkv_cli.supervision.held_command import check_runnable, data_variables
+from raftkv_cli.supervision.verdict import event_of_claim, verdict_of
 
 PRIORITY_MAX = 10**9
 
@@ -70,13 +71,11 @@ def claim(call: Call) -> int:
             }
             outcome = run_command(call, item, environment, signals, work=Work())
         try:
-            if outcome.stopped_by:  # ignore the exit code: many programs exit with 0 when they are stopped
+            if verdict_of(event_of_claim(outcome)).kind == "complete":
+                item.ack()
+            else:  # an item has one way back to its queue
                 item.nack()
                 say_given_back(call, "the item", outcome)
-            elif outcome.code == exit_codes.OK:
-                item.ack()
-            else:
-                item.nack()
         except LockLost:
             raise Failed("lock_lost: the claim was lost: the item was removed, or returned to the queue") from None
         except RaftKVError as error:

@@ -57,6 +57,7 @@ from raftkv_cli.spec import (
 from raftkv_cli.stop_signals import StopSignals
 from raftkv_cli.supervision.exit_cause import Outcome, Work
 from raftkv_cli.supervision.held_command import check_runnable
+from raftkv_cli.supervision.verdict import event_of_claim, verdict_of
 
 REQUEUE = Option(
     "--requeue-exit-code",
@@ -129,19 +130,15 @@ def work(call: Call) -> int:
         outcome, report = run_job(call, held, signals)
         if not outcome.stopped_by:
             tooling.expect_worker_back(jobs, held.id, held.token)
+        verdict = verdict_of(event_of_claim(outcome, call.options.get(REQUEUE.name)))
         try:
-            # The exit code does not show whether this process was asked to stop: a stopped training may exit with 0,
-            # and a command that runs `kill 0` exits with 143.
-            if outcome.stopped_by:
-                held.nack()
-                say_given_back(call, f"job {held.id}", outcome)
-            elif outcome.code == call.options.get(REQUEUE.name):
-                held.nack()
-                write_message(call.verb, f"job {held.id} was given back, because COMMAND exited with {outcome.code}")
-            elif outcome.code == exit_codes.OK:
+            if verdict.kind == "complete":
                 held.complete(report)
+            elif verdict.kind == "give back":
+                held.nack()
+                say_why_given_back(call, held.id, outcome)
             else:
-                held.fail(f"exit code {outcome.code}" + (f": {report}" if report else ""))
+                held.fail(verdict.why + (f": {report}" if report else ""))
         except FencingTokenStale as error:
             if is_completed(jobs, held):
                 return exit_codes.OK
@@ -153,6 +150,13 @@ def work(call: Call) -> int:
                 raise
             raise lost_in_outage(f"job {held.id}", outcome, error) from None
         return outcome.code
+
+
+def say_why_given_back(call: Call, job_id: str, outcome: Outcome) -> None:
+    if outcome.stopped_by:
+        say_given_back(call, f"job {job_id}", outcome)
+    else:
+        write_message(call.verb, f"job {job_id} was given back, because COMMAND exited with {outcome.code}")
 
 
 def reporting_jobs(call: Call) -> Jobs:

@@ -1,4 +1,4 @@
-"""`raftkv job logs`: prints the output of a job from its file, or gets it from the job's worker."""
+"""`raftkv job logs`: prints the output of a job from its file, or gets it from the job's worker or dispatcher."""
 
 import codecs
 import re
@@ -16,7 +16,7 @@ from raftkv.common.limits import KIB, MIB
 from raftkv.common.printable import printable
 from raftkv.errors import JobNotFound, KeyNotFound
 from raftkv.jobs.fleet.log_files import Piece, Wanted, read_piece, token_of
-from raftkv.jobs.model.job import Job, run_id
+from raftkv.jobs.model.job import RUNNING, Job, run_id
 from raftkv.jobs.storage.table import JobTable
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
@@ -222,9 +222,9 @@ def why_no_log(call: Call, job: Job) -> str:
         attempts, ranks = (", ".join(map(str, sorted({log[key] for log in job.logs}))) for key in ("attempt", "rank"))
         return f"job {job.id} lists no such log, but those of attempts {attempts} and ranks {ranks}"
     if job.has_run and job.link:
-        return f"job {job.id} lists no log of `raftkv job work`: see {job.link}"
+        return f"job {job.id} lists no log, but its runner has named a place: see {job.link}"
     if job.has_run:
-        return f"job {job.id} lists no log: it has only just started, or was not run by `raftkv job work`"
+        return f"job {job.id} lists no log: it has only just started, or its worker keeps none"
     return f"job {job.id} has not started, so it has no output. {jobs_of(call).explain(job.id)}"
 
 
@@ -244,13 +244,16 @@ def wait_for_log(call: Call, reader: Reader) -> tuple[Job, Log | None]:
     """Returns the job and the log that follows the reader's. The log is None if the job has finished without one."""
     jobs, job_id = jobs_of(call), call.arguments["ID"]
     printed_token = token_of(reader.log["path"]) if reader.log else -1
-    quiet, is_explained = Deadline(QUIET_S), False
+    quiet, is_explained, link = Deadline(QUIET_S), False, ""
     while True:
         job = reader.retrying(partial(jobs.show, job_id))
         if later := [log for log in chosen_logs(call, job) if token_of(log["path"]) > printed_token]:
             return job, later[0 if reader.log else -1]
         if job.has_ended:
             return job, None
+        if job.state == RUNNING and not job.logs and job.link not in ("", link):
+            link = job.link
+            reader.say(why_no_log(call, job))
         if quiet.has_passed and not is_explained and (why := reader.retrying(partial(jobs.explain, job_id))):
             reader.say(f"job {job_id} waits: {why}")
             is_explained = True
@@ -298,8 +301,9 @@ LOGS = Action(
             convert=integer_at_least(0),
         ),
     ),
-    "The log file is read directly if this machine has it. Otherwise the job's worker sends it through the cluster, "
-    f"which needs the right to write the queue. It then sends at most the last {FETCHED_BYTES_MAX // MIB} MiB, and "
+    "The log file is read directly if this machine has it. Otherwise its worker or dispatcher sends it through the "
+    "cluster, which needs the right to write the queue. It then sends at most the last "
+    f"{FETCHED_BYTES_MAX // MIB} MiB, and "
     f"with --follow {FETCHED_BYTES_PER_S // KIB} KiB/s more. If the machine is down, the last lines of a failed "
     "attempt are printed, with exit code 1. With --follow, the exit code is 0 if the job has succeeded, and "
     "otherwise 1.",

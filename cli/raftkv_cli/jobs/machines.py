@@ -1,6 +1,7 @@
 """`raftkv job workers`, `drain`, `reinstate` and `declare-gone`: the machines of a queue."""
 
 import os
+import sys
 from contextlib import suppress
 from typing import Any, Final, Iterable, Mapping, NamedTuple, Sequence
 
@@ -16,12 +17,13 @@ from raftkv.errors import PermissionDenied
 from raftkv.jobs.model.job import NAME_BYTES_MAX, machine_of, shortened
 from raftkv.jobs.model.options import user_resources
 from raftkv.jobs.placement.amounts import numbers_of, without
+from raftkv.jobs.placement.dispatchers import read_dispatchers
 from raftkv.jobs.placement.records import MachineRecord, is_silent, read_machines
 from raftkv.jobs.queries.machine_search import QueueMachines, machines_by_queue, machines_of
 from raftkv.jobs.storage.table import JobTable
 from raftkv.jobs.worker import gone
 from raftkv.jobs.worker.drain import DrainedMachine, machine_named, suggestion, undrained_among
-from raftkv.jobs.worker.registry import Worker
+from raftkv.jobs.worker.registry import Worker, as_worker
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
 from raftkv_cli.exit_codes import Failed
@@ -127,6 +129,8 @@ def declare_gone(call: Call) -> None:
     call.opened.enter_context(warnings_on_stderr(call.verb))
     machine, named, kv = machine_named(call.arguments["MACHINE"]), named_queues(call), blocking(call.client)
     queues = {prefix: run(machines_of(kv, prefix)) for prefix in named} or run(machines_by_queue(kv))
+    # The executor decides when the jobs of its nodes are lost.
+    queues = {prefix: machines._replace(dispatched=set()) for prefix, machines in queues.items()}
     own = [prefix for prefix, machines in queues.items() if machine in machines.known]
     freed = run(gone.declare_gone([JobTable(kv, prefix) for prefix in own], machine))
     if not own:  # this is no error, because the machine's leases may have expired just now
@@ -208,6 +212,11 @@ def workers(call: Call) -> None:
     jobs = call.client.jobs(queue)
     found, drained = jobs.workers(), {one.machine: one for one in jobs.drained()}
     # A drained machine is listed also while it is down, so that nobody forgets to reinstate it.
+    # Programs read the rows of a pipe and of JSON, so there a dispatcher needs the option.
+    shows_dispatchers = call.flag("--dispatchers") or (call.output != "json" and sys.stdout.isatty())
+    dispatchers = run(read_dispatchers(kv, prefix_of(queue))) if shows_dispatchers else []
+    silent = {one.name for one in dispatchers if one.is_silent}
+    found = [*found, *(as_worker(one, found) for one in dispatchers)]
     absent = drained.keys() - {worker.machine for worker in found}
     found = sorted([*found, *(Worker(name, name, {}, [], 0, False) for name in absent)], key=lambda one: one.name)
     # Only machines of `job work` report the resources in use. These include the jobs of their other queues.
@@ -223,7 +232,7 @@ def workers(call: Call) -> None:
             drain,
             undrained=run(undrained_among(kv, worker.machine, other_queues)),
             is_absent=worker.machine in absent,
-            is_silent=is_silent(worker.name, worker.resources, records),
+            is_silent=worker.name in silent or is_silent(worker.name, worker.resources, records),
             is_busy=worker.machine in busy,
             used=used_of(record) if record else None,
             problem=record.problem if record else "",
@@ -237,7 +246,8 @@ def workers(call: Call) -> None:
         headings.append("note")
     call.show([each.document() for each in statuses], table=(headings, [each.row(headings) for each in statuses]))
     if not found and is_terminal():
-        write_message("job", why_queue_is_doubtful(call))
+        has_dispatcher = run(read_dispatchers(kv, prefix_of(queue)))
+        write_message("job", "--dispatchers lists its dispatcher" if has_dispatcher else why_queue_is_doubtful(call))
 
 
 def used_of(record: MachineRecord) -> dict[str, float]:
@@ -247,8 +257,8 @@ def used_of(record: MachineRecord) -> dict[str, float]:
 QUEUES = QUEUE._replace(help="names of the job queues (default: all queues of the machine)", metavar="NAME,...")
 WORKERS = Action(
     workers,
-    "list the workers of a queue",
-    options=(QUEUE,),
+    "list the workers and dispatchers of a queue",
+    options=(QUEUE, Option("--dispatchers", "list each `job dispatch` also in a pipe and in JSON, as on a terminal")),
     description="FAILURES counts the failed attempts since the machine's last success. A machine is set aside if jobs "
     "have failed there and then succeeded elsewhere.",
     examples=(("raftkv job workers --queue train", "with their jobs, and how much of each machine is used"),),
@@ -256,7 +266,7 @@ WORKERS = Action(
 DRAIN = Action(
     drain,
     "let a machine finish its jobs and start no more",
-    (Argument("MACHINE", "name of the machine"),),
+    (Argument("MACHINE", "name of the machine, of a node of Slurm, or of a dispatcher"),),
     (
         QUEUES,
         Option("--reason", "why; `workers` and the console show it", "TEXT"),

@@ -1,5 +1,6 @@
 """`raftkv job submit`."""
 
+import json
 import os
 import shlex
 import sys
@@ -70,6 +71,28 @@ def directory(text: str) -> str:
     return text if text.startswith("~") else os.path.abspath(text)
 
 
+def sbatch_line(text: str) -> str:
+    """Converts --sbatch to a line of the payload, which every shell takes for a comment."""
+    from raftkv_cli.jobs.dispatch import directives, executor  # imported late, because few calls need them
+
+    if not (text.strip("-= ") and text.isprintable()):
+        raise ValueError("is not an option of sbatch, such as partition=gpu")
+    try:
+        return directives.given_line(text)
+    except executor.Unusable as error:
+        raise ValueError(f"is refused: {error}") from None
+
+
+def with_sbatch_lines(payload: str, lines: Sequence[str]) -> str:
+    """Raises UsageError for a payload that a comment would spoil."""
+    from raftkv_cli.jobs.dispatch import directives
+
+    with suppress(ValueError, RecursionError):
+        if isinstance(json.loads(payload), (list, dict)):
+            raise UsageError("--sbatch needs a payload that is a script or a line for the shell, and this one is JSON")
+    return directives.with_lines(payload, lines)
+
+
 def place_of(call: Call) -> tuple[str, dict[str, str]]:
     """The directory and the variables of the command. Raises UsageError and Failed."""
     variables = without_conflict("--env", call.options.get("--env", ()))
@@ -94,9 +117,12 @@ def payloads_of(call: Call) -> list[str]:
     if "--sweep" in call.options:
         if call.rest:
             raise UsageError("--sweep reads the payloads from a file or from standard input, and takes no COMMAND")
-        if not (commands := sweep.commands_in(read_text(words[0] if words else "-"))):
+        if not (commands := sweep.commands_in(text := read_text(words[0] if words else "-"))):
             raise Failed("the sweep has no job: all lines are empty or begin with #")
         sweep.refuse_table(words[0] if words else "-", commands)
+        if any(line.startswith("#SBATCH") for line in text.split("\n")):
+            advice = "give each option with --sbatch, as in --sbatch time=8:00:00"
+            write_message("job", f"warning: the #SBATCH lines of a sweep are skipped as comments: {advice}")
         return commands
     if call.flag("--lines"):
         if words not in ([], ["-"]):
@@ -146,6 +172,8 @@ def new_jobs(call: Call) -> list[NewJob]:
         ids = [f"{job_id}.{number}" for number in range(1, len(payloads) + 1)]
     else:
         ids = [job_id] * len(payloads)  # the queue generates an id in place of an empty one
+    if lines := call.options.get("--sbatch"):  # after the ids, so that another option does not double a sweep
+        payloads = [with_sbatch_lines(payload, lines) for payload in payloads]
     return [NewJob(payload, job_id=each, **options) for payload, each in zip(payloads, ids, strict=True)]
 
 
@@ -234,6 +262,8 @@ def why_refused(call: Call, existing: Job, differing: Sequence[str]) -> str:
         problem = f"job {existing.id!r} already exists with other arguments ({options})"
         advice = "use the same ones, or submit this one with another id"
     copied = [name for name in HERE_VARIABLES if f"env {name}" in differing]
+    if "payload" in differing and ("--sbatch" in call.options or "#SBATCH" in existing.payload):
+        advice += ". --sbatch is a part of the command"
     if "directory" in differing:
         copied.append("the directory")
     if copied and call.flag("--here"):
@@ -281,6 +311,13 @@ OPTIONS = (
         "a variable for the command, which all who can read the job see; can be repeated",
         "NAME=VALUE",
         convert=variable,
+        repeats=True,
+    ),
+    Option(
+        "--sbatch",
+        "an option of sbatch for `job dispatch slurm`, as partition=gpu; can be repeated",
+        "OPTION",
+        convert=sbatch_line,
         repeats=True,
     ),
     Option(
@@ -367,7 +404,7 @@ SUBMIT = Action(
     ),
     OPTIONS,
     "In place of PAYLOAD, the words of COMMAND are quoted for the shell. A warning on standard error says if no known "
-    "worker could run the job, or if it exceeds a quota of the workers' pool.",
+    "worker or dispatcher could run the job, or if it exceeds a quota of the workers' pool.",
     examples=(
         ("raftkv job submit --here --id run-7 -- python train.py", "in this directory, under the worker's account"),
         ("raftkv job submit --here --resources gpu=1,gpu_model=a100 -- python train.py", "on one A100"),

@@ -1,4 +1,4 @@
-"""The warnings of `raftkv job submit`: no known worker could run a job, or the workers' pool will refuse it."""
+"""The warnings of `raftkv job submit`: no known runner could run a job, or the workers' pool will refuse it."""
 
 import re
 from contextlib import suppress
@@ -9,14 +9,16 @@ from raftkv.client.recipes.base.adapter import blocking, run
 from raftkv.client.recipes.base.names import prefix_of
 from raftkv.client.recipes.queue_search import find_prefixes
 from raftkv.errors import PermissionDenied, RaftKVError, UserNotFound
+from raftkv.jobs import tooling
 from raftkv.jobs.model.job import Job
 from raftkv.jobs.model.options import RUNS_COMMANDS, user_resources
 from raftkv.jobs.model.resources import GPU_MODEL, has_all
 from raftkv.jobs.model.tenants import expected_tenant
+from raftkv.jobs.placement.dispatchers import SLURM, DispatcherRecord, read_dispatchers, why_not_dispatched
 from raftkv.jobs.placement.pool_of_queue import pool_of_queue
 from raftkv.jobs.placement.pool_order import demand_of
 from raftkv.jobs.placement.records import kind_of
-from raftkv.jobs.storage.keys import WORKER_TABLE
+from raftkv.jobs.storage.keys import DISPATCHER_TABLE, WORKER_TABLE
 from raftkv.jobs.worker.registry import Worker
 from raftkv.wire.pool_tenants import exceeded_resource, quota_of
 from raftkv_cli.call import Call
@@ -34,11 +36,32 @@ Resources = Mapping[str, Any]
 def warn_if_unrunnable(call: Call, job: Job) -> None:
     """Warns on standard error about a job that was just submitted."""
     with suppress(RaftKVError):  # the job was submitted all the same
-        workers = jobs_of(call).workers()
-        if problem := why_no_worker_can(job, workers) if workers else why_queue_is_doubtful(call):
+        dispatchers = run(read_dispatchers(blocking(call.client), prefix_of(queue_of(call))))
+        # The launches of a dispatcher are listed as workers, but take no other job.
+        workers = tooling.claiming_workers(jobs_of(call)) if dispatchers else jobs_of(call).workers()
+        if problem := why_no_runner_can(call, job, workers, dispatchers):
             write_message("job", f"warning: {problem}")
+        in_slurm = [one for one in dispatchers if one.executor == SLURM]
+        if (workers or dispatchers) and not in_slurm and "--sbatch" in call.options:
+            write_message("job", "warning: --sbatch is only for `raftkv job dispatch slurm`, and this queue has none")
+        if in_slurm or not (workers or dispatchers):  # the dispatcher may be started later
+            from raftkv_cli.jobs.dispatch.script_checks import ignored_parts
+
+            for text in ignored_parts(job):
+                write_message("job", f"warning: {text}")
         if workers and (problem := why_pool_refuses(call, job)):
             write_message("job", f"warning: {problem}")
+
+
+def why_no_runner_can(call: Call, job: Job, workers: Sequence[Worker], dispatchers: Sequence[DispatcherRecord]) -> str:
+    """Returns "" if a worker or a dispatcher could run the job. Raises RaftKVError."""
+    if not dispatchers:
+        return why_no_worker_can(job, workers) if workers else why_queue_is_doubtful(call)
+    from raftkv_cli.jobs.dispatch.script_checks import why_refused  # imported late, because few queues need it
+
+    problems = [why_no_worker_can(job, workers)] if workers else []
+    problems.append(why_not_dispatched(job, dispatchers) or why_refused(job, dispatchers))
+    return "; and ".join(problems) if all(problems) else ""
 
 
 def why_pool_refuses(call: Call, job: Job) -> str:
@@ -78,12 +101,16 @@ def why_queue_is_doubtful(call: Call) -> str:
     """For a queue without workers. If no queue has any, they are probably started later, so only people are told."""
     queue, others = queue_of(call), []
     with suppress(PermissionDenied):
-        found = run(find_prefixes(blocking(call.client), WORKER_TABLE, pages_max=SEARCHED_PAGES_MAX))
+        found = run(find_prefixes(blocking(call.client), WORKER_TABLE, DISPATCHER_TABLE, pages_max=SEARCHED_PAGES_MAX))
         others = [prefix[:-1] for prefix in found if prefix != prefix_of(queue)]
     by_name = {readable(name): name for name in others}
     similar = get_close_matches(readable(queue), by_name)
     # Keys of other programs can look like those of workers.
-    names = [name for name in [*(similar or by_name)][:NAMED_MAX] if call.client.jobs(by_name[name]).workers()]
+    names = [
+        name
+        for name in [*(similar or by_name)][:NAMED_MAX]
+        if call.client.jobs(by_name[name]).workers(dispatchers=True)
+    ]
     text = f"queue {readable(queue)!r} has no worker"
     if names and similar:
         return f"{text}; did you mean --queue {names[0]}?"

@@ -42,6 +42,8 @@ class Work(NamedTuple):
     """Gets the exit code of each process of assigned work that has outlived its parent."""
     is_batch_script: bool = False
     """If the command catches SIGUSR1 or SIGUSR2, it alone gets the signal, as from Slurm's `--signal=B:`."""
+    on_warning: Callable[[int], None] = lambda _: None
+    """Gets the holder's latest SIGUSR1 or SIGUSR2 after the command's exit, even if the command has survived it."""
 
 
 class Facts(NamedTuple):

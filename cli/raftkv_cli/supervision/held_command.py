@@ -179,6 +179,8 @@ class HeldCommand:
             os.killpg(os.getpgrp(), to_pass_on)
         if facts.is_overdue:
             say_overdue(self.rules, "was stopped")
+        if self.work and facts.warning_signal:
+            self.work.on_warning(facts.warning_signal)
         outcome = outcome_of(cause, facts, awaits_leftovers=self.rules.leftovers == WAIT)
         return KilledByWarning(*outcome) if was_killed_by_warning else outcome
 

@@ -446,8 +446,12 @@ class Jobs(WorkQueue):
         """
         run(self._async.resume())
 
-    def workers(self) -> Sequence[Worker]:
+    def workers(self, *, dispatchers: bool = False) -> Sequence[Worker]:
         """List the workers of this queue, with their resources, their jobs, and the failures of their machines.
+
+        Args:
+            dispatchers: Also list each `raftkv job dispatch` that answers, with the jobs of its launches. Its
+                `resources` are `dispatcher`, which is "slurm" or "kubernetes", and its `host`.
 
         Returns:
             The workers, sorted by name.
@@ -455,7 +459,7 @@ class Jobs(WorkQueue):
         Raises:
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        return run(self._async.workers())
+        return run(self._async.workers(dispatchers=dispatchers))
 
     def reinstate(self, worker: str) -> None:
         """Let a machine that was drained, set aside or suspect claim all jobs again, for example after its repair.
@@ -474,7 +478,7 @@ class Jobs(WorkQueue):
         The drain outlasts a restart of the machine. Workers before version 0.3.2 ignore it, which logs a warning.
 
         Args:
-            machine: The name of a worker, with or without `:NUMBER`.
+            machine: The name of a worker, with or without `:NUMBER`, of a node of Slurm, or of a dispatcher.
             reason: A text that is shown with the drained machine.
 
         Returns:

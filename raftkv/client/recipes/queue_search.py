@@ -32,19 +32,23 @@ _CELERY_TABLE: Final = re.compile(
 )
 
 
-async def find_prefixes(kv: ClientOperations, table: bytes, *, pages_max: int = 0) -> list[bytes]:
-    """Return, sorted, each prefix `NAME/` that has this table, among the keys that the user may read.
+async def find_prefixes(kv: ClientOperations, *tables: bytes, pages_max: int = 0) -> list[bytes]:
+    """Return, sorted, each prefix `NAME/` that has one of these tables, among the keys that the user may read.
 
-    A `table` that ends in a slash matches all keys below `NAME/TABLE`. Any other matches only that key. Raises
+    A table that ends in a slash matches all keys below `NAME/TABLE`. Any other matches only that key. Raises
     PermissionDenied if the user may not read all keys and the client does not know the user's name. With
     `pages_max`, the search stops after that many pages of keys.
     """
-    wanted = re.compile(rb"(.+/)" + re.escape(table) + (b"" if table.endswith(b"/") else rb"\Z"), re.DOTALL)
+    patterns = {
+        table: re.compile(rb"(.+/)" + re.escape(table) + (b"" if table.endswith(b"/") else rb"\Z"), re.DOTALL)
+        for table in tables
+    }
     found: set[bytes] = set()
     searched: Any = key_pages(kv)
     async with aclosing(searched):
         async for keys in searched:
-            found.update(match[1] for entry in keys if table in entry.key and (match := wanted.match(entry.key)))
+            for table, wanted in patterns.items():
+                found.update(match[1] for entry in keys if table in entry.key and (match := wanted.match(entry.key)))
             if not (pages_max := pages_max - 1):
                 break
     return sorted(found)

@@ -1,4 +1,4 @@
-"""Carries a piece of a log file from a worker to a reader, through two keys below `NAME/raftkv.logs/`.
+"""Carries a piece of a log file from a worker or dispatcher to a reader, through keys below `NAME/raftkv.logs/`.
 
 | key | is |
 |---|---|
@@ -27,6 +27,7 @@ from raftkv.errors import NoSpace, PermissionDenied, RaftKVError, TooManyLeases
 from raftkv.jobs.fleet.log_files import PIECE_BYTES, Piece, Wanted, read_piece, token_of
 from raftkv.jobs.fleet.loops import keep_trying
 from raftkv.jobs.model.job import TEXT_BYTES_MAX, shortened
+from raftkv.jobs.placement.dispatchers import read_dispatchers
 from raftkv.jobs.placement.records import read_machines
 from raftkv.jobs.storage.keys import LogKeys
 from raftkv.jobs.storage.table import JobTable
@@ -70,9 +71,8 @@ async def fetch_piece(
             # Most answers come before this check, which reads the records of all machines. A worker that stops has no
             # record, but still sends what its jobs print until they exit.
             if pause_s == POLL_S_MAX and not (is_present or waits):
-                is_present = any(one.machine == machine for one in (await read_machines(kv, prefix)).values())
-                if not is_present:
-                    raise LogUnavailable(f"{machine} is down, or its worker has stopped")
+                await _check_present(kv, prefix, machine)
+                is_present = True
             if deadline.has_passed:
                 raise LogUnavailable(
                     f"{machine} does not answer: it has just failed, or its worker is too old to send logs"
@@ -88,6 +88,17 @@ async def fetch_piece(
             if lease:
                 await kv.lease_revoke(lease)
     return _unpack_answer(machine, answer.value)
+
+
+async def _check_present(kv: ClientOperations, prefix: bytes, machine: str) -> None:
+    """Raise LogUnavailable unless a worker or a dispatcher with this name answers."""
+    if any(one.machine == machine for one in (await read_machines(kv, prefix)).values()):
+        return
+    dispatcher = next((one for one in await read_dispatchers(kv, prefix) if one.name == machine), None)
+    if dispatcher is None:
+        raise LogUnavailable(f"{machine} is down, or its worker has stopped")
+    if dispatcher.is_silent:
+        raise LogUnavailable(dispatcher.absence)
 
 
 def _unpack_answer(machine: str, value: bytes) -> Piece:

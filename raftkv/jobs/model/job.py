@@ -41,6 +41,8 @@ ENDED: Final = frozenset({SUCCEEDED, FAILED, CANCELLED, TIMED_OUT})
 RETRYABLE: Final = frozenset({FAILED, CANCELLED, TIMED_OUT})
 NO_WORKER: Final = "-"
 """The `who` of a history entry for a change that no client has asked for."""
+UNSAVED: Final = "unsaved"
+"""This marks the history entry that ends a run which was stopped without a save, and for no known outside cause."""
 NEEDS_MAX: Final = 1_000
 PAUSE_MAX_S: Final = 3600.0
 RETURNS_AT_ONCE: Final = 3
@@ -128,6 +130,7 @@ class Job:
             `note`, `user`, and `lost` with the machines whose workers were lost. Without users, the first one has the
             local `account` of a submitter on the command line. A start has `tenant` if a pool has counted the attempt
             for another tenant than `owner`. The entry of `report_waiting` has `waiting`, and the previous `when`.
+            Under `raftkv job dispatch`, `unsaved` marks the end of a run that was interrupted without a save.
         order: The job's sequence number in the order of submission.
         revision: The revision of the job's last change.
         pause: The older name of `retry_delay`.
@@ -151,10 +154,11 @@ class Job:
         max_failures: The number of failed jobs with the same labels at which the waiting ones are cancelled.
         tenant: The tenant that was given at the submission. See `owner`.
         priority_class: The priority class of the job in the pool of its worker.
-        directory: The directory in which `raftkv job work` runs the command.
+        directory: The directory in which `raftkv job work` or `raftkv job dispatch` runs the command.
         env: The additional environment variables of that command.
-        logs: Where `raftkv job work` has written the output of the latest attempts. Each entry has `attempt`, `rank`,
-            `machine` and `path`, after a failure `last_lines`, and `problem` if output is missing in the file. It
+        logs: Where a worker or a batch job has written the output of the latest attempts. Each entry has `attempt`,
+            `rank`, `machine` (for a batch job, its dispatcher) and `path`,
+            after a failure `last_lines`, and `problem` if output is missing in the file. It
             has `devices` if the attempt got GPUs, and the worker's `directory` if the job names none.
             `leftovers` is a message about the processes that were stopped after the command's exit.
         cron: The cron expression of a recurring job.
@@ -600,14 +604,19 @@ def with_waiting_text(job: Job, who: str, text: str, link: str) -> Job:
     return replaced(job, progress=text, link=link, history=cut_history([*history, line], HISTORY_MAX))
 
 
-def with_cause(job: Job, worker_suffix: str, cause: str) -> Job:
-    """The job with `cause` in the note on the end of a worker's attempt, or the same object if that adds nothing."""
+def with_cause(job: Job, worker_suffix: str, cause: str, *, is_outside: bool = False) -> Job:
+    """The job with `cause` in the note on the end of a worker's attempt, or the same object if that adds nothing.
+
+    `is_outside` says that somebody outside the job has stopped it, so that the end loses its mark UNSAVED.
+    """
     cause = shortened(cause, NOTE_BYTES_MAX - len(": ..."))
     for index, (start, end) in enumerate(pairwise(job.history), 1):
         note = end.get("note", "")
         if start["state"] == RUNNING and start["who"].endswith(worker_suffix) and note and cause not in note:
             history = job.history.copy()
             history[index] = {**end, "note": shortened(f"{cause}: {note}", NOTE_BYTES_MAX)}
+            if is_outside:
+                history[index].pop(UNSAVED, None)
             is_last_error = job.error and all(later["state"] != RUNNING for later in history[index:])
             return replaced(job, history=history, error=f"{cause}: {job.error}" if is_last_error else job.error)
     return job

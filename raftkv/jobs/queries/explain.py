@@ -29,6 +29,7 @@ from raftkv.jobs.model.label_entries import LABEL, is_label_entry
 from raftkv.jobs.model.options import user_resources
 from raftkv.jobs.model.resources import GPU_MODEL, has_all
 from raftkv.jobs.placement.avoidance import NAMES_LISTED, Failures, failed_attempts, listed_machines
+from raftkv.jobs.placement.dispatchers import DispatcherRecord, read_dispatchers, why_not_dispatched
 from raftkv.jobs.placement.reason import why_not_placed
 from raftkv.jobs.placement.records import (
     Kind,
@@ -81,6 +82,7 @@ class _QueueState(NamedTuple):
     refusals: Mapping[bytes, str]
     asking: set[bytes]
     """The prefix of the requests of each kind that has an unused request to the pool."""
+    dispatchers: Sequence[DispatcherRecord]
 
 
 class _Obstacle(NamedTuple):
@@ -169,7 +171,8 @@ async def _read_state(table: JobTable) -> _QueueState:
     usable = [one for one in workers if one.machine not in drains and one.name not in silent]
     refusals = {entry.key: entry.value.decode(errors="replace") for entry in await kv.get_prefix(keys.refusals)}
     asking = {entry.key.rpartition(b"/")[0] + b"/" for entry in await kv.get_prefix(keys.requests) if not entry.value}
-    return _QueueState(is_paused, workers, usable, machines, pools, silent, drains, refusals, asking)
+    dispatchers = await read_dispatchers(kv, table.prefix)
+    return _QueueState(is_paused, workers, usable, machines, pools, silent, drains, refusals, asking, dispatchers)
 
 
 async def _obstacles(table: JobTable, queued: Sequence[Job], state: _QueueState) -> list[_Obstacle]:
@@ -187,8 +190,23 @@ async def _obstacles(table: JobTable, queued: Sequence[Job], state: _QueueState)
         if job.id in at_work:
             found.append(_last_attempt(sorted(at_work[job.id]), state))
         else:
-            found.append(_Obstacle(text, text) if (text := waiting_text(job)) else by_kind[kind])
+            found.append(_Obstacle(text, text) if (text := _reason_of_executor(job, state)) else by_kind[kind])
     return found
+
+
+def _reason_of_executor(job: Job, state: _QueueState) -> str:
+    """What an executor has reported, or what follows from the records of dispatchers. "" leaves it to the workers."""
+    reported = waiting_text(job)
+    if not state.dispatchers:
+        return reported
+    able = [one for one in state.dispatchers if not one.refusal(job)]
+    is_served = any(not one.is_silent for one in able)
+    if not (able and reported) and any(has_all(worker.resources, job.resources) for worker in state.workers):
+        return ""
+    if is_served:
+        return reported or "waits for the next pass of the dispatcher"
+    last_report = f"; its last report was: {reported}" if able and reported else ""
+    return why_not_dispatched(job, state.dispatchers) + last_report
 
 
 def _last_attempt(workers: Sequence[str], state: _QueueState) -> _Obstacle:

@@ -8,7 +8,8 @@ from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import page, pages, read
 from raftkv.client.recipes.queue_search import find_prefixes
 from raftkv.errors import PermissionDenied
-from raftkv.jobs.storage.keys import DOCUMENT_TABLE, MACHINE_FAILURE_TABLE, WORKER_TABLE
+from raftkv.jobs.placement.dispatchers import read_dispatched_machines
+from raftkv.jobs.storage.keys import DISPATCHER_TABLE, DOCUMENT_TABLE, MACHINE_FAILURE_TABLE, WORKER_TABLE
 from raftkv.jobs.storage.table import JobTable
 from raftkv.jobs.worker.drain import read_drained
 from raftkv.jobs.worker.failing_machines import failures_in
@@ -25,10 +26,12 @@ class QueueMachines(NamedTuple):
     """The machines for which failures are counted."""
     other_queues: dict[str, set[bytes]]
     """The prefixes of the other queues of each machine of `job work`, whether or not the user may read them."""
+    dispatched: set[str]
+    """The dispatchers, and the nodes of their executors."""
 
     @property
     def known(self) -> set[str]:
-        return self.working | self.drained | self.failing
+        return self.working | self.drained | self.failing | self.dispatched
 
 
 async def machines_of(kv: ClientOperations, prefix: bytes) -> QueueMachines:
@@ -41,6 +44,7 @@ async def machines_of(kv: ClientOperations, prefix: bytes) -> QueueMachines:
         set(await read_drained(table)),
         {key.removeprefix(counts).decode(errors="replace") for key in failing},
         await workers.other_queues(),
+        await read_dispatched_machines(kv, prefix),
     )
 
 
@@ -50,8 +54,8 @@ async def machines_by_queue(kv: ClientOperations) -> dict[bytes, QueueMachines]:
     Returns them by the queue's prefix. Raises the errors of `find_prefixes`.
     """
     found = {}
-    # The first job or drain writes the wake-up key. Until then, a queue can be found only by its workers (`v/`).
-    for prefix in sorted({*await find_prefixes(kv, WAKE_UP_KEY), *await find_prefixes(kv, WORKER_TABLE)}):
+    # The first job or drain writes the wake-up key. Until then, a queue can be found only by its runners.
+    for prefix in await find_prefixes(kv, WAKE_UP_KEY, WORKER_TABLE, DISPATCHER_TABLE):
         with suppress(PermissionDenied):
             machines = await machines_of(kv, prefix)
             if machines.known or (await read(kv, page(prefix + DOCUMENT_TABLE, limit=1, keys_only=True)))[0].kvs:

@@ -27,6 +27,7 @@ No other file spells the name of a table or of a key. entries.py says which of t
 | `raftkv.retried/ID` | the run of this recurring job that was retried since its last run was made: see runs.py |
 | `raftkv.drained/MACHINE` | the machine starts no job of this queue: see worker/drain.py |
 | `raftkv.fleet/` | the machines of `job work`, and the jobs that are offered to them: see placement/records.py |
+| `raftkv.dispatchers/` | the processes of `job dispatch`, and what they accept: see placement/dispatchers.py |
 | `raftkv.logs/` | the pieces of log files that readers have asked for just now: see fleet/log_transfer.py |
 
 Version 0.1 has the same `j`, `q`, `r`, `c`, `t`, `n` and `bell`, so its clients work on the same jobs. Clients up to
@@ -84,6 +85,7 @@ RETRIED_TABLE: Final = b"raftkv.retried/"
 DRAINED_TABLE: Final = b"raftkv.drained/"
 FLEET_TABLE: Final = b"raftkv.fleet/"
 LOG_TABLE: Final = b"raftkv.logs/"
+DISPATCHER_TABLE: Final = b"raftkv.dispatchers/"
 
 COUNTER_KEY: Final = b"n"
 LAST_UPKEEP_KEY: Final = b"tended"
@@ -253,3 +255,20 @@ class LogKeys:
 
 def has_no_keys(prefix: bytes) -> Compare:
     return Compare(builders.compare(EQUAL, COMPARE_CREATE, prefix, 0, prefix_range_end(prefix)))
+
+
+class DispatcherKeys:
+    """The keys of the dispatchers of one queue. placement/dispatchers.py describes them."""
+
+    def __init__(self, prefix: bytes) -> None:
+        self._prefix = prefix + DISPATCHER_TABLE
+        self.presences = self._prefix + b"present/"
+
+    def record(self, name: str) -> bytes:
+        return self._prefix + b"about/" + name.encode()
+
+    def nodes(self, name: str) -> bytes:
+        return self._prefix + b"nodes/" + name.encode()
+
+    def presence(self, name: str, lease: int) -> bytes:
+        return self.presences + name.encode() + b"/p%x" % lease

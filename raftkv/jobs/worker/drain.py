@@ -21,6 +21,7 @@ from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Delete, Get, Put, exists, missing
 from raftkv.errors import Compacted, InvalidRequest, JobState, NoSpace, NotAcquired, PermissionDenied
 from raftkv.jobs.model.job import NAME_BYTES_MAX, NOTE_BYTES_MAX, machine_of, shortened
+from raftkv.jobs.placement.dispatchers import has_launched
 from raftkv.jobs.storage.keys import AT_WORK_TABLE, CLAIM_TABLE, JobKeys
 from raftkv.jobs.storage.table import JobTable
 
@@ -164,6 +165,11 @@ async def _held_by(table: JobTable, machine: str) -> dict[bytes, str]:
     # The claim of a cancelled job is deleted at once, but the key in `u/` stays until its worker has stopped the work.
     for part in (CLAIM_TABLE, AT_WORK_TABLE):
         async for entries in pages(table.kv, table.prefix + part, revision=done.revision):
-            own = [kv for kv in entries if kv.lease and machine_of(kv.value.decode(errors="replace")) == machine]
+            own = [kv for kv in entries if kv.lease and _belongs_to(machine, kv.value.decode(errors="replace"))]
             held += (kv.key for kv in (table.claims_among(own) if part == CLAIM_TABLE else own))
     return {key: key[len(table.prefix) + 2 :].partition(b"/")[0].decode(errors="replace") for key in held}
+
+
+def _belongs_to(machine: str, worker: str) -> bool:
+    """A dispatcher is drained like a machine, and its jobs are those of its launches."""
+    return machine_of(worker) == machine or has_launched(machine, worker)

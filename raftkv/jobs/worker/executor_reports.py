@@ -51,6 +51,14 @@ async def fail_attempt(table: JobTable, job_id: str, revision: Revision, who: st
             return written
 
 
+async def fail_finally(table: JobTable, job_id: str, revision: Revision, who: str, error: str) -> Job:
+    """Fail a queued job, whatever attempts it has left. Raises PreconditionFailed unless it has this revision."""
+    # Only a running job can fail, but the history gets no start.
+    return await table.change(
+        job_id, lambda job: replaced(_as_seen(table, job, revision), state=RUNNING).failed(who, error)
+    )
+
+
 def _failed(job: Job, who: str, error: str, has_holders: bool) -> Job:
     """The job after the report of a failure. Raises JobState if it has no attempt that could have failed."""
     if job.state == RUNNING:

@@ -112,8 +112,11 @@ class FailureTable:
                 with suppress(RaftKVError):  # the job has succeeded anyway, and the machine's next failure is counted
                     await self._count(machine, attempt)
 
-    async def examine(self, queued: Iterable[Job], failures: Failures) -> Revision:
+    async def examine(self, queued: Iterable[Job], failures: Failures, *, needs_evidence: bool = True) -> Revision:
         """Make the machines suspect on which these jobs have failed, if running jobs are evidence against them.
+
+        Without `needs_evidence`, repeated failures are enough. In a busy Slurm only a broken node is idle, so no job
+        of the sweep runs elsewhere.
 
         Returns the revision of the last write, or 0 if no machine has become suspect.
         """
@@ -123,10 +126,11 @@ class FailureTable:
                 attempts, in_a_row = _failed_attempts(job, machine), failures.in_a_row.get(machine, 0)
                 if not fails_repeatedly(in_a_row, len(attempts)):
                     continue
-                running = await self._running_near(job) if running is None else running
                 last = attempts[-1]
-                if not any(is_evidence(other, job, last.end_s - last.begin_s) for other in running):
-                    continue
+                if needs_evidence:
+                    running = await self._running_near(job) if running is None else running
+                    if not any(is_evidence(other, job, last.end_s - last.begin_s) for other in running):
+                        continue
                 # A success on the machine and `reinstate` mark all earlier attempts as counted.
                 if (record := await self._read(machine)) is None:
                     continue

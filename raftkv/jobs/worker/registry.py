@@ -29,6 +29,7 @@ from raftkv.errors import InvalidRequest, RaftKVError
 from raftkv.jobs.model.job import Job, machine_of
 from raftkv.jobs.model.resources import checked_resources, has_all
 from raftkv.jobs.placement.avoidance import Failures, is_late, is_minute_over, queued_at, retries_of
+from raftkv.jobs.placement.dispatchers import DispatcherRecord, has_launched
 from raftkv.jobs.placement.records import MachineRecord, read_machines, unpack_machine
 from raftkv.jobs.storage.keys import (
     AT_WORK_TABLE,
@@ -70,6 +71,13 @@ class Worker(NamedTuple):
     jobs: Sequence[str]
     failures: int
     is_set_aside: bool
+
+
+def as_worker(dispatcher: DispatcherRecord, workers: Iterable[Worker]) -> Worker:
+    """A dispatcher as a row among the `workers` of its queue. Its jobs are those of its launches."""
+    jobs = sorted(job_id for one in workers if has_launched(dispatcher.name, one.name) for job_id in one.jobs)
+    about = {"dispatcher": dispatcher.executor, "host": dispatcher.host}
+    return Worker(dispatcher.name, dispatcher.name, about, jobs, 0, False)
 
 
 class Wanted(NamedTuple):

@@ -41,6 +41,7 @@ from raftkv.jobs.model.job import (
     replaced,
     shortened,
 )
+from raftkv.jobs.model.run_ends import as_unsaved
 from raftkv.jobs.storage.table import Attempt, Change, JobTable, is_claim
 from raftkv.jobs.worker.batching import Batcher
 from raftkv.jobs.worker.claim_state import ClaimState, Report
@@ -127,7 +128,15 @@ class Reporter:
 
         return report
 
-    def failure(self, job_id: str, token: Revision, error: object, retry: bool, known: Known = _UNKNOWN) -> Report:
+    def failure(
+        self,
+        job_id: str,
+        token: Revision,
+        error: object,
+        retry: bool,
+        known: Known = _UNKNOWN,
+        is_unsaved: bool = False,
+    ) -> Report:
         text = as_text(error) or "failed"
 
         def failed(attempt: Attempt, who: str) -> Job:
@@ -140,10 +149,21 @@ class Reporter:
                 else attempt.job.given_up(who, text, [machine_of(who)])
             )
 
-        return self._end(job_id, token, failed, known, is_failure=retry)
+        return self._end(job_id, token, failed, known, is_failure=retry, is_unsaved=is_unsaved)
 
-    def give_back(self, job_id: str, token: Revision, delay: float, known: Known = _UNKNOWN, why: str = "") -> Report:
-        return self._end(job_id, token, lambda attempt, who: attempt.job.given_back(who, delay, why), known)
+    def give_back(
+        self,
+        job_id: str,
+        token: Revision,
+        delay: float,
+        known: Known = _UNKNOWN,
+        why: str = "",
+        is_unsaved: bool = False,
+    ) -> Report:
+        def given_back(attempt: Attempt, who: str) -> Job:
+            return attempt.job.given_back(who, delay, why)
+
+        return self._end(job_id, token, given_back, known, is_unsaved=is_unsaved)
 
     async def _write_progress(
         self, job_id: str, token: Revision, progress: str, link: str, timeout: float | None
@@ -189,11 +209,12 @@ class Reporter:
         frees_slot: bool = False,
         *,
         is_failure: bool = False,
+        is_unsaved: bool = False,
     ) -> Report:
         """Build the report that releases a claim.
 
         `change` computes the new job from the attempt and the worker's name. `is_failure` says that the report
-        counts for the failures in a row of this worker's machine.
+        counts for the failures in a row of this worker's machine. `is_unsaved` marks the end as UNSAVED.
         """
         unanswered: list[Job] = []
         # All tries use the same end time, so that neither the history nor the usage counts an outage as work.
@@ -221,6 +242,8 @@ class Reporter:
                     open_claims.pop((job_id, token), None)
                     raise
                 changed = change(_with_unsent_text(attempt, own), attempt.claim.value.decode(errors="replace"))
+                if is_unsaved:
+                    changed = as_unsaved(changed)
                 if changed.state != RUNNING:
                     backdate(changed, ended_at)
                 if batcher is not None and changed.state != SUCCEEDED:

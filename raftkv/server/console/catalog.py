@@ -46,9 +46,9 @@ _WORKER: Final = re.compile(rb"(.+?)/(?:c/[^/]+|idle)", re.DOTALL)
 # A queue is recognized by its keys NAME/bell (which wakes its workers) and NAME/n. The keys of its workers look like
 # lock keys, so the catalog checks for NAME/bell before it lists them as a lock.
 _QUEUE_KEYS: Final = (b"/bell", b"/n")
-# This matches the key that registers a worker or marks a machine as drained (jobs/worker/). Such a key reveals a queue
-# even if that queue has never had a job.
-_MACHINE_KEY: Final = re.compile(rb"/v/w[0-9a-f]{1,16}\Z|/raftkv\.drained/")
+# This matches a key that registers a worker or a dispatcher, or marks a machine as drained (jobs/worker/). Such a key
+# reveals a queue even if that queue has never had a job.
+_MACHINE_KEY: Final = re.compile(rb"/v/w[0-9a-f]{1,16}\Z|/raftkv\.(?:drained|dispatchers)/")
 _TRAINING_PREFIXES: Final = (b"rdzv/", b"rdzv-state/", b"rdzv-closed/")
 _NO_NAMES: Final = (POOLS_PREFIX, *_TRAINING_PREFIXES)
 

@@ -13,11 +13,12 @@ from raftkv.client.recipes.base.names import prefix_of
 from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.errors import InvalidRequest, KeyNotFound
 from raftkv.jobs.placement.amounts import Amounts, numbers_of, without
+from raftkv.jobs.placement.dispatchers import DispatcherRecord, read_dispatchers
 from raftkv.jobs.placement.records import MachineRecord, is_silent, read_machines
 from raftkv.jobs.storage.table import JobTable
 from raftkv.jobs.worker.drain import DrainedMachine, drain, end_drain, read_drained
 from raftkv.jobs.worker.failing_machines import FailureTable
-from raftkv.jobs.worker.registry import Worker, WorkerTable
+from raftkv.jobs.worker.registry import Worker, WorkerTable, as_worker
 from raftkv.server.console.call import Json, RouteCall, from_id, may_read, page, readable, to_id
 from raftkv.server.console.catalog import JOBS
 from raftkv.wire.commands import prefix_range_end
@@ -39,6 +40,8 @@ class _Machine:
 
     Only `raftkv job work` publishes such a record. It writes the same record to each of its queues.
     """
+    dispatcher: DispatcherRecord | None = None
+    """The record if this is no machine, but a `raftkv job dispatch`."""
 
     @property
     def queues(self) -> list[bytes]:
@@ -70,6 +73,8 @@ class _Machine:
         workers = [worker for queue in queues for worker in self.workers.get(queue, ())]
         if workers and all(is_silent(worker.name, worker.resources, self.records) for worker in workers):
             return "not_answering"
+        if self.dispatcher and self.dispatcher.is_silent:
+            return "not_answering"
         if all(queue in self.drains for queue in queues):
             return "draining" if self.is_busy else "drained"
         if any(queue in self.drains for queue in queues):
@@ -77,7 +82,7 @@ class _Machine:
         return "set_aside" if any(map(self.is_set_aside, queues)) else "busy" if self.is_busy else "idle"
 
 
-async def _read_all(call: RouteCall) -> tuple[dict[str, _Machine], bool]:
+async def _read_all(call: RouteCall, *, with_dispatchers: bool = True) -> tuple[dict[str, _Machine], bool]:
     """The worker machines by name, and whether the catalog has finished its scan for queues."""
     catalog, machines = call.console.catalog, dict[str, _Machine]()
     is_complete = await catalog.open(JOBS)
@@ -86,7 +91,11 @@ async def _read_all(call: RouteCall) -> tuple[dict[str, _Machine], bool]:
         if not may_read(call.console.api.service, call.caller, queue.prefix, prefix_range_end(queue.prefix)):
             continue
         table = JobTable(call.kv, queue.prefix)
-        for worker in await WorkerTable(table, None).list():
+        workers = await WorkerTable(table, None).list()
+        for dispatcher in await read_dispatchers(call.kv, queue.prefix) if with_dispatchers else ():
+            machines[dispatcher.name] = _Machine(dispatcher.name, dispatcher=dispatcher)
+            workers.append(as_worker(dispatcher, workers))
+        for worker in workers:
             machine = machines.setdefault(worker.machine, _Machine(worker.machine))
             machine.workers.setdefault(queue.name, []).append(worker)
             machine.resources |= worker.resources
@@ -99,8 +108,8 @@ async def _read_all(call: RouteCall) -> tuple[dict[str, _Machine], bool]:
 
 
 async def list_(call: RouteCall) -> Json:
-    """List the machines by name. `search` filters them by name, state or queue name."""
-    machines, is_complete = await _read_all(call)
+    """List the machines by name. `search` filters them by name, state or queue name. `dispatchers` adds those."""
+    machines, is_complete = await _read_all(call, with_dispatchers=call.query.get("dispatchers") == "true")
     search, after, limit = call.query.get("search", "").casefold(), call.after.decode(errors="replace"), call.limit
     names = [name for name in sorted(machines) if search in _text_of(machines[name])]
     following = [name for name in names if name > after]

@@ -1,24 +1,25 @@
 """The rules of `job dispatch` as tables, and its passes with an executor in memory."""
 
-import signal
+from contextlib import nullcontext
+from math import inf
 from unittest.mock import AsyncMock
 
 import pytest
 
 import raftkv
 from raftkv.jobs.model.job import Job, machine_of
+from raftkv.jobs.placement.dispatchers import DispatcherRecord
 from raftkv.jobs.storage.table import JobTable
-from raftkv_cli.jobs.dispatch import directives, squeue
-from raftkv_cli.jobs.dispatch.executor import ExecutorError, Unusable, output_of
-from raftkv_cli.jobs.dispatch.loop import BEHIND, Dispatcher, Limits
+from raftkv_cli.jobs.dispatch import directives, executor, squeue
+from raftkv_cli.jobs.dispatch.executor import Avoided, Demand, ExecutorError, Unusable, output_of
+from raftkv_cli.jobs.dispatch.loop import BEHIND, DRAINED, LEFT_OVER, Dispatcher, Limits
 from raftkv_cli.jobs.dispatch.rule import Launch, Situation, decide
-from raftkv_cli.supervision.exit_cause import KilledByWarning, Outcome
-from raftkv_cli.supervision.verdict import verdict_of
 from tests.support.waiting import wait_until
 
 QUEUED = Job("a", "", state="queued", order=1, history=[{"state": "running", "who": "node:used"}])
 RUNNING = Job("a", "", state="running", order=1)
 SCOPE = "0123abcd"
+RECORD = DispatcherRecord("slurm", SCOPE, "login", takes_all=True, gpu_models=["A100"], cluster="hpc")
 
 
 def launch(state, age_s=0, name="x", order=1, **more):
@@ -64,27 +65,6 @@ def test_the_rule(situation, steps):
     assert ", ".join(f"{step.kind} {step.text}".strip() for step in decided) == steps
 
 
-@pytest.mark.parametrize(
-    ("outcome", "orphans", "interruption", "kind"),
-    [
-        (Outcome(0), [75], "", "complete"),
-        (Outcome(1), [], "", "fail"),
-        (Outcome(75), [], "", "give back"),
-        (Outcome(0), [], "preempted", "give back"),
-        (Outcome(1, signal.SIGTERM), [], "", "give back"),
-        (Outcome(0, signal.SIGTERM), [], "out of time", "fail"),
-        (Outcome(143, signal.SIGTERM), [143], "out of time", "fail"),
-        (Outcome(143, signal.SIGTERM), [143, 75], "out of time", "give back"),
-        (Outcome(75, signal.SIGTERM), [], "lost its node", "fail"),
-        (KilledByWarning(128 + signal.SIGUSR1, signal.SIGUSR1), [], "", "fail"),
-        (Outcome(128 + signal.SIGUSR1, signal.SIGUSR1), [], "", "give back"),
-        (KilledByWarning(128 + signal.SIGUSR1, signal.SIGUSR1), [0], "", "give back"),
-    ],
-)
-def test_the_verdict(outcome, orphans, interruption, kind):
-    assert verdict_of(outcome, orphans, interruption).kind == kind
-
-
 def combined(template, payload, resources):
     parsed = [directives.parse(f"#!/bin/sh\n#SBATCH {line}\nls\n#SBATCH -a 1")[0] for line in (template, payload)]
     return " ".join(str(each).removeprefix("#SBATCH ") for each in directives.combine(*parsed, resources))
@@ -97,6 +77,17 @@ def combined(template, payload, resources):
         ("-N1 --gres=gpu:a100:1,tmp:5", "", {"gpu": 2}, "-N1 --gpus=a100:2 --gres=tmp:5"),
         ("--mem=1G", "-n 64 --mem-per-cpu 2G", {}, "-n 64 --mem-per-cpu 2G"),
         ("", "--nodes 2 --gpus-per-node=4 --mem=2g", {"gpu": 8, "mem_gb": 2}, "--nodes 2 --gpus-per-node=4 --mem=2g"),
+        ("-n1", "", {"gpu": 4}, "--nodes=1 -n1 --gpus=4"),
+        ("-n2", "", {"gpu": 4}, "-n2 --gpus=4"),
+        ("-N1 --gres=gpu:v100:1", "", {"gpu": 2, "gpu_model": "a100"}, "-N1 --gpus=a100:2"),
+        # The template's tasks give way only where they would shrink the script.
+        ("-n1", "-N2 --ntasks-per-node=2", {}, "-N2 --ntasks-per-node=2"),
+        ("-n1", "-N2", {}, "-N2"),
+        ("-n1", "-w n[0-1]", {}, "-w n[0-1]"),
+        ("-n8", "-N2", {}, "-n8 -N2"),
+        ("-N1 --ntasks-per-node=1", "-n4", {}, "-N1 -n4"),
+        ("--ntasks-per-node=4", "-N2", {}, "--ntasks-per-node=4 -N2"),
+        ("--ntasks-per-node=4", "-n8", {}, "--ntasks-per-node=4 -n8"),
         ("-N1", "-J 'a \"#' --wait-all-nodes=1 # -a 1", {}, '-N1 -J "a \\"#" --wait-all-nodes=1'),
     ],
 )
@@ -104,10 +95,41 @@ def test_directives(template, payload, resources, lines):
     assert combined(template, payload, resources) == lines
 
 
-@pytest.mark.parametrize("line", ["--arr=1-3", "-a1", "-vW", "hetjob", "-M b", "-J 'a", "-G 1", "-N2 --gres=gpu:2"])
+@pytest.mark.parametrize("line", ["--arr=1-3", "-a1", "-vW", "hetjob", "-J 'a", "-G 1", "-N2 --gres=gpu:2"])
 def test_a_directive_that_cannot_work(line):
     with pytest.raises(Unusable, match="#SBATCH"):
         combined("", line, {"gpu": 2})
+
+
+@pytest.mark.parametrize(("value", "is_own"), [("hpc", True), ("a,HPC", True), ("all", True), ("other", False)])
+def test_only_the_own_cluster_can_be_named(value, is_own):
+    own = directives.parse(f"#SBATCH -M {value}")[0]
+    with nullcontext() if is_own else pytest.raises(Unusable, match="only its own cluster, hpc"):
+        assert directives.on_cluster(own, "hpc") == []
+
+
+@pytest.mark.parametrize(
+    ("time", "minutes"),
+    [("90", 90), ("1:30", 1.5), ("2:00:00", 120), ("1-2", 1560), ("1-0:30", 1470), ("0", inf), ("UNLIMITED", inf)],
+)
+def test_the_formats_of_a_time(time, minutes):
+    assert directives.minutes_of(time) == minutes
+
+
+@pytest.mark.parametrize(
+    ("line", "paths"),
+    [("-o logs/%j -e /tmp/e", ["/home/5%%/logs/%j", "/tmp/e"]), ("-D run -o out", ["/home/5%/run", "out"])],
+)
+def test_the_paths_of_a_script_begin_at_the_directory_of_its_job(line, paths):
+    own = directives.parse(f"#SBATCH {line}")[0]
+    assert [each.value for each in directives.from_directory(own, "/home/5%")] == paths
+
+
+@pytest.mark.parametrize("value", ["gpu", "a b", "a#b", 'a"b', "a\\b", "a|b&c", "x=y"])
+def test_the_value_of_sbatch_stays_one_word_and_overrides_the_script(value):
+    script = directives.with_lines("#!/bin/sh\n#SBATCH --comment=own\nls", [directives.given_line(f"comment={value}")])
+    own, commands = directives.parse(script)
+    assert (directives.value_of(own, "comment"), [each.is_given for each in own], commands) == (value, [0, 1], "ls")
 
 
 @pytest.mark.parametrize(
@@ -134,18 +156,25 @@ class Site:
     """An executor, and its dispatcher."""
 
     grace_s = 0
+    site = executor.Site(["n0", "n1"])
 
     def __init__(self, kv):
         self.kv, self.jobs, self.listed, self.starts, self.refusal, self.now = kv, kv.jobs("q"), {}, [], "", 0
-        self.dispatcher = Dispatcher(self.jobs, self, SCOPE, Limits(2, 0, 5), print, lambda: self.now)
+        self.avoided = {}
+        self.dispatcher = Dispatcher(self.jobs, self, RECORD, Limits(2, 0, 5), print, lambda: self.now)
 
     def demand(self, job):
-        return None
+        return Demand(None, job.payload, runs_once=job.payload == "once", names_output=job.payload == "chosen")
+
+    def adjust(self, launch, job, avoided):
+        self.avoided[job.id] = avoided
+        return False
 
     def launches(self, scope, holders):
         return list(self.listed.values())
 
-    def start(self, job, scope):
+    def start(self, job, scope, avoided):
+        self.avoided[job.id] = avoided
         self.starts.append(self.now)
         if self.refusal:
             raise ExecutorError(self.refusal)
@@ -162,6 +191,13 @@ class Site:
     def claim(self, job_id):
         self.until(lambda: job_id in self.listed)
         return self.kv.jobs("q", worker=f"n0:{self.listed[job_id].id}").claim(job_id=job_id)
+
+    def end(self, job_id, **changes):
+        self.listed[job_id] = self.listed[job_id]._replace(state="ended", handle="", **changes)
+
+    def fail_on_n0(self, job_id):
+        self.claim(job_id).fail("no GPU")
+        del self.listed[job_id]
 
 
 @pytest.fixture
@@ -209,7 +245,7 @@ def test_a_cause_that_only_the_executor_knows_is_recorded_once(site):
     usage = site.jobs.usage()
     site.listed["a"] = site.listed["a"]._replace(state="ended", cause="out of memory", handle="")
     for _ in range(2):
-        Dispatcher(site.jobs, site, SCOPE, Limits(2, 0, 5), print).run_pass()
+        Dispatcher(site.jobs, site, RECORD, Limits(2, 0, 5), print).run_pass()
     (job,) = site.jobs.list(state="failed")
     assert job.error.startswith("out of memory: exit code 137")
     assert (job.history[-1]["note"], site.jobs.usage()) == ("out of memory: exit code 137", usage)
@@ -223,3 +259,129 @@ def test_only_the_claims_of_own_launches_are_freed(site):
     for site.now in (0, 30):
         site.dispatcher.run_pass()
     assert [site.jobs.show(claim.id).state for claim in claims] == ["running", "failed"]
+
+
+def test_jobs_whose_launches_fail_hold_up_only_their_equals(site):
+    for number in range(6):
+        site.jobs.submit("an unwritable log", job_id=f"bad-{number}")
+    site.jobs.submit("true", job_id="sound")
+    site.until(lambda: site.jobs.explain("sound") == BEHIND)
+    for job_id in ("bad-0", "bad-1"):
+        site.end(job_id)
+    site.until(lambda: "sound" in site.listed)
+    site.now = 5
+    site.until(lambda: len(site.starts) == 5)  # The two are launched again, and the sound job keeps its launch.
+    site.dispatcher.run_pass()
+    assert set(site.listed) == {"bad-0", "bad-1", "sound"}
+
+
+def test_a_limit_on_submissions_keeps_the_order_of_a_sweep(site):
+    site.refusal = "QOSMaxSubmitJobPerUserLimit"
+    for number in range(6):
+        site.jobs.submit("true", job_id=str(number))
+    site.until(lambda: site.jobs.explain("5") == BEHIND)
+    for site.now in range(80):
+        site.dispatcher.run_pass()
+    assert set(site.avoided) == {"0", "1"}
+
+
+def test_one_failure_keeps_a_job_from_its_node_for_a_minute(site, raftkv_cluster):
+    site.jobs.submit("true", job_id="a")
+    site.fail_on_n0("a")
+    site.until(lambda: "avoids n0" in site.jobs.explain("a"))
+    assert site.avoided["a"] == Avoided([], ["n0"])
+    raftkv_cluster.advance(61)
+    site.until(lambda: site.avoided["a"] == Avoided([], []))
+
+
+def test_jobs_stay_away_from_a_node_that_fails_them_repeatedly_until_it_is_reinstated(site, raftkv_cluster):
+    for job_id in "ab":
+        site.jobs.submit("true", job_id=job_id)
+        site.fail_on_n0(job_id)
+    site.until(lambda: all("avoids n0" in site.jobs.explain(job_id) for job_id in "ab"))
+    raftkv_cluster.advance(600)
+    site.dispatcher.run_pass()
+    revision = site.kv.put("x", "").revision
+    site.dispatcher.run_pass()
+    assert (site.avoided["a"].failing, site.kv.put("x", "").revision) == (["n0"], revision + 1)
+    site.jobs.reinstate("n0")
+    site.until(lambda: not site.avoided["a"].failing)
+
+
+def test_a_drain_reaches_pending_launches_and_can_stop_the_dispatcher(site):
+    site.jobs.submit("true", job_id="a")
+    site.until(lambda: "a" in site.listed)
+    for name in ("n1", "a worker's machine"):
+        site.jobs.drain(name)
+    site.until(lambda: site.jobs.explain("a") == "no GPU; drained: n1")
+    assert site.avoided["a"].drained == ["n1"]
+    site.jobs.drain(RECORD.name)
+    site.until(lambda: not site.listed and site.jobs.explain("a") == DRAINED)
+
+
+def test_the_wait_for_a_drained_dispatcher_includes_its_launches(site):
+    site.jobs.submit("true", job_id="a")
+    claim = site.claim("a")
+    site.jobs.drain(RECORD.name)
+    with pytest.raises(raftkv.errors.NotAcquired, match="has not finished job 'a'"):
+        site.jobs.wait_drained(RECORD.name, 0)
+    claim.complete()
+    site.jobs.wait_drained(RECORD.name, 0)
+
+
+def test_a_killed_job_with_no_requeue_starts_again_only_after_a_retry(site):
+    site.jobs.submit("once", job_id="a")
+    site.fail_on_n0("a")  # Its own failure is no interruption.
+    claim = site.claim("a")
+    site.end("a", text="lost its node")
+    site.until(lambda: site.jobs.show("a").has_ended)
+    job = site.jobs.show("a")
+    assert (job.state, job.attempt, len(site.starts)) == ("failed", claim.job.attempt, 2)
+    assert "--no-requeue" in job.error and "lost its node" in job.error
+    site.jobs.retry("a")
+    site.until(lambda: len(site.starts) == 3)
+
+
+@pytest.mark.parametrize("is_claimed", [False, True])
+@pytest.mark.parametrize(("payload", "is_read"), [("true", True), ("chosen", False)])
+def test_the_dispatcher_reads_no_file_that_a_submitter_has_chosen(site, tmp_path, payload, is_read, is_claimed):
+    (path := tmp_path / "file").write_text("its last line\n")
+    site.jobs.submit(payload, job_id="a")
+    claim = site.claim("a") if is_claimed else site.until(lambda: "a" in site.listed)
+    site.end("a", text="it has ended", log=str(path))
+    site.until(lambda: "it has ended" in str(site.jobs.show("a")))
+    assert ("its last line" in str(site.jobs.show("a"))) == is_read, claim
+
+
+def test_a_job_that_0_9_has_refused_waits_for_a_retry(site):
+    """Its owner has probably submitted it again without --here, so it would run twice."""
+    job = site.jobs.submit("true", job_id="a", directory="/home")
+    refusal = "the dispatcher cannot run it: it takes only amounts of gpu, cpu, mem_gb, and none of --workers, --here"
+    site.jobs.report_waiting("a", refusal, if_revision=job.revision)
+    site.until(lambda: site.jobs.explain("a") == LEFT_OVER)
+    site.dispatcher.run_pass()
+    assert not site.starts
+    site.jobs.cancel("a")
+    site.jobs.retry("a")
+    site.until(lambda: site.starts)
+
+
+@pytest.mark.parametrize(
+    ("changes", "options", "refusal"),
+    [
+        ({}, {"directory": "/home", "env": {"A": "1"}, "resources": {"gpu": 1, "gpu_model": "a100"}}, ""),
+        ({"takes_all": False}, {"resources": {"gpu": 1, "cpu": 2, "mem_gb": 3}}, ""),
+        ({"takes_all": False}, {"env": {"A": "1"}}, "without --all-jobs"),
+        ({"takes_all": False}, {"resources": {"gpu": 1, "gpu_model": "a100"}}, "without --all-jobs"),
+        ({}, {"resources": {"gpu": 1, "gpu_model": "h100"}}, "it has A100"),
+        ({}, {"resources": {"gpu_model": "a100"}}, "add gpu=1"),
+        ({}, {"resources": {"gpu": "a100:2"}}, "write gpu=2,gpu_model=a100"),
+        ({}, {"resources": {"licence": 1}}, "not licence=1"),
+        ({}, {"workers": 2}, "--sbatch nodes="),
+        ({}, {"sigterm": "all"}, "--sigterm"),
+        ({"executor": "kubernetes"}, {"resources": {"gpu": 1, "gpu_model": "a100"}}, "in its template"),
+    ],
+)
+def test_what_a_dispatcher_refuses(site, changes, options, refusal):
+    found = RECORD._replace(**changes).refusal(site.jobs.submit("true", **options))
+    assert refusal in found and bool(found) == bool(refusal)

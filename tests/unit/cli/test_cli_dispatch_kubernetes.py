@@ -12,7 +12,7 @@ import pytest
 
 from raftkv.jobs.model.job import Job
 from raftkv_cli.jobs.dispatch import kubernetes
-from raftkv_cli.jobs.dispatch.executor import ExecutorError, Unusable
+from raftkv_cli.jobs.dispatch.executor import Avoided, ExecutorError, Unusable
 from raftkv_cli.jobs.dispatch.kubernetes import Json, Kubernetes, launch_id_for, state_of
 
 SCOPE = "0123abcd"
@@ -126,14 +126,14 @@ def test_the_state_of_a_pod(pod: Json, state: str, cause: str) -> None:
 
 def test_a_created_pod_is_recognized_as_the_launch_of_its_job(kubectl: FakeKubectl) -> None:
     """Otherwise each pass would create another one."""
-    connected().start(JOB, SCOPE)
+    connected().start(JOB, SCOPE, Avoided())
     (launch,) = connected().launches(SCOPE, {})
     assert (launch.job_id, launch.order, launch.state) == ("fit", 7, "pending")
 
 
 def test_a_pod_claims_its_job_under_the_id_with_which_it_is_listed(kubectl: FakeKubectl) -> None:
     """Otherwise the holder of the claim would count as missing, and its job would be launched again while it runs."""
-    connected().start(JOB, SCOPE)
+    connected().start(JOB, SCOPE, Avoided())
     (container,) = kubectl.only_pod["spec"]["containers"]
     (option,) = (word for word in container["command"] if word.startswith("--launch="))
     scope = json.loads(option.removeprefix("--launch="))["scope"]
@@ -145,28 +145,28 @@ def test_a_pod_claims_its_job_under_the_id_with_which_it_is_listed(kubectl: Fake
 
 def test_two_dispatchers_create_one_pod_for_a_job(kubectl: FakeKubectl) -> None:
     for executor in (connected(), connected()):
-        executor.start(JOB, SCOPE)
+        executor.start(JOB, SCOPE, Avoided())
     assert len(kubectl.pods) == 1
 
 
 def test_the_pods_of_other_dispatchers_and_copies_of_a_pod_are_not_listed(kubectl: FakeKubectl) -> None:
     """The dispatcher would delete them. `kubectl debug --copy-to` makes such a copy."""
     executor = connected()
-    executor.start(JOB, SCOPE)
+    executor.start(JOB, SCOPE, Avoided())
     own = kubectl.only_pod["metadata"]
     kubectl.pods["debug"] = copy.deepcopy(kubectl.only_pod)
     kubectl.pods["debug"]["metadata"] |= {"name": "debug", "uid": str(uuid.uuid4())}
-    executor.start(JOB, "ffffffff")
+    executor.start(JOB, "ffffffff", Avoided())
     assert [launch.handle for launch in executor.launches(SCOPE, {})] == [f"{own['name']}/{own['uid']}"]
 
 
 def test_a_later_pod_with_the_same_name_is_another_launch(kubectl: FakeKubectl) -> None:
     """It may have started and claimed its job since the earlier one was listed."""
     executor = connected()
-    executor.start(JOB, SCOPE)
+    executor.start(JOB, SCOPE, Avoided())
     (earlier,) = executor.launches(SCOPE, {})
     name, _ = kubectl.pods.popitem()
-    connected().start(JOB, SCOPE)
+    connected().start(JOB, SCOPE, Avoided())
     with pytest.raises(ExecutorError, match="Conflict"):
         executor.remove(earlier.handle)
     (later,) = executor.launches(SCOPE, {})
@@ -180,7 +180,7 @@ def test_a_later_pod_with_the_same_name_is_another_launch(kubectl: FakeKubectl) 
 def test_a_new_template_replaces_only_pods_that_have_not_started(
     kubectl: FakeKubectl, container: Json, state: str
 ) -> None:
-    connected().start(JOB, SCOPE)
+    connected().start(JOB, SCOPE, Avoided())
     kubectl.only_pod["status"] = status("Pending", main=container)
     assert [launch.state for launch in connected(priorityClassName="high").launches(SCOPE, {})] == [state]
 
@@ -199,12 +199,12 @@ def test_only_a_pod_whose_job_has_exited_is_deleted_for_the_quota(
     kubectl: FakeKubectl, pod_status: Json, is_deleted: bool
 ) -> None:
     executor = connected()
-    executor.start(JOB, SCOPE)
+    executor.start(JOB, SCOPE, Avoided())
     kubectl.only_pod["status"] = pod_status
     executor.launches(SCOPE, {})
     kubectl.refusals["create"] = "Error from server (Forbidden): exceeded quota: pods, requested: count/pods=1"
     with pytest.raises(ExecutorError, match="quota"):
-        executor.start(Job("tune", "true"), SCOPE)
+        executor.start(Job("tune", "true"), SCOPE, Avoided())
     assert len(kubectl.pods) == (0 if is_deleted else 1)
 
 
@@ -226,7 +226,7 @@ def test_the_empty_list_of_another_cluster_is_refused(kubectl: FakeKubectl) -> N
 
 def test_the_kubelet_never_restarts_a_job(kubectl: FakeKubectl) -> None:
     """Kubernetes' default is Always."""
-    connected().start(JOB, SCOPE)
+    connected().start(JOB, SCOPE, Avoided())
     assert kubectl.only_pod["spec"]["restartPolicy"] == "Never"
     with pytest.raises(Unusable, match="restartPolicy"):
         connected(restartPolicy="OnFailure")
@@ -240,5 +240,5 @@ def test_the_grace_period_is_that_of_the_template(kubectl: FakeKubectl, spec: Js
 
 def test_the_deadline_of_a_pod_leaves_time_to_start_and_to_save(kubectl: FakeKubectl) -> None:
     """The kubelet counts the time for images too, and would stop the job before the template's limit."""
-    connected(activeDeadlineSeconds=100, terminationGracePeriodSeconds=600).start(JOB, SCOPE)
+    connected(activeDeadlineSeconds=100, terminationGracePeriodSeconds=600).start(JOB, SCOPE, Avoided())
     assert kubectl.only_pod["spec"]["activeDeadlineSeconds"] == 100 + 600 + kubernetes.START_S_MAX

@@ -6,14 +6,15 @@ So a wrong state here runs a job twice, or cancels a running one. tests/slurm ha
 
 import json
 import shlex
-from typing import Mapping, Sequence
+from typing import Callable, Mapping, Sequence
 
 import pytest
 
 from raftkv.jobs.model.job import Job
 from raftkv_cli.connection.command_endpoints import CommandEndpoints
 from raftkv_cli.jobs.dispatch import slurm, squeue
-from raftkv_cli.jobs.dispatch.executor import ExecutorError, digest
+from raftkv_cli.jobs.dispatch.directives import given_line
+from raftkv_cli.jobs.dispatch.executor import Avoided, ExecutorError, digest
 from raftkv_cli.jobs.dispatch.slurm import Slurm
 from tests.support.moves import endpoints_of, move
 
@@ -52,6 +53,8 @@ class FakeSlurm:
         self.commands: list[tuple[str, ...]] = []
         self.environment: Mapping[str, str] = {}
         self.last_input = ""
+        self.refuses: Callable[[Sequence[str]], object] = lambda words: False
+        self.plugin: Callable[[str], str] = lambda comment: comment
 
     def add(self, state: str, *, run: int = 0, comment: str = COMMENT) -> None:
         """List the batch job 12. `run` counts how often Slurm has requeued it."""
@@ -64,10 +67,13 @@ class FakeSlurm:
         self.last_input = given
         if self.is_down:
             raise ExecutorError("Unable to contact slurm controller")
+        if self.refuses(words):
+            raise ExecutorError("the site does not like that")
         if words[0] == "scontrol":
-            return "ClusterName = hpc\nKillWait    = 600 sec\n"
+            return "ClusterName = hpc\nKillWait    = 600 sec\nNodeName=n0 Gres=gpu:A100:4(S:0),gpu:t4:1\nNodeName=n1\n"
         if words[0] == "sbatch" and "--test-only" not in words:
-            self.add("PENDING", comment=value_of("--comment", words))
+            self.add("PENDING", comment=self.plugin(value_of("--comment", words)))
+            return "a banner\n12;hpc\n"
         if words[0] == "squeue":
             columns = [column.split(":") for column in value_of("--Format", words).split(",")]
             lines = ("".join(row.get(name, "") + suffix for name, suffix in columns) + "\n" for row in self.rows)
@@ -167,17 +173,17 @@ def test_a_pending_batch_job_is_replaced_only_if_all_its_members_are_gone(
     fake_slurm: FakeSlurm, given: str, members: str, state: str
 ) -> None:
     endpoints = endpoints_of(given, members="n1:1,n2:1")
-    executor(endpoints=endpoints).start(Job("fit", "true", order=7), SCOPE)
+    executor(endpoints=endpoints).start(Job("fit", "true", order=7), SCOPE, Avoided())
     move(endpoints.view, members)
     assert [launch.state for launch in executor(endpoints=endpoints).launches(SCOPE, {})] == [state]
-    executor(endpoints=endpoints).start(Job("tune", "true", order=8), SCOPE)
+    executor(endpoints=endpoints).start(Job("tune", "true", order=8), SCOPE, Avoided())
     assert executor(endpoints=endpoints).launches(SCOPE, {})[1].state == "pending"
 
 
 @pytest.mark.parametrize("job_id", ["fit", "two words", "a:1:b", "100%25"])
 def test_a_submitted_batch_job_is_recognized_as_the_launch_of_its_job(fake_slurm: FakeSlurm, job_id: str) -> None:
     """Otherwise each pass would submit another one."""
-    executor().start(Job(job_id, "#!/bin/sh\n#SBATCH --comment=notes\ntrue", order=7), SCOPE)
+    executor().start(Job(job_id, "#!/bin/sh\n#SBATCH --comment=notes\ntrue", order=7), SCOPE, Avoided())
     (launch,) = executor().launches(SCOPE, {})
     assert (launch.job_id, launch.order, launch.state) == (job_id, 7, "pending")
 
@@ -186,7 +192,7 @@ def test_a_batch_job_gets_the_scope_and_the_grace_period_of_its_dispatcher(fake_
     """The scope marks the claims of this dispatcher. A missing launch keeps its claim for the grace period."""
     connected = executor()
     connected.connect()
-    connected.start(Job("fit", "true", order=7), SCOPE)
+    connected.start(Job("fit", "true", order=7), SCOPE, Avoided())
     claim = shlex.split(fake_slurm.last_input.splitlines()[-1])
     assignment = json.loads(value_of("--launch", claim))
     assert (value_of("--id", claim), assignment["scope"], assignment["order"]) == ("fit", SCOPE, 7)
@@ -215,3 +221,100 @@ def test_a_row_with_other_columns_is_not_skipped(fake_slurm: FakeSlurm, row: str
     fake_slurm.trailer = row
     with pytest.raises(ExecutorError, match="unknown format"):
         listed(HOLDERS)
+
+
+def options_of_last(fake_slurm: FakeSlurm, name: str) -> str:
+    """The value of an option in the last real call of sbatch, or ""."""
+    words = next(each for each in reversed(fake_slurm.commands) if each[0] == "sbatch" and "--test-only" not in each)
+    return "".join(word.removeprefix(f"{name}=") for word in words if word.startswith(f"{name}="))
+
+
+def adjusted(fake_slurm: FakeSlurm, connected: Slurm, job: Job, avoided: Avoided, reason: str = "Resources") -> str:
+    """What is asked of Slurm for a batch job that is pending for this reason."""
+    fake_slurm.rows[:] = [fake_slurm.rows[-1] | {"Reason": reason}]
+    (launch,) = connected.launches(SCOPE, {})
+    return " ".join(fake_slurm.commands[-1]) if connected.adjust(launch, job, avoided) else ""
+
+
+@pytest.mark.parametrize("comment", ["site", "{},site", "site {}", "{}-site"])
+def test_a_launch_is_known_although_a_plugin_changes_its_comment(fake_slurm: FakeSlurm, comment: str) -> None:
+    fake_slurm.plugin = comment.format
+    (connected := executor()).start(Job("fit", "true", order=7), SCOPE, Avoided())
+    for _ in range(2):
+        assert [launch.job_id for launch in connected.launches(SCOPE, {})] == ["fit"]
+
+
+def test_a_gpu_model_has_the_spelling_of_slurm(fake_slurm: FakeSlurm) -> None:
+    (connected := executor()).connect()
+    assert connected.site == (["n0", "n1"], ["A100", "t4"], "hpc")
+    connected.start(Job("fit", "#SBATCH -M hpc", resources={"gpu": 2, "gpu_model": "a100"}), SCOPE, Avoided())
+    assert "#SBATCH --gpus=A100:2" in fake_slurm.last_input and "-M" not in fake_slurm.last_input
+
+
+def test_an_option_of_submit_overrides_the_variables_of_sbatch(fake_slurm: FakeSlurm) -> None:
+    """Like an option of sbatch, whereas a line of a script does not."""
+    executor().start(Job("fit", f"#SBATCH --qos=low\n{given_line('partition=gpu')}\ntrue"), SCOPE, Avoided())
+    assert [options_of_last(fake_slurm, name) for name in ("--partition", "--qos")] == ["gpu", ""]
+
+
+@pytest.mark.parametrize(
+    ("payload", "hours", "minutes_max", "time"),
+    [
+        ("true", 0, 999, ""),
+        ("true", 1, 999, ""),
+        ("true", 8, 999, "485"),
+        ("#SBATCH --signal=B:USR1@600", 8, 999, "495"),
+        ("#SBATCH --time=5", 8, 999, ""),
+        ("true", 8, 480, "480"),
+        ("true", 8, 479, ""),
+    ],
+)
+def test_a_run_limit_gets_the_time_that_slurm_allows(
+    fake_slurm: FakeSlurm, payload: str, hours: int, minutes_max: int, time: str
+) -> None:
+    fake_slurm.refuses = lambda words: any(word.startswith("--time=") and int(word[7:]) > minutes_max for word in words)
+    executor().start(Job("fit", payload, run_limit=hours * 3600), SCOPE, Avoided())
+    assert options_of_last(fake_slurm, "--time") == time
+    assert ("does not allow the 480 minutes" in fake_slurm.last_input) == (minutes_max < 480)
+
+
+@pytest.mark.parametrize("refuses", [lambda words: True, lambda words: "--test-only" not in words])
+def test_a_refusal_with_another_cause_costs_no_wish(fake_slurm: FakeSlurm, refuses: Callable[..., bool]) -> None:
+    fake_slurm.refuses = refuses
+    with pytest.raises(ExecutorError):
+        executor().start(Job("fit", "true", run_limit=8 * 3600), SCOPE, Avoided([], ["n0"]))
+    assert sum("--test-only" not in words for words in fake_slurm.commands) == 1
+
+
+def test_a_time_for_which_a_batch_job_would_wait_for_ever_is_shortened(fake_slurm: FakeSlurm) -> None:
+    connected, job, seen = executor(), Job("fit", "true", order=7, run_limit=8 * 3600), []
+    for _ in range(3):
+        connected.start(job, SCOPE, Avoided())
+        time = options_of_last(fake_slurm, "--time")
+        seen.append((time, adjusted(fake_slurm, connected, job, Avoided(), "PartitionTimeLimit")[:7]))
+    assert seen == [("485", "scancel"), ("480", "scancel"), ("", "")]
+
+
+def test_a_pending_batch_job_follows_the_drains_and_keeps_its_place(fake_slurm: FakeSlurm) -> None:
+    connected, job = executor(), Job("fit", "#SBATCH -x own", order=7)
+    connected.start(job, SCOPE, Avoided(["n0"]))
+    assert options_of_last(fake_slurm, "--exclude") == "own,n0"
+    requests = [adjusted(fake_slurm, connected, job, Avoided(nodes)) for nodes in (["n0"], ["n1"], ["n1"], [])]
+    assert requests == [
+        "",
+        "scontrol update JobId=12 ExcNodeList=own,n1",
+        "",
+        "scontrol update JobId=12 ExcNodeList=own",
+    ]
+
+
+def test_a_job_with_one_possible_node_goes_back_to_it(fake_slurm: FakeSlurm) -> None:
+    connected, job, avoided = executor(), Job("fit", "true", order=7), Avoided(["n2"], ["n0"])
+    connected.start(job, SCOPE, avoided)
+    assert options_of_last(fake_slurm, "--exclude") == "n2,n0"
+    assert adjusted(fake_slurm, connected, job, avoided, "BadConstraints").endswith("ExcNodeList=n2")
+    assert not adjusted(fake_slurm, connected, job, avoided)
+
+    fake_slurm.refuses = lambda words: "--exclude=n2,n0" in words
+    connected.start(job, SCOPE, avoided)
+    assert (options_of_last(fake_slurm, "--exclude"), adjusted(fake_slurm, connected, job, avoided)) == ("n2", "")

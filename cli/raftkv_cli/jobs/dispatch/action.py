@@ -26,6 +26,11 @@ DISPATCH = Action(
     ),
     (
         QUEUE,
+        Option(
+            "--all-jobs",
+            "also launch jobs with --here, --directory, --env or a gpu_model (default: leave them to `job work`)",
+        ),
+        Option("--logs", "directory for the output of jobs, which Slurm's nodes share (default raftkv-logs)", "DIR"),
         ttl_option("")._replace(help="TTL of the claims; jobs survive an outage of half of it (default 4h)"),
         duration_option("--interval", "time between two polls of the executor (default 5)"),
         Option(
@@ -42,10 +47,10 @@ DISPATCH = Action(
         "Nothing before the claim uses an attempt: the job waits with the executor's reason, and the pause between its "
         "launches grows from 5 seconds to 4 minutes. A launch that cannot start, has an older template, or in Slurm "
         "has only the endpoints of removed members, is replaced after 5 minutes.\n\n"
-        "The dispatcher stores nothing, so it can be killed, run twice, and started during an outage."
+        "The dispatcher stores only its registration, so it can be killed, run twice, and started during an outage."
     ),
     examples=(
-        ("raftkv job dispatch slurm header.sh --queue train", "on a login node"),
+        ("raftkv job dispatch slurm header.sh --queue train --all-jobs", "on a login node"),
         ("raftkv job dispatch kubernetes pod.yaml --queue train", "wherever kubectl reaches the cluster"),
     ),
 )

@@ -3,22 +3,31 @@
 import codecs
 import os
 import shutil
+import signal
+import socket
 import time
 from contextlib import contextmanager, suppress
 from typing import Final, Iterator
 
+from raftkv.api.blocking.jobs import Jobs
+from raftkv.client.recipes.base.names import prefix_of
 from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.errors import NoSpace, RaftKVError
+from raftkv.jobs.placement.dispatchers import SLURM, DispatcherRecord
 from raftkv_cli.call import Call
+from raftkv_cli.client_log import warnings_on_stderr
 from raftkv_cli.connection.command_endpoints import CommandEndpoints
-from raftkv_cli.connection.connect import is_etcd, login
-from raftkv_cli.holds.cluster_variables import given_options, variable_of
+from raftkv_cli.connection.connect import client_arguments, is_etcd, login
+from raftkv_cli.holds.cluster_variables import FILES, given_options, variable_of
 from raftkv_cli.jobs.dispatch.executor import Executor, ExecutorError, Unusable, digest
 from raftkv_cli.jobs.dispatch.kubernetes import Kubernetes
 from raftkv_cli.jobs.dispatch.loop import Dispatcher, Limits
+from raftkv_cli.jobs.dispatch.presence import Presence
 from raftkv_cli.jobs.dispatch.slurm import Slurm
 from raftkv_cli.jobs.options import queue_of
+from raftkv_cli.jobs.work.launch import log_directory
 from raftkv_cli.output import write_message
+from raftkv_cli.signals import Terminated
 from raftkv_cli.spec import Failed, UsageError
 
 TTL_S: Final = 4 * 3600
@@ -27,6 +36,8 @@ PENDING_MAX: Final = 20
 KEEP_FAILED_S: Final = 24 * 3600
 REPEAT_S: Final = 60
 """How often the same message is repeated, and how often the queue gets its upkeep."""
+SURVEY_S: Final = 600
+"""How often the nodes and GPU models of the executor are read."""
 TEMPLATE_BYTES_MAX: Final = 1024 * 1024
 
 
@@ -60,8 +71,36 @@ def run(call: Call, name: str) -> None:
         raise Failed(f"the template {call.arguments['TEMPLATE']} cannot be used: {error}") from None
     queue = os.fsdecode(queue_of(call))
     limits = Limits(call.number("--max-pending", PENDING_MAX), call.seconds("--keep-failed", KEEP_FAILED_S), interval_s)
-    dispatcher = None
+    while True:
+        with _through_outage(interval_s, log):
+            jobs.is_paused()  # The answer tells the client the id of its cluster.
+            scope = digest(call.client._kv_engine.cluster_view.cluster_id, queue, place)
+            record = DispatcherRecord(name, scope, socket.gethostname(), call.flag("--all-jobs"))
+            dispatcher = Dispatcher(jobs, executor, _at_site(record, executor), limits, log.say)
+            break
+    presence = Presence(
+        client_arguments(call.settings),
+        prefix_of(queue_of(call)),
+        lambda: (dispatcher.record, executor.site.nodes),
+        _logs(call) if name == SLURM else "",
+        dispatcher.written,
+        log.say,
+    )
+    try:
+        with warnings_on_stderr("job dispatch"), presence:
+            log.say(f"dispatching the jobs of queue {queue} to {name}, as {record.name}")
+            _dispatch(call, jobs, dispatcher, executor, log)
+    except KeyboardInterrupt as stop:
+        number = signal.Signals(stop.number if isinstance(stop, Terminated) else signal.SIGINT)
+        log.say(f"stopped by {number.name}: its launches continue, and other jobs wait until it is started again")
+        raise
+
+
+def _dispatch(call: Call, jobs: Jobs, dispatcher: Dispatcher, executor: Executor, log: _Log) -> None:
+    """Returns only by an exception."""
+    interval_s = call.seconds("--interval", INTERVAL_S)
     tends_at = 0.0
+    surveys_at = time.monotonic() + SURVEY_S
     while True:
         began_at = time.monotonic()
         with _through_outage(interval_s, log):
@@ -69,13 +108,16 @@ def run(call: Call, name: str) -> None:
                 tends_at = began_at + REPEAT_S
                 with suppress(NoSpace):
                     jobs.reap()
-            if dispatcher is None:
-                jobs.is_paused()  # The answer tells the client the id of its cluster.
-                scope = digest(call.client._kv_engine.cluster_view.cluster_id, queue, place)
-                dispatcher = Dispatcher(jobs, executor, scope, limits, log.say)
-                log.say(f"dispatching the jobs of queue {queue} to {name}")
+            if began_at >= surveys_at:
+                surveys_at = began_at + SURVEY_S
+                executor.survey()
+                dispatcher.record = _at_site(dispatcher.record, executor)
             dispatcher.run_pass()
         time.sleep(max(0.0, began_at + interval_s - time.monotonic()))
+
+
+def _at_site(record: DispatcherRecord, executor: Executor) -> DispatcherRecord:
+    return record._replace(gpu_models=executor.site.gpu_models, cluster=executor.site.cluster)
 
 
 @contextmanager
@@ -92,23 +134,31 @@ def _through_outage(interval_s: float, log: _Log) -> Iterator[None]:
 
 def _executor(call: Call, name: str, log: _Log) -> Executor:
     for option in ("--gpu-resource", "--keep-failed"):
-        if name == "slurm" and option in call.options:
+        if name == SLURM and option in call.options:
             raise UsageError(f"{option} is only for kubernetes")
+    if name != SLURM and "--logs" in call.options:
+        raise UsageError("--logs is only for slurm")
     template = _read(call.arguments["TEMPLATE"])
-    for program in ("sbatch", "squeue", "scancel", "scontrol") if name == "slurm" else ("kubectl",):
+    for program in ("sbatch", "squeue", "scancel", "scontrol") if name == SLURM else ("kubectl",):
         if not shutil.which(program):
             raise Failed(f"dispatching to {name} needs {program}, which is not on the PATH")
     queue = os.fsdecode(queue_of(call))
     ttl_s = call.seconds("--ttl", TTL_S)
     if name == "kubernetes":
         return Kubernetes(template, queue, ttl_s, call.text("--gpu-resource", "nvidia.com/gpu"))
-    variables = {variable_of(option): value for option, value in given_options(call).items()}
+    # The paths are absolute, because a job may have a directory of its own.
+    variables = {name: os.path.abspath(os.environ[name]) for name in map(variable_of, FILES) if os.environ.get(name)}
+    variables |= {variable_of(option): value for option, value in given_options(call).items()}
     if not os.environ.get("RAFTKV_ENDPOINTS"):
         variables.setdefault("RAFTKV_ENDPOINTS", ",".join(call.settings.endpoints))
     if call.settings.user is not None:
         variables |= {"RAFTKV_USER": call.settings.user, "RAFTKV_PASSWORD": call.settings.password or ""}
     endpoints = CommandEndpoints(call.settings, call.client._kv_engine.cluster_view)
-    return Slurm(template, queue, ttl_s, variables, endpoints, log.say)
+    return Slurm(template, queue, ttl_s, variables, endpoints, log.say, _logs(call))
+
+
+def _logs(call: Call) -> str:
+    return log_directory(os.path.abspath(call.text("--logs", "raftkv-logs")), os.fsdecode(queue_of(call)))
 
 
 def _read(path: str) -> str:

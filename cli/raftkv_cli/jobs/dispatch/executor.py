@@ -7,9 +7,10 @@ import subprocess
 import tempfile
 import time
 from contextlib import suppress
-from typing import Final, Hashable, Mapping, NamedTuple, Protocol
+from typing import Callable, Final, Hashable, Mapping, NamedTuple, Protocol, Sequence
 
 from raftkv.jobs.model.job import Job
+from raftkv.jobs.model.options import user_resources
 from raftkv_cli.jobs.dispatch.rule import Launch
 from raftkv_cli.jobs.options import bytes_of, pairs
 
@@ -28,20 +29,57 @@ class Unusable(Exception):
     """A template or a job can never be launched."""
 
 
+class Site(NamedTuple):
+    """What an executor knows about its cluster."""
+
+    nodes: Sequence[str] = ()
+    """Only these can be avoided."""
+    gpu_models: Sequence[str] = ()
+    cluster: str = ""
+
+
+class Demand(NamedTuple):
+    """What a job asks of the executor, beside its resources."""
+
+    kind: Hashable = None
+    """The options that decide when a launch can start."""
+    details: Hashable = None
+    """The other options. Launches that are equal in both fail alike before their claims."""
+    runs_once: bool = False
+    """The job must not start again after an interruption."""
+    names_output: bool = False
+    """The job has a say in the path of its output, which may therefore be any file."""
+
+
+class Avoided(NamedTuple):
+    """The nodes that a launch stays away from."""
+
+    drained: Sequence[str] = ()
+    failing: Sequence[str] = ()
+    """These are avoided only if the job can run on others."""
+
+
 class Executor(Protocol):
     grace_s: float
     """The time between SIGTERM and SIGKILL."""
+    site: Site
 
     def connect(self) -> str:
         """Check the template, and return a name for the place of the launches. Raises Unusable or ExecutorError."""
 
-    def demand(self, job: Job) -> Hashable:
-        """What the job asks for beside its resources. Raises Unusable."""
+    def survey(self) -> None:
+        """Read `site` again. Raises ExecutorError."""
+
+    def demand(self, job: Job) -> Demand:
+        """Raises Unusable."""
 
     def launches(self, scope: str, holders: Mapping[str, str]) -> list[Launch]:
         """The launches with this scope, oldest first. `holders` maps each job to the worker that has claimed it."""
 
-    def start(self, job: Job, scope: str) -> None: ...
+    def start(self, job: Job, scope: str, avoided: Avoided) -> None: ...
+
+    def adjust(self, launch: Launch, job: Job, avoided: Avoided) -> bool:
+        """Keep a pending launch up to date. Returns whether that has needed a request."""
 
     def remove(self, handle: str) -> None: ...
 
@@ -56,13 +94,18 @@ class Assignment(NamedTuple):
     grace_s: float
     limit_s: float = 0.0
     """A time limit that the launch has to enforce by itself."""
+    logs: str = ""
+    """The folder for the logs of this queue, which the dispatcher shares with the launch."""
+    remark: str = ""
+    """Which of the job's wishes the executor has refused."""
 
 
 def claim_words(job: Job, queue: str, ttl_s: float, assignment: Assignment) -> list[str]:
-    """The command of a launch."""
+    """The command of a launch. It adds RUNS_COMMANDS by itself, so one of 0.9 cannot claim what it would ignore."""
+    resources = user_resources(job.resources)
     return [
         *("raftkv", "job", "claim", f"--id={job.id}", f"--queue={queue}", f"--ttl={ttl_s}", f"--wait={CLAIM_WAIT_S}"),
-        *([f"--resources={pairs(job.resources)}"] if job.resources else []),
+        *([f"--resources={pairs(resources)}"] if resources else []),
         f"--launch={json.dumps(assignment._asdict())}",
     ]
 
@@ -77,8 +120,17 @@ def digest(*parts: object) -> str:
     return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).hexdigest()[:8]
 
 
-def output_of(*words: str, given: str = "", environment: Mapping[str, str] | None = None, hopeless: bytes = b"") -> str:
-    """Run a command with the input `given`. It is killed once it prints `hopeless` on stderr. Raises ExecutorError."""
+def output_of(
+    *words: str,
+    given: str = "",
+    environment: Mapping[str, str] | None = None,
+    hopeless: bytes = b"",
+    on_warning: Callable[[str], None] = lambda _: None,
+) -> str:
+    """Run a command with the input `given`. Raises ExecutorError.
+
+    It is killed once it prints `hopeless` on stderr. If it succeeds, `on_warning` gets what it has printed there.
+    """
     ends_at = time.monotonic() + COMMAND_S_MAX
     try:
         with tempfile.TemporaryFile() as source:
@@ -102,13 +154,15 @@ def output_of(*words: str, given: str = "", environment: Mapping[str, str] | Non
             process.kill()
     if process.returncode:
         raise ExecutorError(_one_line(errors) or f"{words[0]} has exited with {process.returncode}")
+    if warning := _one_line(errors):
+        on_warning(warning)
     return output.decode(errors="replace")
 
 
 def last_line(path: str) -> str:
     """The last line of a log, or "" if this machine cannot read it."""
     with suppress(OSError, IndexError):
-        if os.path.isfile(path):
+        if os.path.isfile(path) and not os.path.islink(path):
             with open(path, "rb") as log:
                 log.seek(max(0, os.path.getsize(path) - LAST_LINE_BYTES_MAX))
                 return _one_line(log.read(LAST_LINE_BYTES_MAX).strip().splitlines()[-1])

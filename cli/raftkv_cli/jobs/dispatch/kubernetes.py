@@ -9,13 +9,17 @@ import itertools
 import json
 import math
 import re
-from typing import Any, Final, Hashable, Mapping
+from typing import Any, Final, Mapping
 
 from raftkv.common.exit_codes import SAVED
 from raftkv.jobs.model.job import Job
+from raftkv.jobs.model.options import user_resources
 from raftkv_cli.jobs.dispatch.executor import (
     Assignment,
+    Avoided,
+    Demand,
     ExecutorError,
+    Site,
     Unusable,
     check_script,
     claim_words,
@@ -49,6 +53,8 @@ CAUSES: Final = {
     "EvictionByEvictionAPI": "evicted",
     "TerminationByKubelet": "evicted",
 }
+OUTSIDE_CAUSES: Final = ("(PreemptionByScheduler)", "(Preempting)", "(EvictionByEvictionAPI)")
+"""The job itself can cause the others, as with a full disk."""
 _STARTING: Final = ("ContainerCreating", "PodInitializing", "")
 _PASSING: Final = re.compile(
     r"connection|Unable to connect|timed out|timeout|ServiceUnavailable|InternalError|TooManyRequests", re.IGNORECASE
@@ -77,6 +83,7 @@ def _kubectl(*words: str, given: str = "") -> Json:
 class Kubernetes:
     def __init__(self, template: str, queue: str, ttl_s: float, gpu_resource: str) -> None:
         self.grace_s = 0.0
+        self.site = Site()
         self._text = template
         self._queue = queue
         self._ttl_s = ttl_s
@@ -136,10 +143,13 @@ class Kubernetes:
     def _read_namespace_uid(self) -> str:
         return str(_kubectl("get", "--raw", self._namespace)["metadata"]["uid"])
 
-    def demand(self, job: Job) -> Hashable:
+    def survey(self) -> None:
+        """The dispatcher's Role cannot read nodes."""
+
+    def demand(self, job: Job) -> Demand:
         if not self._container.get("command"):
             check_script(job.payload)
-        return None
+        return Demand()
 
     def launches(self, scope: str, holders: Mapping[str, str]) -> list[Launch]:
         pods = _kubectl("get", "--raw", f"{self._namespace}/pods?labelSelector={LABEL}={scope}")["items"]
@@ -169,13 +179,14 @@ class Kubernetes:
                     cause or last_words,
                     handle="" if "deletionTimestamp" in meta else f"{name}/{meta['uid']}",
                     has_failure_log=has_failure_log,
+                    is_cause_outside=cause.endswith(OUTSIDE_CAUSES),
                 )
             )
         self._names = {pod["metadata"]["name"] for pod in pods}
         self._kept = [launch.handle for launch in found if launch.has_failure_log and launch.handle]
         return found
 
-    def start(self, job: Job, scope: str) -> None:
+    def start(self, job: Job, scope: str, avoided: Avoided) -> None:
         # Two dispatchers choose the same name, so only one pod is made.
         stem = f"{self._stem}-{scope}-{digest(job.id, job.order, job.attempt, job.returns)}"
         name = next(name for number in itertools.count() if (name := f"{stem}-{number}") not in self._names)
@@ -185,6 +196,9 @@ class Kubernetes:
             if "count/pods" in str(error) and self._kept:  # This quota counts failed pods, and work goes before logs.
                 self.remove(self._kept.pop(0))
             raise
+
+    def adjust(self, launch: Launch, job: Job, avoided: Avoided) -> bool:
+        return False
 
     def _create(self, pod: Json, options: str = "") -> None:
         url = f"{self._namespace}/pods?fieldValidation=Strict{options}"
@@ -222,7 +236,9 @@ class Kubernetes:
             each.setdefault("terminationMessagePolicy", "FallbackToLogsOnError")
         for variable, field in FIELDS.items():
             container.setdefault("env", []).append({"name": variable, "valueFrom": {"fieldRef": {"fieldPath": field}}})
-        for (resource, amount), side in itertools.product(job.resources.items(), ("requests", "limits")):
+        for (resource, amount), side in itertools.product(
+            user_resources(job.resources).items(), ("requests", "limits")
+        ):
             key, factor, unit = self._units[resource]
             container.setdefault("resources", {}).setdefault(side, {})[key] = f"{math.ceil(amount * factor)}{unit}"
         assignment = Assignment("kubernetes", scope, job.order, self.grace_s, limit_s)

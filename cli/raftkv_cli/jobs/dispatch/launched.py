@@ -2,96 +2,50 @@
 
 import json
 import os
-import signal
+import shutil
 import threading
 import time
 from contextlib import contextmanager, suppress
-from typing import Final, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Final, Iterator, Mapping
 
 from raftkv.api.blocking.job_claim import JobClaim
-from raftkv.common.exit_codes import SAVED
-from raftkv.errors import FencingTokenStale, NotAcquired
+from raftkv.common.exit_codes import SAVE_FILE_VARIABLE, SAVED
+from raftkv.errors import FencingTokenStale, InvalidRequest, NoSpace, NotAcquired, RaftKVError
 from raftkv.jobs import tooling
+from raftkv.jobs.fleet.logs import store_log
 from raftkv.jobs.model.job import NAME_BYTES_MAX, Job
+from raftkv.jobs.model.options import RUNS_COMMANDS
+from raftkv.jobs.placement.dispatchers import SLURM, dispatcher_name
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.holds.holding import TTL_SECONDS, rules_of
 from raftkv_cli.holds.waiting import wait_to_acquire
 from raftkv_cli.jobs.dispatch import squeue
-from raftkv_cli.jobs.dispatch.executor import Assignment, ExecutorError, last_line
-from raftkv_cli.jobs.dispatch.kubernetes import launch_id_for
+from raftkv_cli.jobs.dispatch.executor import LAST_LINE_BYTES_MAX, Assignment, ExecutorError
+from raftkv_cli.jobs.dispatch.output_copy import OutputCopy
+from raftkv_cli.jobs.dispatch.surroundings import OwnBatchJob, OwnPod, Run, event_of
 from raftkv_cli.jobs.job_command import is_completed, job_variables, read_result
 from raftkv_cli.jobs.options import queue_of, resources
+from raftkv_cli.jobs.work.causes import last_lines
+from raftkv_cli.jobs.work.launch import command_of, log_name
 from raftkv_cli.output import write_message
 from raftkv_cli.spec import UsageError
 from raftkv_cli.stop_signals import StopSignals
 from raftkv_cli.supervision.exit_cause import Work
 from raftkv_cli.supervision.held_command import check_runnable, run_while_held
-from raftkv_cli.supervision.verdict import verdict_of
+from raftkv_cli.supervision.verdict import Stop, verdict_of
 
 POLL_S: Final = 0.2
-ASK_AGAIN_S: Final = 5.0
-
-
-class _Pod:
-    """The pod in which this process runs. It has no login to Kubernetes, so the dispatcher records its causes."""
-
-    def __init__(self, scope: str) -> None:
-        self.node = os.environ["RAFTKV_POD_NODE"]
-        self.id = launch_id_for(scope, os.environ["RAFTKV_POD_UID"])
-        self.link = f"pod/{os.environ['RAFTKV_POD_NAME']}"
-
-    def stop(self) -> None:
-        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
-
-    def interruption(self, signals: StopSignals) -> str:
-        return ""
-
-
-class _BatchJob:
-    """The batch job in which this process runs."""
-
-    def __init__(self, scope: str) -> None:
-        self._batch_id = os.environ["SLURM_JOB_ID"]
-        self._run = os.environ.get("SLURM_RESTART_COUNT", "0")
-        self.node = os.environ["SLURMD_NODENAME"]
-        self.id = f"{scope}/{self._batch_id}/{self._run}"
-        # Without squeue, the outcome could never be confirmed. That has to show before the claim.
-        self.link = self._read().log
-
-    def _read(self) -> squeue.BatchJob:
-        for batch in squeue.batch_jobs(f"--jobs={self._batch_id}"):
-            return batch
-        raise ExecutorError(f"squeue does not list batch job {self._batch_id}")
-
-    def stop(self) -> None:
-        """A SIGTERM from this process would make srun kill its step at once."""
-        with suppress(ExecutorError):
-            squeue.slurm("scancel", self._batch_id)
-
-    def interruption(self, signals: StopSignals) -> str:
-        while True:
-            try:
-                batch = self._read()
-                break
-            except ExecutorError as error:
-                write_message("job", f"cannot ask Slurm whether it has interrupted this job: {error}")
-                if signals.received:  # SIGKILL follows soon.
-                    return "stopped by Slurm"
-                time.sleep(ASK_AGAIN_S)
-        if batch.cause or (
-            batch.run == self._run and batch.state not in {"COMPLETING", *squeue.ENDED, *squeue.WAITING}
-        ):
-            return batch.cause
-        if squeue.is_any_down(os.environ.get("SLURM_JOB_NODELIST", self.node)):
-            return squeue.LOST_NODE
-        return "cancelled in Slurm" if batch.run == self._run else "requeued by Slurm"
 
 
 class _Stopper:
     """Stops the command as the executor would, at a cancel or at the time limit."""
 
-    def __init__(self, launch: _Pod | _BatchJob, assignment: Assignment, held: JobClaim, signals: StopSignals) -> None:
+    def __init__(
+        self, launch: OwnPod | OwnBatchJob, assignment: Assignment, held: JobClaim, signals: StopSignals
+    ) -> None:
         self._launch = launch
         self._assignment = assignment
         self._held = held
@@ -126,7 +80,7 @@ def run(call: Call) -> int:
         given = json.loads(call.text("--launch"))
         assignment = Assignment(**{name: given[name] for name in Assignment._fields if name in given})
         job_id = call.arguments["ID"]
-        launch = _BatchJob(assignment.scope) if assignment.executor == "slurm" else _Pod(assignment.scope)
+        launch = OwnBatchJob(assignment.scope) if assignment.executor == SLURM else OwnPod(assignment.scope)
     except (ValueError, TypeError, KeyError):
         raise UsageError("--launch works only in a batch job or pod of `raftkv job dispatch`") from None
     except ExecutorError as error:
@@ -138,53 +92,131 @@ def run(call: Call) -> int:
     ttl_s = call.seconds("--ttl", TTL_SECONDS)
     with (
         StopSignals(call.verb) as signals,
-        call.client.jobs(queue_of(call), ttl=ttl_s, worker=worker, resources=resources(call)) as jobs,
+        call.client.jobs(queue_of(call), ttl=ttl_s, worker=worker, resources=resources(call) | RUNS_COMMANDS) as jobs,
         wait_to_acquire(call, queue_of(call), lambda wait: jobs.claim(wait, job_id=job_id), lambda: "waiting") as held,
     ):
         if held.job.order != assignment.order:
             held.nack()
             raise NotAcquired(f"this launch was made for a removed job with the id {job_id!r}")
         try:
-            return _run_and_report(call, launch, assignment, held, signals)
+            code = _run_and_report(call, launch, assignment, held, signals)
         except FencingTokenStale:
             if is_completed(jobs, held):
                 return exit_codes.OK
             raise
+        if code == exit_codes.OK:
+            with suppress(RaftKVError):  # The job has succeeded anyway, and the next success tries again.
+                tooling.note_success_on(jobs, worker)
+        return code
 
 
 def _run_and_report(
-    call: Call, launch: _Pod | _BatchJob, assignment: Assignment, held: JobClaim, signals: StopSignals
+    call: Call, launch: OwnPod | OwnBatchJob, assignment: Assignment, held: JobClaim, signals: StopSignals
 ) -> int:
+    log = _Log(assignment, held)
     held.heartbeat(link=launch.link)
+    if assignment.remark:
+        write_message(call.verb, assignment.remark)
+    try:
+        own_variables = launch.enter(held.job)
+    except OSError as error:
+        held.fail(f"cannot enter {held.job.directory} on {launch.node}: {error.strerror}")
+        return exit_codes.FAILED
+    run, result = _run(call, launch, assignment, held, signals, own_variables)
+    event = event_of(run, held.job, is_in_slurm=assignment.executor == SLURM)
+    verdict = verdict_of(event)
+    lines = log.finish(has_failed=verdict.kind in ("fail", "fail finally"))
+    if verdict.kind == "complete":
+        held.complete(result)
+        return exit_codes.OK
+    if verdict.kind == "give back":
+        tooling.give_back(held, f"{verdict.why}; see {launch.link}", is_unsaved=verdict.is_unsaved)
+        write_message(call.verb, f"job {held.id} was given back: {verdict.why}")
+        return SAVED
+    remark = f"; {assignment.remark}" if assignment.remark and event.stop is Stop.TIME_LIMIT else ""
+    line = lines.rpartition("\n")[2][-LAST_LINE_BYTES_MAX:]
+    text = f"{verdict.why}{result and ': '}{result}{remark}; see {launch.link}{line and ', which ends with: '}{line}"
+    tooling.fail(held, text, retry=verdict.kind == "fail", is_unsaved=verdict.is_unsaved)
+    return run.outcome.code or exit_codes.FAILED
+
+
+def _run(
+    call: Call,
+    launch: OwnPod | OwnBatchJob,
+    assignment: Assignment,
+    held: JobClaim,
+    signals: StopSignals,
+    own_variables: Mapping[str, str],
+) -> tuple[Run, str]:
+    """Runs the command, and returns what has happened and the job's result."""
     signals.defer()
     stopper = _Stopper(launch, assignment, held, signals)
     orphan_codes: list[int] = []
+    warnings = [0]
+    work = Work(True, SAVED, on_orphan_exit=orphan_codes.append, is_batch_script=True, on_warning=warnings.append)
     with job_variables(call, held) as variables, stopper.watching():
+        save_file = Path(variables["RAFTKV_JOB_RESULT_FILE"]).with_name("save")
+        # Without PYTHONUNBUFFERED, a Python program seems silent for hours, and loses its last lines if it is killed.
+        unbuffered = {"PYTHONUNBUFFERED": os.environ.get("PYTHONUNBUFFERED", "1")}
         outcome = run_while_held(
-            call.rest or [*_interpreter(held.job), variables["RAFTKV_JOB_FILE"]],
-            variables,
+            call.rest or _command(held.job, variables["RAFTKV_JOB_FILE"]),
+            {**unbuffered, **own_variables, **variables, SAVE_FILE_VARIABLE: str(save_file)},
             stopper.must_kill,
             rules_of(call, call.seconds("--ttl", TTL_SECONDS))._replace(is_killed_by_executor=True),
             received=signals.received,
-            work=Work(is_assigned=True, requeue_code=SAVED, on_orphan_exit=orphan_codes.append, is_batch_script=True),
+            work=work,
         )
         result = read_result(variables)
+        marks = save_file.read_bytes() if save_file.is_file() else b""
     interruption = squeue.OUT_OF_TIME if stopper.is_out_of_time else launch.interruption(signals)
-    verdict = verdict_of(outcome, orphan_codes, interruption)
-    if verdict.kind == "complete":
-        held.complete(result)
-    elif verdict.kind == "give back":
-        tooling.give_back(held, f"{verdict.why}; see {launch.link}")
-        write_message(call.verb, f"job {held.id} was given back: {verdict.why}")
-        return SAVED
-    else:
-        line = last_line(launch.link)
-        held.fail(f"{verdict.why}{result and ': '}{result}; see {launch.link}{line and ', which ends with: '}{line}")
-        return outcome.code or exit_codes.FAILED
-    return outcome.code
+    return Run(outcome, interruption, orphan_codes, warnings[-1], marks), result
+
+
+class _Log:
+    """The copy of an attempt's output, and its entry in `Job.logs`. The job also runs without them.
+
+    The entry names the dispatcher as its machine, because that sends the file, also after the batch job's end.
+    """
+
+    def __init__(self, assignment: Assignment, held: JobClaim) -> None:
+        self._held = held
+        self._sender = dispatcher_name(assignment.executor, assignment.scope)
+        self._directory = "" if held.job.directory else os.getcwd()
+        self._copy: OutputCopy | None = None
+        if assignment.executor == SLURM:
+            with suppress(OSError):  # `job logs` then names the job's link.
+                path = assignment.logs and os.path.join(assignment.logs, log_name(held.job, 0, held.token))
+                self._copy = OutputCopy(path)  # A dispatcher of 0.9 names no folder.
+        self._store("")
+
+    def finish(self, *, has_failed: bool) -> str:
+        """Returns the last lines of the output."""
+        if self._copy is None:
+            return ""
+        self._copy.finish()
+        lines = last_lines(self._copy.tail.decode(errors="replace"))
+        if has_failed or self._copy.problem:
+            self._store(lines if has_failed else "")
+        return lines
+
+    def _store(self, lines: str) -> None:
+        if (copy := self._copy) is None or not copy.path:
+            return
+        store = partial(store_log, machine=self._sender, path=copy.path, directory=self._directory)
+        # The next report matters more, and also shows a lost claim.
+        with suppress(NoSpace, InvalidRequest, FencingTokenStale):
+            tooling.run_with(self._held, lambda claim: store(claim, last_lines=lines, problem=copy.problem))
+
+
+def _command(job: Job, script: str) -> list[str]:
+    """A JSON list has the words of the command, as under `job work`. Any other payload is a script."""
+    with suppress(ValueError):
+        if job.payload.lstrip().startswith("[") and (words := command_of(job.payload))[-1] != job.payload:
+            return words
+    return [*_interpreter(job), script]
 
 
 def _interpreter(job: Job) -> list[str]:
     """The file of the payload is not executed, because the temporary folder may forbid that."""
     named = job.payload.partition("\n")[0][2:].strip().split(maxsplit=1) if job.payload.startswith("#!") else []
-    return named or ["bash", "-eo", "pipefail"]
+    return named or [shutil.which("bash") or "bash", "-eo", "pipefail"]  # The job's own PATH may lack it.

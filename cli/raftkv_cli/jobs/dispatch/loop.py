@@ -14,13 +14,21 @@ from raftkv.api.blocking.jobs import Jobs
 from raftkv.errors import InvalidRequest, JobNotFound, JobState, NoSpace, PreconditionFailed
 from raftkv.jobs import tooling
 from raftkv.jobs.model.job import QUEUED, RUNNING, TEXT_BYTES_MAX, Job, shortened, waiting_text
+from raftkv.jobs.model.options import user_resources
+from raftkv.jobs.model.run_ends import was_last_run_killed
+from raftkv.jobs.placement.dispatchers import DispatcherRecord, cannot_run
 from raftkv_cli.jobs.dispatch.active_jobs import ActiveJobs
-from raftkv_cli.jobs.dispatch.executor import Executor, ExecutorError, Unusable, last_line
+from raftkv_cli.jobs.dispatch.avoidance import Avoidance, described
+from raftkv_cli.jobs.dispatch.executor import Demand, Executor, ExecutorError, Unusable, last_line
 from raftkv_cli.jobs.dispatch.rule import Launch, Situation, Step, decide, launch_id_of, unused_launches
 
-RESOURCES: Final = ("gpu", "cpu", "mem_gb")
 BEHIND: Final = "it waits behind other jobs with the same resources"
 PAUSED: Final = "the queue is paused"
+DRAINED: Final = "the dispatcher is drained"
+KILLED: Final = "its last attempt was killed, and `#SBATCH --no-requeue` forbids another start"
+REFUSED_BY_0_9: Final = "the dispatcher cannot run it: it takes only amounts of"
+LEFT_OVER: Final = "an earlier dispatcher has refused it, so it may be outdated: to launch it, cancel and retry it"
+"""Version 0.9 has advised the owner to use `cd` and `export`, so the job has probably been submitted again."""
 
 
 class Limits(NamedTuple):
@@ -35,8 +43,11 @@ class _Wait:
     """What is remembered about a job while it is queued."""
 
     order: int
+    record: DispatcherRecord
+    """The record by which the job was judged."""
     kind: Hashable = None
     """Jobs of one kind ask for the same, so they share a limit on pending launches."""
+    demand: Demand = field(default_factory=Demand)
     unusable: str = ""
     failures: int = 0
     last_failure: str = ""
@@ -50,7 +61,7 @@ class Dispatcher:
         self,
         jobs: Jobs,
         executor: Executor,
-        scope: str,
+        record: DispatcherRecord,
         limits: Limits,
         say: Callable[[str], None],
         clock: Callable[[], float] = time.monotonic,
@@ -58,7 +69,11 @@ class Dispatcher:
         """Raises RaftKVError."""
         self._jobs = jobs
         self._executor = executor
-        self._scope = scope
+        self._scope = record.scope
+        self.record = record
+        self.written: set[str] = set()
+        """The paths of the logs that may still grow."""
+        self._avoidance = Avoidance(jobs)
         self._limits = limits
         self._say = say
         self._clock = clock
@@ -79,6 +94,7 @@ class Dispatcher:
         # Jobs and claims are read before launches. So a holder that is not listed has really gone.
         active = self._active.catch_up()
         workers = tooling.holders(self._jobs)
+        self._note_written(active)
         holders = {job_id: launch_id_of(worker) for job_id, worker in workers.items()}
         queued = sorted((job for job in active.values() if job.state == QUEUED), key=_position)
         self._waits = {job.id: self._wait_of(job) for job in queued}
@@ -87,22 +103,38 @@ class Dispatcher:
         except ExecutorError as error:
             for job in queued[: self._limits.pending_max]:
                 with self._tolerating(job.id):
-                    self._report(job, str(error))
+                    self._report(job, self._waits[job.id].unusable or str(error))
             raise
+        if self._avoidance.read_drains(self._executor.site.nodes):
+            for wait in self._waits.values():  # The cause of a refusal may be gone.
+                wait.refusals = []
         situations = dict(self._of_queued(queued, launches, holders, is_paused))
+        due = [each.job for each in situations.values() if each.job and not each.obstacle]
+        self._avoidance.read_failures(due, active.values())
         for job_id in launches.keys() - situations.keys():
             situations[job_id] = Situation(active.get(job_id), launches[job_id], holders.get(job_id, ""))
         self._record_causes(holders)
         self._take_steps(situations)
 
+    def _note_written(self, active: Mapping[str, Job]) -> None:
+        """Another thread reads the set, so a path that stays is never missing in it."""
+        written = {job.logs[-1]["path"] for job in active.values() if job.state == RUNNING and job.logs}
+        self.written &= written
+        self.written |= written
+
     def _wait_of(self, job: Job) -> _Wait:
-        if (wait := self._waits.get(job.id)) is not None and wait.order == job.order:
+        if waiting_text(job).startswith((REFUSED_BY_0_9, LEFT_OVER)):
+            return _Wait(job.order, self.record, unusable=LEFT_OVER)
+        wait = self._waits.get(job.id)
+        if wait is not None and (wait.order, wait.record) == (job.order, self.record) and wait.unusable != LEFT_OVER:
             return wait
         try:
-            _check_options(job)
-            return _Wait(job.order, (frozenset(job.resources.items()), self._executor.demand(job)))
+            if refusal := self.record.refusal(job):
+                raise Unusable(refusal)
+            demand = self._executor.demand(job)
         except Unusable as error:
-            return _Wait(job.order, unusable=f"the dispatcher cannot run it: {error}")
+            return _Wait(job.order, self.record, unusable=cannot_run(error))
+        return _Wait(job.order, self.record, (frozenset(user_resources(job.resources).items()), demand.kind), demand)
 
     def _observe(self, listed: list[Launch], holders: Mapping[str, str]) -> dict[str, list[Launch]]:
         """Complete the executor's list with the missing and the refused launches, and group it by job."""
@@ -130,6 +162,7 @@ class Dispatcher:
         self, queued: list[Job], launches: Mapping[str, list[Launch]], holders: Mapping[str, str], is_paused: bool
     ) -> Iterator[tuple[str, Situation]]:
         places: Counter[Hashable] = Counter()
+        stopped = PAUSED if is_paused else DRAINED if self.record.name in self._avoidance.drained else ""
         for job in queued:
             wait = self._waits[job.id]
             own = launches.get(job.id, [])
@@ -137,16 +170,21 @@ class Dispatcher:
                 if last.state == "ended" and last.id != wait.last_failure:
                     wait.last_failure = last.id
                     wait.failures += 1
-            places[wait.kind] += job.id not in holders
-            is_behind = places[wait.kind] > self._limits.pending_max
-            obstacle = wait.unusable or (BEHIND if is_behind else PAUSED if is_paused else "")
+            # A job whose launches fail holds up only the jobs with equal launches, which would fail too.
+            equal = wait.kind, wait.demand.details
+            needs_place = job.id not in holders
+            is_behind = places[wait.kind] + places[equal] + needs_place > self._limits.pending_max
+            places[equal if wait.failures else wait.kind] += needs_place and not is_behind
+            obstacle = wait.unusable or (BEHIND if is_behind else stopped)
             yield job.id, Situation(job, own, holders.get(job.id, ""), obstacle, wait.failures)
 
     def _record_causes(self, holders: Mapping[str, str]) -> None:
         for launch in list(self._unrecorded.values()):
             if holders.get(launch.job_id) != launch.id:
                 with self._tolerating(launch.job_id):
-                    tooling.add_cause(self._jobs, launch.job_id, f":{launch.id}", launch.cause)
+                    tooling.add_cause(
+                        self._jobs, launch.job_id, f":{launch.id}", launch.cause, is_outside=launch.is_cause_outside
+                    )
                 del self._unrecorded[launch.id]
 
     def _take_steps(self, situations: Mapping[str, Situation]) -> None:
@@ -174,7 +212,7 @@ class Dispatcher:
         job = situation.job
         if step.kind == "report":
             assert job is not None
-            return self._report(job, _with_output(step))
+            return self._report_and_adjust(job, step)
         now = self._active.read_again(job_id)
         if _progress_of(now) != _progress_of(job):
             return True  # The watch lags, and the launch or another dispatcher may be ahead.
@@ -184,14 +222,28 @@ class Dispatcher:
             return True
         assert now is not None
         wait = self._waits[job_id]
+        if wait.demand.runs_once and was_last_run_killed(now):
+            self._active.note(tooling.fail_finally(self._jobs, now, f"{KILLED}: {now.error}"))
+            self._say(f"job {job_id} has failed: {KILLED}")
+            return True
+        avoided = self._avoidance.of(now)
         try:
-            self._executor.start(now, self._scope)
+            self._executor.start(now, self._scope, avoided)
             wait.refusals = []
             self._say(f"job {job_id}: launched")
         except ExecutorError as error:
             wait.refusals = [Launch(f"refusal {wait.failures} of {job_id}", job_id, now.order, "ended", str(error))]
-            self._report(now, str(error))
+            self._report(now, str(error) + described(avoided))
         return True
+
+    def _report_and_adjust(self, job: Job, step: Step) -> bool:
+        """Returns whether that has needed a request."""
+        if step.launch is None:
+            return self._report(job, step.text)
+        avoided = self._avoidance.of(job)
+        is_adjusted = step.launch.state == "pending" and self._executor.adjust(step.launch, job, avoided)
+        remarks = described(avoided) if step.launch.state != "running" else ""
+        return self._report(job, _with_output(step, self._waits[job.id].demand) + remarks) or is_adjusted
 
     def _report(self, job: Job, text: str) -> bool:
         """Returns whether the text is new."""
@@ -208,7 +260,9 @@ class Dispatcher:
         # The claim is read after the job. If the launch had reported meanwhile, the next attempt would fail instead.
         job = self._jobs.show(job_id)
         if launch_id_of(tooling.holders(self._jobs, job_id).get(job_id, "")) == step.launch.id:
-            text = f"{step.text}; see {job.link}" if step.launch.state == "missing" and job.link else _with_output(step)
+            text = f"{step.text}; see {job.link}" if step.launch.state == "missing" and job.link else step.text
+            with suppress(Unusable):  # Another template may have launched it.
+                text = _with_output(step._replace(text=text), self._executor.demand(job))
             self._active.note(self._jobs.fail_attempt(job_id, text, if_revision=job.revision))
             self._say(f"job {job_id}: {'the attempt has failed' if job.state == RUNNING else 'freed'}: {text}")
 
@@ -236,19 +290,11 @@ def _progress_of(job: Job | None) -> object:
     return job.revision if job.state == QUEUED else job.owners
 
 
-def _with_output(step: Step) -> str:
+def _with_output(step: Step, demand: Demand) -> str:
     if step.launch is None or not step.launch.log:
         return step.text
     if not os.path.isdir(os.path.dirname(step.launch.log)):
         return f"{step.text}, whose folder the dispatcher does not find"
-    line = last_line(step.launch.log)
+    # The dispatcher reads no file that a submitter has chosen.
+    line = "" if demand.names_output else last_line(step.launch.log)
     return f"{step.text}, which ends with: {line}" if line else step.text
-
-
-def _check_options(job: Job) -> None:
-    """A command's directory or environment is a resource too."""
-    if job.workers > 1 or any(name not in RESOURCES or isinstance(n, str) for name, n in job.resources.items()):
-        raise Unusable(
-            f"it takes only amounts of {', '.join(RESOURCES)}, and none of --workers, --here, --directory, --env "
-            "and --sigterm; use `cd` and `export` in the payload"
-        )

@@ -38,6 +38,8 @@ class Launch(NamedTuple):
     """What the executor needs to remove it. Empty if it cannot be removed."""
     has_failure_log: bool = False
     """It has failed and occupies no resources, and its removal would delete its log."""
+    is_cause_outside: bool = False
+    """The `cause` shows that somebody outside the job has stopped it."""
     age_s: float = 0.0
     """For how long this process has seen it in this state."""
 

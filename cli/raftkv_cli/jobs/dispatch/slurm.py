@@ -1,23 +1,34 @@
 """Launches as batch jobs. Each run of a batch job that Slurm requeues is a launch of its own.
 
 The comment of a batch job proves whose it is, because a payload may choose the name.
+Two options are only wishes, which are given up if Slurm could never grant them: more time for a run limit, and other
+nodes than those on which attempts have failed.
 """
 
+import math
 import os
 import re
 import shlex
 import shutil
 import sys
-from typing import Callable, Final, Hashable, Mapping, Sequence
+from contextlib import suppress
+from functools import cache
+from typing import Callable, Final, Hashable, Mapping, NamedTuple, Sequence
 from urllib.parse import quote, unquote
 
 from raftkv.jobs.model.job import Job, machine_of
+from raftkv.jobs.model.options import user_resources
+from raftkv.jobs.model.resources import GPU_MODEL
+from raftkv.jobs.placement.dispatchers import SLURM
 from raftkv_cli.connection.command_endpoints import CommandEndpoints
 from raftkv_cli.jobs.dispatch import directives, squeue
 from raftkv_cli.jobs.dispatch.directives import Directive, directive, value_of
 from raftkv_cli.jobs.dispatch.executor import (
     Assignment,
+    Avoided,
+    Demand,
     ExecutorError,
+    Site,
     Unusable,
     check_script,
     claim_words,
@@ -32,6 +43,26 @@ NAME_CHARACTERS_MAX: Final = 100
 _SETTINGS: Final = ("SLURM_CONF", "SLURM_CLUSTERS", "SLURM_JWT")
 _IS_FULL: Final = b"sleeping and retrying"
 """sbatch says this at MaxJobCount, and would then block the dispatcher for minutes."""
+PREPARATION_S: Final = 300
+"""What --time allows for the template's commands, because a run limit begins only with the claim."""
+WARNING_LEAD_S: Final = 60
+"""How long before the time limit Slurm sends a --signal that names no time."""
+_TOO_LONG: Final = re.compile(r"PartitionTimeLimit|MaxWall")
+_NO_NODE: Final = re.compile(r"BadConstraints|PartitionConfig|PartitionNodeLimit|UnavailableNodes|Nodes required")
+"""These are the reasons of pending batch jobs. Slurm accepts much that it can never start."""
+_SET_HERE: Final = ("comment", "export", "exclude")
+
+
+class _Sent(NamedTuple):
+    """What this process has asked for in a batch job."""
+
+    mark: str = ""
+    """The beginning of its comment, which a site's plugin may have replaced."""
+    minutes: int = 0
+    """The time for the job's run limit, or 0."""
+    excluded: Sequence[str] | None = ()
+    """The nodes that it avoids, or None if that is not known."""
+    avoids_failing: bool = True
 
 
 class Slurm:
@@ -43,10 +74,18 @@ class Slurm:
         variables: Mapping[str, str],
         endpoints: CommandEndpoints,
         say: Callable[[str], None],
+        logs: str = "",
     ) -> None:
         """With `variables`, a launch reaches raftkv until its members move. Raises Unusable."""
         self._endpoints = endpoints
         self.grace_s = 0.0
+        self.site = Site()
+        self._logs = logs
+        self._sent: dict[str, _Sent] = {}
+        self._reasons: dict[str, str] = {}
+        """Why each batch job is pending."""
+        self._too_long: dict[Hashable, int] = {}
+        """The shortest time that Slurm has been found not to allow, for each kind of job."""
         self._queue = queue
         self._ttl_s = ttl_s
         self._say = say
@@ -59,12 +98,14 @@ class Slurm:
             raise Unusable("sbatch would ignore an #SBATCH line after the first command: move it up")
         if re.search(r"^[^#\n]*raftkv job claim|^apiVersion:", self._commands, re.MULTILINE):
             raise Unusable("it must have only #SBATCH lines and commands that prepare a job; the claim is added")
-        for name in {"SBATCH_ARRAY_INX", "SBATCH_WAIT", "SBATCH_CLUSTERS"} & os.environ.keys():
+        for name in {"SBATCH_ARRAY_INX", "SBATCH_WAIT"} & os.environ.keys():
             raise Unusable(f"sbatch would add {name} to it: unset that variable")
         # The dispatcher may run in a batch job, whose allocation must not reach the `srun` of another.
         of_allocation = "SLURM_" if "SLURM_JOB_ID" in os.environ else "SLURM_MEM_PER_"
         kept = [name for name in os.environ if name.startswith(_SETTINGS) or not name.startswith(of_allocation)]
         self._environment = {**{name: os.environ[name] for name in kept}, **variables}
+        if clusters := self._environment.pop("SBATCH_CLUSTERS", ""):
+            self._directives.append(directive("clusters", clusters))
 
     def connect(self) -> str:
         try:
@@ -73,6 +114,9 @@ class Slurm:
             raise Unusable(str(error)) from None
         settings = dict(re.findall(r"^(\w+) *= *(\S+)", slurm("scontrol", "show", "config"), re.MULTILINE))
         self.grace_s = float(settings.get("KillWait", 30))
+        self.site = Site(cluster=settings.get("ClusterName", ""))
+        self._directives = directives.on_cluster(self._directives, self.site.cluster)
+        self.survey()
         try:
             self._sbatch(directives.combine(self._directives, [], {}), "true", "--test-only")
         except ExecutorError as error:
@@ -82,25 +126,65 @@ class Slurm:
             self._say(f"Slurm would not run the template alone just now: {error}")
         return f"{settings.get('ClusterName')} {os.getuid()}"
 
-    def demand(self, job: Job) -> Hashable:
+    def survey(self) -> None:
+        self.site = Site(*squeue.nodes_and_gpu_models(), self.site.cluster)
+        self._too_long.clear()  # The limits may have been raised.
+
+    def demand(self, job: Job) -> Demand:
         check_script(job.payload)
-        return frozenset(each.words for each in self._directives_of(job) if each.name not in directives.COSMETIC)
+        own, payload = self._directives_of(job), self._payload_of(job)
+        kind = frozenset(each.words for each in own if each.name not in directives.COSMETIC), *self._times_for(job)
+        details = frozenset(each.words for each in own if each.name in directives.COSMETIC)
+        # The template's --output may have the job's name in it.
+        names_output = any(each.name in ("output", "chdir", "job-name") for each in payload)
+        return Demand(kind, details, directives.forbids_requeue(payload), names_output)
+
+    def _payload_of(self, job: Job) -> list[Directive]:
+        own = directives.on_cluster(directives.parse(job.payload)[0], self.site.cluster)
+        return directives.from_directory(own, os.path.expanduser(job.directory)) if job.directory else own
 
     def _directives_of(self, job: Job) -> list[Directive]:
-        return directives.combine(self._directives, directives.parse(job.payload)[0], job.resources)
+        resources = user_resources(job.resources)
+        for model in self.site.gpu_models:  # Workers write a model in lower case, and Slurm may not.
+            if model.lower() == str(resources.get(GPU_MODEL)).lower():
+                resources[GPU_MODEL] = model
+        return directives.combine(self._directives, self._payload_of(job), resources)
+
+    def _times_for(self, job: Job) -> list[int]:
+        """The minutes that would make room for the job's run limit, the best first.
+
+        The payload's own --time stays, and the template's is never shortened.
+        """
+        if not job.run_limit or value_of(payload := self._payload_of(job), "time"):
+            return []
+        # The warning must not come before the run limit.
+        warning, _, lead = value_of([*self._directives, *payload], "signal").partition("@")
+        lead_s = int(lead) if lead.isdigit() else WARNING_LEAD_S if warning else 0
+        usual = self._environment.get("SBATCH_TIMELIMIT", value_of(self._directives, "time"))
+        # A run limit is often exactly what the partition allows, which leaves no room for a margin.
+        times = (math.ceil(s / 60) for s in (job.run_limit + PREPARATION_S + self.grace_s + lead_s, job.run_limit))
+        return [minutes for minutes in times if not usual or minutes > directives.minutes_of(usual)]
+
+    def _allowed_times_for(self, job: Job) -> list[int]:
+        too_long = self._too_long.get(self.demand(job).kind, math.inf)
+        return [minutes for minutes in self._times_for(job) if minutes < too_long]
 
     def launches(self, scope: str, holders: Mapping[str, str]) -> list[Launch]:
         # A claim proves the ownership too, even if somebody has changed the comment.
         claimed = {launch_id_of(worker).rpartition("/")[0]: job_id for job_id, worker in holders.items()}
         members = set(map(_tag, self._endpoints.view.member_addresses()))
         found = []
-        for batch in squeue.batch_jobs("--me"):
+        batches = squeue.batch_jobs("--me")
+        self._sent = {batch.id: self._sent[batch.id] for batch in batches if batch.id in self._sent}
+        self._reasons = {batch.id: batch.reason for batch in batches if batch.state == "PENDING"}
+        for batch in batches:
             launch_id = f"{scope}/{batch.id}/{batch.run}"
             if job_id := claimed.get(f"{scope}/{batch.id}"):
                 found.append(_holding(batch, job_id, holders[job_id]))
                 if found[-1].id == launch_id:
                     continue
-            mark = re.match(rf"raftkv:{scope}:(\w+):(\d+):(\S+)", batch.comment)
+            comment = self._sent.get(batch.id, _Sent()).mark or batch.comment
+            mark = re.match(rf"raftkv:{scope}:(\w+):(\d+):([\w%.~-]+)", comment)
             # Slurm keeps a record of some refusals, which lacks the words of sbatch.
             if mark and (batch.has_run or batch.state != "FAILED"):
                 launch = _launch(batch, launch_id, unquote(mark[3]), int(mark[2]))
@@ -113,30 +197,115 @@ class Slurm:
                 found.append(launch)
         return found
 
-    def start(self, job: Job, scope: str) -> None:
-        own = self._directives_of(job)
-        defaults = [directive("job-name", quote(job.id)[:NAME_CHARACTERS_MAX]), directive("open-mode", "append")]
+    def start(self, job: Job, scope: str, avoided: Avoided) -> None:
         version = "_".join([self._version, *map(_tag, self._endpoints.addresses())])
         mark = f"raftkv:{scope}:{version}:{job.order}:{quote(job.id)}"
-        options = [f"--comment={mark} {value_of(own, 'comment')}".rstrip()]
+        times = [*self._allowed_times_for(job), 0]
+        choices = [
+            _Sent(mark, minutes, _excluded(avoided, avoids_failing), avoids_failing)
+            for avoids_failing in ((True, False) if avoided.failing else (True,))
+            for minutes in times
+        ]
+        chosen = choices[0]
+        try:
+            output = self._submit(job, scope, chosen, "--parsable")
+        except ExecutorError:
+            # A site words its refusals as it likes, so only a trial shows whether a wish is the cause.
+            accepts = cache(lambda number: self._would_accept(job, scope, choices[number]))
+            if len(choices) == 1 or not accepts(len(choices) - 1) or accepts(0):
+                raise
+            chosen = next(choice for number, choice in enumerate(choices) if accepts(number))
+            output = self._submit(job, scope, chosen, "--parsable")
+        for batch_id in re.findall(r"^(?:Submitted batch job )?(\d+)(?:;\S+)?$", output, re.MULTILINE)[-1:]:
+            self._sent[batch_id] = chosen
+        if remark := self._remark_on(job, chosen):
+            self._say(f"job {job.id}: {remark}")
+
+    def _would_accept(self, job: Job, scope: str, choice: _Sent) -> bool:
+        with suppress(ExecutorError):
+            self._submit(job, scope, choice, "--test-only")
+            return True
+        return False
+
+    def _remark_on(self, job: Job, choice: _Sent) -> str:
+        minutes = math.ceil(job.run_limit / 60)
+        if choice.minutes or minutes not in self._times_for(job):
+            return ""
+        return f"Slurm does not allow the {minutes} minutes of the run limit, so the batch job has the usual time"
+
+    def _submit(self, job: Job, scope: str, choice: _Sent, mode: str) -> str:
+        own = self._directives_of(job)
+        defaults = [directive("job-name", quote(job.id)[:NAME_CHARACTERS_MAX]), directive("open-mode", "append")]
+        options = [word for each in own if each.is_given and each.name not in _SET_HERE for word in each.words]
+        options += [mode, f"--comment={choice.mark} {value_of(own, 'comment')}".rstrip()]
         exported = self._environment.get("SBATCH_EXPORT", value_of(own, "export", "ALL")).split(",")
         if "ALL" not in map(str.upper, exported):
             names = [name for name in self._environment if name.startswith("RAFTKV_")]
             options.append("--export=" + ",".join(names + [n for n in exported if n.upper() not in ("NONE", "NIL")]))
-        claim = claim_words(job, self._queue, self._ttl_s, Assignment("slurm", scope, job.order, self.grace_s))
+        if choice.minutes:
+            options.append(f"--time={choice.minutes}")
+        if choice.excluded:
+            options.append(f"--exclude={self._node_list(job, choice.excluded)}")
+        remark = self._remark_on(job, choice)
+        assignment = Assignment(SLURM, scope, job.order, self.grace_s, logs=self._logs, remark=remark)
+        claim = claim_words(job, self._queue, self._ttl_s, assignment)
         # With --export=NONE, the batch job lacks the dispatcher's PATH.
         own_folder = shlex.quote(os.path.dirname(os.path.abspath(shutil.which("raftkv") or sys.argv[0])))
         command = f'command -v raftkv >/dev/null || PATH="$PATH":{own_folder}\nexec {shlex.join(claim)}'
-        self._sbatch([*defaults, *own], command, *options)
 
-    def _sbatch(self, lines: Sequence[Directive], command: str, *options: str) -> None:
+        def on_warning(text: str) -> None:
+            if mode != "--test-only":  # That prints its estimate on stderr.
+                self._say(f"job {job.id}: {text}")
+
+        return self._sbatch([*defaults, *own], command, *options, on_warning=on_warning)
+
+    def _sbatch(
+        self,
+        lines: Sequence[Directive],
+        command: str,
+        *options: str,
+        on_warning: Callable[[str], None] = lambda _: None,
+    ) -> str:
         # `set -a` hands the template's variables and functions, such as `conda`, to the payload.
         script = "\n".join([self._first_line, *map(str, lines), "set -a", self._commands, command, ""])
         environment = self._environment | self._endpoints.moved_variables()
-        output_of("sbatch", *options, given=script, environment=environment, hopeless=_IS_FULL)
+        return output_of(
+            "sbatch", *options, given=script, environment=environment, hopeless=_IS_FULL, on_warning=on_warning
+        )
+
+    def _node_list(self, job: Job, excluded: Sequence[str]) -> str:
+        return ",".join(filter(None, (value_of(self._directives_of(job), "exclude"), *excluded)))
+
+    def adjust(self, launch: Launch, job: Job, avoided: Avoided) -> bool:
+        """An update keeps the batch job's place in Slurm's queue, for which it may have waited for days."""
+        reason = self._reasons.get(launch.handle, "")
+        has_no_node = bool(_NO_NODE.search(reason))
+        if (sent := self._sent.get(launch.handle)) is None:  # An earlier or a second dispatcher has made it.
+            sent = _Sent("", next(iter(self._allowed_times_for(job)), 0), None if has_no_node else ())
+        if sent.minutes and _TOO_LONG.search(reason):
+            kind = self.demand(job).kind
+            self._too_long[kind] = min(sent.minutes, self._too_long.get(kind, sent.minutes))
+            self.remove(launch.handle)
+            return True
+        if has_no_node and not {*avoided.failing}.isdisjoint(sent.excluded or ()):
+            sent = sent._replace(avoids_failing=False)
+        excluded = _excluded(avoided, sent.avoids_failing)
+        self._sent[launch.handle] = sent._replace(excluded=excluded)
+        if excluded == sent.excluded:
+            return False
+        try:
+            slurm("scontrol", "update", f"JobId={launch.handle}", f"ExcNodeList={self._node_list(job, excluded)}")
+        except ExecutorError:  # A site may forbid updates.
+            self.remove(launch.handle)
+            raise
+        return True
 
     def remove(self, handle: str) -> None:
         slurm("scancel", "--state=PENDING", handle)
+
+
+def _excluded(avoided: Avoided, avoids_failing: bool) -> tuple[str, ...]:
+    return (*avoided.drained, *(avoided.failing if avoids_failing else ()))
 
 
 def _tag(endpoint: str) -> str:

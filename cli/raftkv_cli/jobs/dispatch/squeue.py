@@ -14,9 +14,11 @@ WAITING: Final = frozenset(
     {"PENDING", "REQUEUED", "REQUEUE_FED", "REQUEUE_HOLD", "SPECIAL_EXIT", "RESV_DEL_HOLD", "EXPEDITING"}
 )
 """In any state that is neither here nor in ENDED, processes may be running."""
+PREEMPTED: Final = "preempted"
 OUT_OF_TIME: Final = "out of time"
 OUT_OF_MEMORY: Final = "out of memory"
 LOST_NODE: Final = "lost its node"
+_NO_ARRAY_INDEX: Final = "4294967294"
 _COLUMNS: Final = "JobID RestartCnt State Reason exit_code PreemptTime BatchHost UserName Name WorkDir StdOut Comment"
 _SEPARATOR: Final = "\x1f"
 """Names, paths and comments can have any printable character."""
@@ -46,7 +48,7 @@ class BatchJob(NamedTuple):
     def cause(self) -> str:
         """Why Slurm stops or has stopped the batch job, as far as this row says."""
         if self.state == "PREEMPTED" or self.preempted_at[:1].isdigit():
-            return "preempted"
+            return PREEMPTED
         if self.state in ("TIMEOUT", "DEADLINE") or self.reason == "TimeLimit":
             return OUT_OF_TIME
         return {"OUT_OF_MEMORY": OUT_OF_MEMORY, "NODE_FAIL": LOST_NODE}.get(self.state, "")
@@ -65,7 +67,7 @@ class BatchJob(NamedTuple):
     def log(self) -> str:
         """The path of the output. Most versions of squeue print its pattern."""
         values = {"j": self.id, "J": self.id, "A": self.id, "x": self.name, "u": self.user, "N": self.host}
-        values |= {"%": "%", "n": "0", "t": "0", "s": "batch"}
+        values |= {"%": "%", "n": "0", "t": "0", "s": "batch", "a": _NO_ARRAY_INDEX}
 
         def expand(found: re.Match[str]) -> str:
             value = values.get(found[2], found[0])
@@ -101,3 +103,10 @@ def is_any_down(nodes: str) -> bool:
     with suppress(ExecutorError):
         return bool(slurm("sinfo", "--all", "--noheader", "--states=down", f"--nodes={nodes}", "--format=%N").strip())
     return False
+
+
+def nodes_and_gpu_models() -> tuple[list[str], list[str]]:
+    """The names of all nodes, and the types of their GRES `gpu`. Raises ExecutorError."""
+    rows = slurm("scontrol", "--all", "--oneliner", "show", "nodes")
+    models = re.findall(r"\bgpu:([\w.+-]+):\d", " ".join(re.findall(r" Gres=(\S+)", rows)))
+    return re.findall(r"^NodeName=(\S+)", rows, re.MULTILINE), sorted({*models})

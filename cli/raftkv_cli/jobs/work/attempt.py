@@ -21,6 +21,7 @@ from raftkv_cli.jobs.work.state import Held, Record
 from raftkv_cli.jobs.work.supervisor import Ending, Order
 from raftkv_cli.supervision.deadlines import RENEWAL_POLL_SECONDS, Deadlines, deadlines_of, update_seconds
 from raftkv_cli.supervision.supervisor import MARK_VARIABLE, lease_clock, with_mark
+from raftkv_cli.supervision.verdict import Event, Stop, verdict_of
 
 SUPERVISOR: Final = "import sys; sys.path.append(sys.argv[1]); from raftkv_cli.jobs.work.supervisor import main; main()"
 ENDING_BYTES_MAX: Final = 1024 * 1024
@@ -267,23 +268,21 @@ class Attempt:
 
     async def _report(self, ending: Ending) -> None:
         """Reports the attempt to the cluster as succeeded, failed or given back."""
-        claim, interruption, cause = self._claim, self._interruption, cause_of(ending)
+        claim = self._claim
         if ending.log_problem:
             self._say(f"output is missing in {self.log_path}: {ending.log_problem}")
         if ending.leftovers:
             self._say(ending.leftovers)
-        # Check first whether the command was stopped. Its exit code does not show that: a training script that is
-        # stopped may exit with 0.
-        if ending.was_stopped and interruption is not None and not interruption.is_lost:
-            cause = interruption.reason
-        elif (interruption is not None and interruption.is_lost) or ending.was_overdue:
+        if (event := self._event_of(ending)) is None:
             await self._report_claim_ended(ending)
             return
-        elif ending.was_stopped or (cause and self._setup.stopping.is_set()):
-            self._say("was stopped: the worker stops")
+        verdict = verdict_of(event)
+        if verdict.kind == "give back":
+            self._say(f"was stopped: {verdict.why}")
             with suppress(FencingTokenStale):  # another machine of the job has given it back first
                 await claim.nack()
             return
+        cause = verdict.why
         result = await asyncio.to_thread(self._record.result)
         if cause or ending.log_problem or (ending.leftovers and claim.rank < RANKS_LISTED_MAX):
             await self._store_log(last_lines(ending.tail) if cause else "", ending.log_problem, ending.leftovers)
@@ -298,6 +297,17 @@ class Attempt:
             await claim.complete(result)
             self.has_succeeded = True
             self._say("succeeded")
+
+    def _event_of(self, ending: Ending) -> Event | None:
+        """Names what has happened to the command. Returns None if its claim has ended, or was about to."""
+        interruption, failure = self._interruption, cause_of(ending)
+        if ending.was_stopped and interruption is not None and not interruption.is_lost:
+            return Event(failure, Stop.FATAL, interruption.reason)
+        if (interruption is not None and interruption.is_lost) or ending.was_overdue:
+            return None
+        if ending.was_stopped or (failure and self._setup.stopping.is_set()):
+            return Event(failure, Stop.OUTSIDE, "the worker stops")
+        return Event(failure)
 
     async def _report_claim_ended(self, ending: Ending) -> None:
         """Reports an attempt that a cancellation, a limit or an outage has stopped.

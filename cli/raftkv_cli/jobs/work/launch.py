@@ -13,6 +13,7 @@ from raftkv_cli.supervision.supervisor import MARK_VARIABLE
 
 if TYPE_CHECKING:
     from raftkv.jobs.fleet.machine import Started
+    from raftkv.jobs.model.job import Job
 
 NAME_LETTERS_MAX: Final = 150
 OWN_PREFIXES: Final = ("RAFTKV_", "ETCDCTL_")
@@ -95,9 +96,12 @@ def job_variables(started: "Started") -> dict[str, str]:
 def log_path(logs: str, started: "Started") -> str:
     """Returns the path of an attempt's log. It includes the token, because attempt numbers repeat after a retry."""
     claim = started.claim
-    rank = f".rank{claim.rank}" if claim.job.workers > 1 else ""
-    name = f"{file_name(claim.id)}.{claim.job.attempt}{rank}.{claim.token}.log"
-    return os.path.join(log_directory(logs, started.queue), name)
+    return os.path.join(log_directory(logs, started.queue), log_name(claim.job, claim.rank, claim.token))
+
+
+def log_name(job: "Job", rank: int, token: int) -> str:
+    of_rank = f".rank{rank}" if job.workers > 1 else ""
+    return f"{file_name(job.id)}.{job.attempt}{of_rank}.{token}.log"
 
 
 def log_directory(logs: str, queue: str) -> str:

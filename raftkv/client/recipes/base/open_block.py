@@ -1,12 +1,14 @@
 """What the recipes need to know about the `stoppable` block (raftkv/api/stopping.py) in which they are called."""
 
+import os
 import threading
+from contextlib import suppress
 from contextvars import ContextVar
 from typing import Final, Protocol
 
 from raftkv.client.recipes.base.reports import StopCode
 from raftkv.client.recipes.base.waiting import Deadline
-from raftkv.common.exit_codes import SAVED
+from raftkv.common.exit_codes import SAVE_FILE_VARIABLE, SAVED
 
 POLL_S: Final = 1.0
 """How soon a wait for work notices a stop. A signal does not interrupt a request."""
@@ -25,6 +27,12 @@ def is_stop(error: BaseException | None) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return all(map(is_stop, error.exceptions))
     return isinstance(error, Stopped) or (isinstance(error, SystemExit) and isinstance(error.code, StopCode))
+
+
+def note_save(mark: bytes) -> None:
+    """Tell a launch of `job dispatch` what has become of the save. The file is only on the first node of a job."""
+    with suppress(KeyError, OSError), open(os.environ[SAVE_FILE_VARIABLE], "ab") as file:
+        file.write(mark)
 
 
 class OpenBlock(Protocol):

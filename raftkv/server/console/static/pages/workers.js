@@ -49,7 +49,7 @@ const ACTIONS = {
 export function Workers({ parts: [selected], query: { search = "" } }) {
   useChanges("of=jobs");
   const detail = selected && html`<${Detail} key=${selected} path=${`workers/${selected}`} back=${link(["workers"], { search })}
-    title=${(data) => data.name} kind=${() => "Machine"} show=${Machine} />`;
+    title=${(data) => data.name} kind=${(data) => (data.resources.dispatcher ? "Dispatcher" : "Machine")} show=${Machine} />`;
   const empty = search
     ? html`<${Empty} title="Nothing found.">No machine has "${search}" in its name, its state or its queues.<//>`
     : html`<${Empty} title="There are no workers." command=${raftkv("job work --logs job-logs")}>This command starts one:<//>`;
@@ -58,7 +58,7 @@ export function Workers({ parts: [selected], query: { search = "" } }) {
     <h1>Workers</h1>
     <${Split} detail=${detail}>
       <div class="tools"><${Search} label="Search machines" value=${search} onChange=${find} /></div>
-      <${List} path="workers" query=${{ search }} empty=${empty} noun="machine" label="Machines" columns=${COLUMNS}
+      <${List} path="workers" query=${{ search, dispatchers: "true" }} empty=${empty} noun="machine" label="Machines" columns=${COLUMNS}
         selected=${selected} version=${(row) => `${row.state} ${row.jobs_total}`}
         href=${(row) => link(["workers", row.id], { search })} />
     <//>`;
@@ -74,6 +74,8 @@ const Machine = ({ data, path }) =>
       })}</p>
     ${data.is_absent && html`<${Message} kind="info" icon="clock" title="No worker runs on this machine.">
       <p>It stays drained when a worker starts there.</p><//>`}
+    ${data.resources.dispatcher && data.state === "not_answering" && html`<${Message} title="This dispatcher has stopped, or cannot reach the cluster.">
+      <p>Its running jobs continue, but it launches no others. Start <code>raftkv job dispatch</code> again.</p><//>`}
     ${data.queues.some((queue) => queue.state === "set_aside") && html`<${Message} title="Job after job has failed here.">
       <p>So other machines get the jobs for a while. Reinstate it after a repair.</p><//>`}
     ${data.other_queues.length > 0 && html`<${Message} kind="info" icon="clock" title="It also works on queues that you may not read.">

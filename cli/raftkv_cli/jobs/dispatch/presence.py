@@ -1,0 +1,119 @@
+"""Keeps a dispatcher registered, and answers requests for logs. It has a thread, because an executor can be slow.
+
+No launch depends on anything here. While nothing changes, only leases are renewed, and no key is written.
+"""
+
+import asyncio
+import json
+import threading
+from contextlib import suppress
+from typing import Any, Callable, Container, Final, Mapping, Sequence
+
+import raftkv
+from raftkv.client.recipes.base.adapter import LeaseHandle
+from raftkv.client.recipes.base.holding import enter_lease
+from raftkv.client.recipes.base.waiting import Deadline
+from raftkv.client.sansio.txn import Put
+from raftkv.errors import LockLost, RaftKVError
+from raftkv.jobs.fleet.log_transfer import LogServer
+from raftkv.jobs.fleet.loops import keep_trying, side_by_side
+from raftkv.jobs.fleet.machine import PRESENCE_S
+from raftkv.jobs.placement.dispatchers import DispatcherRecord
+from raftkv.jobs.storage.keys import DispatcherKeys
+
+REMEMBERED_S: Final = 7 * 86_400.0
+CHECK_S: Final = 60.0
+"""How often the record's lease is renewed, and a deleted record is written again."""
+POLL_S: Final = 0.2
+START_S: Final = 5.0
+STOP_S: Final = 2.0
+NODES_MAX: Final = 20_000
+"""The names of more nodes might not fit into one value. They can then be drained with --force."""
+
+
+class Presence:
+    """It is registered inside its `with` block."""
+
+    def __init__(
+        self,
+        client_arguments: Mapping[str, Any],
+        prefix: bytes,
+        about: Callable[[], tuple[DispatcherRecord, Sequence[str]]],
+        logs: str,
+        written: Container[str],
+        say: Callable[[str], None],
+    ) -> None:
+        """`about` returns the record and the nodes. `logs` is the only folder from which files are sent, or ""."""
+        self._client_arguments = client_arguments
+        self._prefix = prefix
+        self._about = about
+        self._logs = logs
+        self._written = written
+        self._say = say
+        self._registered = threading.Event()
+        self._stopping = threading.Event()
+        self._thread = threading.Thread(target=lambda: asyncio.run(self._serve()), daemon=True)
+
+    def __enter__(self) -> None:
+        self._thread.start()
+        self._registered.wait(START_S)
+
+    def __exit__(self, *error: object) -> None:
+        self._stopping.set()
+        self._thread.join(STOP_S)
+
+    async def _serve(self) -> None:
+        try:
+            async with raftkv.AsyncClient(**self._client_arguments, lease_process=False) as kv:
+                loops = [keep_trying(kv, "register the dispatcher", lambda: self._stay(kv)), self._until_stopped()]
+                if self._logs:
+                    loops.append(LogServer(kv, self._about()[0].name, self._written).serve(self._prefix, self._logs))
+                await side_by_side(*loops)
+        except RaftKVError as error:
+            self._say(f"the dispatcher is not registered any more: {error}")
+
+    async def _until_stopped(self) -> None:
+        while not self._stopping.is_set():
+            await asyncio.sleep(POLL_S)
+
+    async def _stay(self, kv: raftkv.AsyncClient) -> None:
+        presence = await enter_lease(kv, PRESENCE_S, None, "the presence of this dispatcher")
+        published, next_check = None, Deadline(0)
+        try:
+            while not presence.lost.is_set():
+                if (about := self._about()) != published or next_check.has_passed:
+                    await self._register(kv, presence, *about, is_new=about != published)
+                    published, next_check = about, Deadline(CHECK_S)
+                    self._registered.set()
+                await asyncio.sleep(POLL_S)
+            raise LockLost("the presence of this dispatcher has expired")
+        finally:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(STOP_S):
+                    await presence.end()
+
+    async def _register(
+        self,
+        kv: raftkv.AsyncClient,
+        presence: LeaseHandle,
+        record: DispatcherRecord,
+        nodes: Sequence[str],
+        *,
+        is_new: bool,
+    ) -> None:
+        keys = DispatcherKeys(self._prefix)
+        presence_key = keys.presence(record.name, presence.id)
+        # The lease is reused, so that a dispatcher which is restarted all the time leaves no leases behind.
+        stored = await kv.get_kv(keys.record(record.name))
+        if stored is not None and (lease := stored.lease):
+            await kv.lease_keep_alive_once(lease)
+            if not is_new and await kv.get_kv(presence_key) is not None:
+                return
+        else:
+            lease = (await kv.lease_grant(REMEMBERED_S)).id
+        puts = (
+            Put(keys.record(record.name), record.pack(), lease=lease),
+            Put(keys.nodes(record.name), json.dumps(nodes if len(nodes) <= NODES_MAX else []), lease=lease),
+            Put(presence_key, "", lease=presence.id),
+        )
+        await kv.txn().then(*puts).commit()

@@ -1,0 +1,169 @@
+"""The batch job or pod in which a launch runs: where it is, how it is stopped, and what has happened to its command."""
+
+import os
+import shutil
+import signal
+import threading
+import time
+from contextlib import suppress
+from typing import Final, NamedTuple, Sequence
+
+from raftkv.common.exit_codes import SAVE_DONE, SAVE_SKIPPED, SAVED
+from raftkv.jobs.model.job import Job
+from raftkv.jobs.model.run_ends import unsaved_in_a_row
+from raftkv_cli.jobs.dispatch import directives, squeue
+from raftkv_cli.jobs.dispatch.executor import ExecutorError
+from raftkv_cli.jobs.dispatch.kubernetes import launch_id_for
+from raftkv_cli.output import write_message
+from raftkv_cli.stop_signals import StopSignals
+from raftkv_cli.supervision.exit_cause import KilledByWarning, Outcome
+from raftkv_cli.supervision.verdict import Event, Stop, failure_of
+
+ASK_AGAIN_S: Final = 5.0
+FIRST_READ_S: Final = 900.0
+"""The batch job may have waited for days, so a controller that is busy or restarts must not cost its allocation."""
+UNSAVED_IN_SLURM_MAX: Final = 2
+UNSAVED_IN_PODS_MAX: Final = 9
+"""A pod does not learn why it is stopped, and the dispatcher can miss the cause of a quick eviction."""
+_STOP_OF: Final = {squeue.LOST_NODE: Stop.FATAL, squeue.OUT_OF_TIME: Stop.TIME_LIMIT, squeue.PREEMPTED: Stop.OUTSIDE}
+
+
+class Run(NamedTuple):
+    """What a launch has seen of its command."""
+
+    outcome: Outcome
+    interruption: str = ""
+    """Why the executor has stopped the launch, or ""."""
+    orphan_codes: Sequence[int] = ()
+    """A signal kills a shell at once, while its program still saves. These are the exit codes of such programs."""
+    warning: int = 0
+    """The latest SIGUSR1 or SIGUSR2 that the launch has got, or 0."""
+    marks: bytes = b""
+    """What `stoppable` has written to the file of SAVE_FILE_VARIABLE."""
+
+
+def event_of(run: Run, job: Job, *, is_in_slurm: bool) -> Event:
+    """Names what has happened to the command of a launch. There is no I/O here."""
+    code = run.outcome.code
+    is_skipped = SAVE_SKIPPED in run.marks
+    # A script may survive the warning and exit with 0, although the warning has stopped its program.
+    number = run.outcome.stopped_by or (run.warning if run.marks else 0)
+    if not (run.interruption or number or (is_skipped and code == SAVED)):
+        return Event(failure_of(code), has_saved=code == SAVED)
+    has_saved = not is_skipped and (SAVED in (code, *run.orphan_codes) or SAVE_DONE in run.marks)
+    why = run.interruption or (f"stopped by {signal.Signals(number).name}" if number else failure_of(code))
+    stop = _STOP_OF.get(run.interruption, Stop.UNEXPLAINED)
+    if number and not run.interruption and _is_warning(run, is_in_slurm):
+        stop = Stop.TIME_LIMIT
+        why = why if has_saved else f"{squeue.OUT_OF_TIME}: {why} as the warning"
+    return Event(
+        failure_of(code),
+        stop,
+        why + " (an error has skipped its save)" * is_skipped,
+        has_saved,
+        unsaved_in_a_row(job),
+        UNSAVED_IN_SLURM_MAX if is_in_slurm else UNSAVED_IN_PODS_MAX,
+        runs_once=is_in_slurm and directives.forbids_requeue(directives.parse(job.payload)[0]),
+    )
+
+
+def _is_warning(run: Run, is_in_slurm: bool) -> bool:
+    """Whether a signal counts as the time limit, which a job that stops at its warning would never reach."""
+    if isinstance(run.outcome, KilledByWarning):
+        # A program that has outlived its shell has handled the signal, and may have saved without saying so.
+        return not run.orphan_codes or run.outcome.code in run.orphan_codes
+    return is_in_slurm  # Slurm lets the batch job run on, so the signal is that of --signal.
+
+
+class OwnPod:
+    """The pod in which this process runs. It has no login to Kubernetes, so the dispatcher records its causes."""
+
+    def __init__(self, scope: str) -> None:
+        self.node = os.environ["RAFTKV_POD_NODE"]
+        self.id = launch_id_for(scope, os.environ["RAFTKV_POD_UID"])
+        self.link = f"pod/{os.environ['RAFTKV_POD_NAME']}"
+
+    def enter(self, job: Job) -> dict[str, str]:
+        """Changes to the job's directory, and returns the variables that its options give its command.
+
+        Raises OSError.
+        """
+        return _enter(job.directory) | job.env
+
+    def stop(self) -> None:
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+
+    def interruption(self, signals: StopSignals) -> str:
+        return ""
+
+
+class OwnBatchJob:
+    """The batch job in which this process runs. It has the methods of OwnPod."""
+
+    def __init__(self, scope: str) -> None:
+        """Raises ExecutorError. Without squeue, the outcome could never be confirmed, which has to show now."""
+        self._batch_id = os.environ["SLURM_JOB_ID"]
+        self._run = os.environ.get("SLURM_RESTART_COUNT", "0")
+        self.node = os.environ["SLURMD_NODENAME"]
+        self.id = f"{scope}/{self._batch_id}/{self._run}"
+        gives_up_at = time.monotonic() + (FIRST_READ_S if shutil.which("squeue") else 0)
+        while True:
+            try:
+                self.link = self._read().log
+                return
+            except ExecutorError as error:
+                if time.monotonic() >= gives_up_at:
+                    raise
+                write_message("job", f"asking Slurm again: {error}")
+                time.sleep(ASK_AGAIN_S)
+
+    def _read(self) -> squeue.BatchJob:
+        for batch in squeue.batch_jobs(f"--jobs={self._batch_id}"):
+            return batch
+        raise ExecutorError(f"squeue does not list batch job {self._batch_id}")
+
+    def enter(self, job: Job) -> dict[str, str]:
+        variables = {}
+        if job.directory:
+            # As under sbatch, a script's own --chdir counts. Many scripts begin with `cd $SLURM_SUBMIT_DIR`.
+            has_own = directives.value_of(directives.parse(job.payload)[0], "chdir")
+            variables = {"SLURM_SUBMIT_DIR": os.path.expanduser(job.directory)} | _enter(
+                "" if has_own else job.directory
+            )
+        variables |= job.env
+        if "CUDA_VISIBLE_DEVICES" in os.environ:  # As under a worker, --env cannot choose other devices.
+            variables.pop("CUDA_VISIBLE_DEVICES", None)
+        exported = os.environ.get("SLURM_EXPORT_ENV", "ALL")
+        if job.env and "ALL" not in exported.upper().split(","):  # srun would pass only these names on.
+            variables["SLURM_EXPORT_ENV"] = ",".join([exported, *job.env])
+        return variables
+
+    def stop(self) -> None:
+        """A SIGTERM from this process would make srun kill its step at once."""
+        with suppress(ExecutorError):
+            squeue.slurm("scancel", self._batch_id)
+
+    def interruption(self, signals: StopSignals) -> str:
+        while True:
+            try:
+                batch = self._read()
+                break
+            except ExecutorError as error:
+                write_message("job", f"cannot ask Slurm whether it has interrupted this job: {error}")
+                if signals.received:  # SIGKILL follows soon.
+                    return "stopped by Slurm"
+                time.sleep(ASK_AGAIN_S)
+        if batch.cause or (
+            batch.run == self._run and batch.state not in {"COMPLETING", *squeue.ENDED, *squeue.WAITING}
+        ):
+            return batch.cause
+        if squeue.is_any_down(os.environ.get("SLURM_JOB_NODELIST", self.node)):
+            return squeue.LOST_NODE
+        return "cancelled in Slurm" if batch.run == self._run else "requeued by Slurm"
+
+
+def _enter(directory: str) -> dict[str, str]:
+    if not directory:
+        return {}
+    os.chdir(path := os.path.abspath(os.path.expanduser(directory)))
+    return {"PWD": path}

@@ -1,0 +1,148 @@
+"""What the exit of a command means for its job, under each runner."""
+
+import re
+import signal
+
+import pytest
+
+from raftkv.common.exit_codes import SAVE_DONE, SAVE_SKIPPED
+from raftkv.jobs.model.job import Job, with_cause
+from raftkv.jobs.model.run_ends import as_unsaved, unsaved_in_a_row
+from raftkv_cli.jobs.dispatch.surroundings import Run, event_of
+from raftkv_cli.supervision.exit_cause import KilledByWarning, Outcome
+from raftkv_cli.supervision.verdict import event_of_claim, verdict_of
+from tests.support.replay import PROJECT
+
+TERM, USR1 = signal.SIGTERM, signal.SIGUSR1
+ONCE = "#!/bin/bash\n#SBATCH --no-requeue\ntrue"
+
+
+def verdict(run, job=None, *, is_in_slurm=True):
+    return verdict_of(event_of(run, job or Job("a", "true"), is_in_slurm=is_in_slurm))
+
+
+def life_of(runs, job=None, *, is_in_slurm=True):
+    """Ends one run after the other, until the job has finished. Returns the job and how often it has started."""
+    job, starts = job or Job("a", "true", state="queued"), 0
+    for run in runs:
+        if job.has_ended:
+            break
+        job, starts = (job.moved("queued", "-") if job.state == "submitted" else job).begun(["n0"], "n0"), starts + 1
+        kind, why, is_unsaved = verdict(run, job, is_in_slurm=is_in_slurm)
+        job = {
+            "complete": lambda job, why: job.succeeded("n0", ""),
+            "give back": lambda job, why: job.given_back("n0", why=why),
+            "fail": lambda job, why: job.given_up("n0", why),
+            "fail finally": lambda job, why: job.failed("n0", why),
+        }[kind](job, why)
+        job = as_unsaved(job) if is_unsaved else job
+    return job, starts
+
+
+@pytest.mark.parametrize(
+    ("run", "in_slurm", "in_pod"),
+    [
+        (Run(Outcome(0), "", [75]), "complete", "complete"),
+        (Run(Outcome(1)), "fail", "fail"),
+        (Run(Outcome(75)), "give back", "give back"),
+        (Run(Outcome(0), "preempted"), "give back", None),
+        (Run(Outcome(1, TERM)), "fail", "give back"),
+        (Run(Outcome(0, TERM), "out of time"), "fail", "fail"),
+        (Run(Outcome(143, TERM), "out of time", [143]), "fail", "fail"),
+        (Run(Outcome(143, TERM), "out of time", [143, 75]), "give back", "give back"),
+        (Run(Outcome(75, TERM), "lost its node"), "fail", None),
+        (Run(KilledByWarning(128 + USR1, USR1)), "fail", "fail"),
+        (Run(KilledByWarning(128 + USR1, USR1), "", [0]), "give back", "give back"),
+        (Run(Outcome(128 + USR1, USR1)), "fail", "give back"),
+        # A script has lost the 75 of its program, and may even have exited with 0.
+        (Run(Outcome(128 + USR1, USR1), marks=SAVE_DONE), "give back", "give back"),
+        (Run(Outcome(0), warning=USR1, marks=SAVE_DONE), "give back", "give back"),
+        # A script has trapped the warning and finished, or has stopped its own program with `timeout` and gone on.
+        (Run(Outcome(0), warning=USR1), "complete", "complete"),
+        (Run(Outcome(0), marks=SAVE_DONE), "complete", "complete"),
+        (Run(Outcome(75, TERM), "out of time", marks=SAVE_SKIPPED + SAVE_DONE), "fail", "fail"),
+    ],
+)
+def test_the_verdict_of_a_launch(run, in_slurm, in_pod):
+    assert verdict(run).kind == in_slurm
+    assert in_pod is None or verdict(run, is_in_slurm=False).kind == in_pod
+
+
+@pytest.mark.parametrize(
+    ("run", "starts"),
+    [
+        (Run(Outcome(75, TERM), "out of time"), 200),
+        (Run(Outcome(75, USR1)), 200),
+        (Run(Outcome(75, TERM), "requeued by Slurm"), 200),
+        (Run(Outcome(143, TERM), "preempted"), 200),
+        (Run(Outcome(75, TERM), "preempted", marks=SAVE_SKIPPED), 200),
+        (Run(Outcome(0), "cancelled in Slurm"), 5),
+        (Run(KilledByWarning(128 + USR1, USR1), "", [0]), 5),
+        (Run(Outcome(75), marks=SAVE_SKIPPED), 5),
+        (Run(Outcome(143, TERM)), 3),
+        (Run(Outcome(75, TERM), "lost its node"), 3),
+    ],
+)
+def test_only_a_save_or_a_preemption_repeats_without_end(run, starts):
+    assert life_of([run] * 200)[1] == starts
+
+
+def test_a_training_that_saves_goes_on_through_200_stops_with_one_attempt():
+    saved, unsaved = Run(Outcome(75, TERM), "out of time"), Run(Outcome(143, TERM), "cancelled in Slurm")
+    stops = [Run(Outcome(143, TERM), "preempted", [75]), unsaved, unsaved, saved] * 50
+    job, starts = life_of([*stops, Run(Outcome(0))], Job("a", "true", state="queued", attempts_max=1))
+    assert (job.state, job.attempt, starts) == ("succeeded", 1, 201)
+
+
+def test_the_history_says_why_an_interruption_counts_and_a_retry_starts_anew():
+    cancels = [Run(Outcome(0), "cancelled in Slurm")] * 9
+    job, starts = life_of(cancels, Job("a", "true", state="queued", attempts_max=1))
+    assert starts == 3 and re.match("cancelled in Slurm, .* not saved .* 3 times in a row", job.history[-1]["note"])
+    assert life_of(cancels, job.retried("ann"))[1] == 3
+
+
+@pytest.mark.parametrize(("is_outside", "count"), [(True, 0), (False, 9)])
+def test_only_an_outside_cause_that_the_dispatcher_adds_ends_the_row_of_a_pod(is_outside, count):
+    job = life_of([Run(Outcome(143, TERM))] * 8, is_in_slurm=False)[0].moved("queued", "-").begun(["n0:x"], "n0:x")
+    job = with_cause(as_unsaved(job.given_back("n0:x", why="stopped")), ":x", "evicted", is_outside=is_outside)
+    assert unsaved_in_a_row(job) == count
+
+
+@pytest.mark.parametrize(
+    ("payload", "run", "starts"),
+    [
+        (ONCE, Run(Outcome(143, TERM), "preempted"), 1),
+        (ONCE, Run(Outcome(143, TERM), "out of time"), 1),
+        (ONCE, Run(Outcome(75, TERM), "preempted"), 9),
+        (ONCE, Run(Outcome(1)), 3),
+        (ONCE.replace("\ntrue", "\n#SBATCH --requeue\ntrue"), Run(Outcome(143, TERM), "preempted"), 9),
+    ],
+)
+def test_no_requeue_forbids_a_start_after_an_interruption(payload, run, starts):
+    assert life_of([run] * 9, Job("a", payload, state="queued"))[1] == starts
+
+
+NEVER = "-"
+EXAMPLES = {
+    "its command exits with 0": Run(Outcome(0)),
+    "its command exits with 75": Run(Outcome(75)),
+    "its command exits with another code": Run(Outcome(1)),
+    "its runner gets a signal": Run(Outcome(143, TERM)),
+    "it is stopped, and saves": Run(Outcome(75, TERM)),
+    "it is preempted": Run(Outcome(143, TERM), "preempted"),
+    "it reaches the executor's time limit": Run(Outcome(143, TERM), "out of time"),
+    "`scancel`, or a requeue": Run(Outcome(143, TERM), "cancelled in Slurm"),
+}
+
+
+@pytest.mark.parametrize("event", EXAMPLES)
+def test_the_table_of_the_reference(event):
+    (row,) = re.findall(rf"^\| {re.escape(event)} \|(.*)\|$", (PROJECT / "docs/reference/jobs.md").read_text(), re.M)
+    _, by_claim, in_slurm, in_pod = (cell.strip().partition(",")[0] for cell in row.split("|"))
+    run = EXAMPLES[event]
+    words = {"complete": "succeeds", "give back": "free", "fail": "attempt"}
+    assert by_claim in (NEVER, words[verdict_of(event_of_claim(run.outcome)).kind])
+    for cell, is_in_slurm in ((in_slurm, True), (in_pod, False)):
+        job, starts = life_of([run] * 20, Job("a", "true", state="queued", attempts_max=1), is_in_slurm=is_in_slurm)
+        found = {1: "attempt", 20: "free"}.get(starts, f"{starts - 1} free")
+        assert cell in (NEVER, "succeeds" if job.state == "succeeded" else found)
