@@ -21,7 +21,7 @@ pytestmark = pytest.mark.integration
 
 QUICK = ("work", "instant-slurm")
 REAL = ("work-with-users", "slurm-22.05", "slurm-24.11")
-HOLDS = "trap 'echo stopped; exit 1' TERM; echo began; until test -e {}; do sleep 0.1; done; echo finished"
+HOLDS = "trap 'echo stopped; exit 1' TERM; echo began; until test -e {}; do sleep 0.1 || :; done; echo finished"
 FETCH = """import sys, raftkv_cli.jobs.logs as logs, raftkv_cli.main
 def read_piece(*_): raise FileNotFoundError
 logs.read_piece = read_piece

@@ -9,7 +9,7 @@ import pytest
 import raftkv
 from raftkv_jepsen.machines.process import log_tail
 from tests.slurm.daemons import PROGRAMS, in_debian_13, running_slurm
-from tests.slurm.dispatcher import PAGE
+from tests.slurm.dispatcher import HEADER
 from tests.support.replay import PROJECT
 from tests.support.runners import Login
 
@@ -37,7 +37,7 @@ def shell(slurm, healthy, tmp_path):
 
 @pytest.fixture
 def jobs(healthy, tmp_path):
-    (tmp_path / "header.sh").write_text(PAGE["bash"])
+    (tmp_path / "header.sh").write_text(HEADER)
     shutil.copy(PROJECT / "tests/support/trainer.py", tmp_path)
     with raftkv.Client(healthy.endpoints, timeout=30) as kv, kv.jobs("train") as queue:
         kv.delete_prefix("train/")

@@ -4,7 +4,9 @@ import re
 
 from tests.support.replay import PROJECT
 
-PAGE = dict(re.findall(r"```(\w+)\n(.*?)```", (PROJECT / "docs/job-state.md").read_text(), re.DOTALL))
+HEADER, START, SESSION, KEEP_RUNNING, *_ = re.findall(
+    r"```\w+\n(.*?)```", (PROJECT / "docs/job-state.md").read_text(), re.DOTALL
+)
 DISPATCH = "exec raftkv job dispatch slurm header.sh --queue train --interval 1"
 
 

@@ -1,11 +1,14 @@
 """`raftkv job dispatch slurm` on two nodes with four GPUs each, and three real members."""
 
+import os
 import re
+import signal
+from pathlib import Path
 
 import pytest
 
 from tests.slurm.daemons import CPUS, DEADLINE_S, wait_for_slurm
-from tests.slurm.dispatcher import DISPATCH, PAGE, batch_of, notes
+from tests.slurm.dispatcher import DISPATCH, KEEP_RUNNING, SESSION, START, batch_of, notes
 
 pytestmark = pytest.mark.parametrize("slurm", ["22.05", "24.11"], indirect=True)
 
@@ -18,9 +21,24 @@ def steps(tmp_path):
     return lambda job_id: path.read_text().split() if (path := tmp_path / f"{job_id}.steps").exists() else []
 
 
-def test_the_page_and_payloads(slurm, shell, jobs, tmp_path):
-    page = shell(f"trap 'kill $!' EXIT\n{PAGE['sh']}")
-    assert page.wait_exit(DEADLINE_S) == 0 and "42" in page.log_text().splitlines()
+def test_the_page(slurm, shell, jobs, tmp_path):
+    commands = "\n".join(re.findall(r"^\$ (.*)", SESSION, re.MULTILINE))
+    page = shell(f"trap 'kill $!' EXIT\nexec 2>/dev/null\n{START}{commands}")
+    assert page.wait_exit(DEADLINE_S) == 0 and page.log_text() == re.sub(r"\$ .*\n", "", SESSION)
+
+    # cron calls the script again and again.
+    (tmp_path / "dispatch.sh").write_text(KEEP_RUNNING)
+    (tmp_path / "raftkv.env").write_text(f"PATH={tmp_path}/bin:$PATH")
+    wait_for_slurm(lambda: not jobs.workers(dispatchers=True), "the exit of the first dispatcher")
+    first = shell("chmod +x dispatch.sh; exec ./dispatch.sh")
+    try:
+        assert jobs.wait(jobs.submit("true").id, DEADLINE_S).state == "succeeded"
+        assert shell("./dispatch.sh").wait_exit(DEADLINE_S) == 1 and first.exit_code is None
+    finally:
+        os.kill(int(Path(f"/proc/{first.pid}/task/{first.pid}/children").read_text()), signal.SIGTERM)
+
+
+def test_payloads(slurm, shell, jobs, tmp_path):
     where = "srun sh -c 'echo $SLURMD_NODENAME:$SLURM_GPUS_ON_NODE' | sort | xargs" + RESULT
     two_nodes = "#!/bin/bash\n#SBATCH -N 2 --gres=gpu:2 # two\n#SBATCH -J 'my run' --comment=mine -o %x-%j.out\n"
     results = {
@@ -87,6 +105,13 @@ def test_interruptions(slurm, shell, jobs, steps):
     note = "trap 'touch noted' USR1; sh -c 'echo began; sleep 45; echo finished' > own-trap.steps"
     table["forwarding-trap"] = (f"set +e; {forward}", warning, "succeeded", SAVED, "SIGUSR1")
     table["own-trap"] = (note, warning, "succeeded", ["began", "finished"], "")
+    table["lost-75"] = (
+        f"set +e; trap 'kill -USR1 $!' USR1; {train} 1 & wait; wait",
+        warning,
+        "succeeded",
+        SAVED,
+        "USR1",
+    )
     table["exit-trap"] = (f"trap true EXIT; {train}", warning, "succeeded", SAVED, "SIGUSR1")
     for name, (command, *_) in table.items():
         place = "-p low -w n1" if name.startswith("preemption") else "-w n0"

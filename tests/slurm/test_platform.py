@@ -19,7 +19,7 @@ import pytest
 import raftkv
 from raftkv_jepsen.machines.process import Process, log_tail
 from tests.slurm.daemons import CPUS, DEADLINE_S, wait_for_slurm
-from tests.slurm.dispatcher import DISPATCH, PAGE, batch_of
+from tests.slurm.dispatcher import DISPATCH, HEADER, batch_of
 from tests.support.replay import PROJECT
 from tests.support.wheel import build_wheel
 
@@ -102,7 +102,7 @@ def site(slurm, make_cluster, tmp_path, tmp_path_factory):
         r"```python\n(# checkpoints.py\n.*?)```", (PROJECT / "docs/preemption.md").read_text(), re.S
     )
     (tmp_path / "checkpoints.py").write_text(checkpoints)
-    (tmp_path / "header.sh").write_text(PAGE["bash"])
+    (tmp_path / "header.sh").write_text(HEADER)
     (tmp_path / "ranking").mkdir()
     wheel = build_wheel(tmp_path_factory.mktemp("wheel"))
     cluster = make_cluster()

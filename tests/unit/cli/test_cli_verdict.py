@@ -124,14 +124,14 @@ def test_no_requeue_forbids_a_start_after_an_interruption(payload, run, starts):
 
 NEVER = "-"
 EXAMPLES = {
-    "its command exits with 0": Run(Outcome(0)),
-    "its command exits with 75": Run(Outcome(75)),
-    "its command exits with another code": Run(Outcome(1)),
-    "its runner gets a signal": Run(Outcome(143, TERM)),
-    "it is stopped, and saves": Run(Outcome(75, TERM)),
-    "it is preempted": Run(Outcome(143, TERM), "preempted"),
-    "it reaches the executor's time limit": Run(Outcome(143, TERM), "out of time"),
-    "`scancel`, or a requeue": Run(Outcome(143, TERM), "cancelled in Slurm"),
+    "exits with 0": Run(Outcome(0)),
+    "exits with 75": Run(Outcome(75)),
+    "exits with another code": Run(Outcome(1)),
+    "is stopped by a signal to its runner or launch": Run(Outcome(143, TERM)),
+    "is stopped, and saves": Run(Outcome(75, TERM)),
+    "is preempted": Run(Outcome(143, TERM), "preempted"),
+    "reaches the executor's time limit": Run(Outcome(143, TERM), "out of time"),
+    "gets `scancel`, or is requeued": Run(Outcome(143, TERM), "cancelled in Slurm"),
 }
 
 

@@ -40,6 +40,7 @@ _SHORT: Final = {
     "a": "array", "c": "cpus-per-task", "D": "chdir", "e": "error", "F": "nodefile", "G": "gpus", "h": "help",
     "i": "input", "J": "job-name", "M": "clusters", "n": "ntasks", "N": "nodes", "o": "output", "V": "version",
     "t": "time", "w": "nodelist", "W": "wait", "x": "exclude",
+    "A": "account", "C": "constraint", "p": "partition", "q": "qos",
 }  # fmt: skip
 _GIB_OF: Final = {"K": 2**-20, "M": 2**-10, "G": 1, "T": 2**10}
 

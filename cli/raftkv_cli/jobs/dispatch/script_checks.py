@@ -66,13 +66,14 @@ def _first_words(commands: str) -> list[str]:
 
 
 def _key(directive: Directive) -> str:
-    return directive.resource or directive.name
+    return directive.resource or (directive.name[:2] if directive.name.startswith("-") else directive.name)
 
 
 def _as_option(directive: Directive) -> str:
     """The value of --sbatch for a directive."""
-    is_long = directive.words[0].startswith("--")
-    return "=".join(directive.words).removeprefix("--") if is_long else "".join(directive.words)
+    if directive.name.startswith("-"):  # a letter whose long name is not known here
+        return "".join(directive.words)
+    return directive.name + (directive.value and f"={directive.value}")
 
 
 def _directives_in(path: str) -> list[Directive]:

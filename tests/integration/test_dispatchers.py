@@ -1,0 +1,183 @@
+"""What the commands and the console say about a queue with a dispatcher. Slurm is a stand-in."""
+
+import json
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack
+
+import pytest
+
+import raftkv
+from raftkv_cli.jobs.dispatch import presence, surroundings
+from raftkv_cli.jobs.dispatch.executor import ExecutorError
+from raftkv_cli.jobs.dispatch.squeue import BatchJob
+from tests.support import instant_slurm, runners
+from tests.support.processes.console import Browser, to_id
+from tests.support.waiting import holds_for, wait_until
+
+DISPATCH = "exec raftkv job dispatch slurm header.sh --interval 0.2"
+SCRIPT = "#!/bin/bash\n#SBATCH -J fit -p gpu --gres=gpu:1 --time 8:00:00\necho $1\n"
+STOPPABLE = """import os, signal, sys, raftkv
+with raftkv.stoppable(save=(lambda: None) if "save" in sys.argv else None) as check:
+    os.kill(os.getpid(), signal.SIGTERM)
+    if "error" in sys.argv:
+        raise OSError("a child was killed")
+    check()
+"""
+
+
+@pytest.fixture
+def cluster(make_cluster):
+    return make_cluster(size=1).start()
+
+
+@pytest.fixture
+def login(cluster, tmp_path):
+    instant_slurm.install(tmp_path / "slurm")
+    (tmp_path / "header.sh").write_text("#!/bin/bash\n")
+    with ExitStack() as stack:
+        stack.callback(instant_slurm.kill_all, tmp_path / "slurm")
+        yield runners.Login(tmp_path, stack, {"RAFTKV_ENDPOINTS": cluster.endpoints}, path=[tmp_path / "slurm"])
+
+
+@pytest.fixture
+def kv(cluster):
+    with raftkv.Client(cluster.endpoints, timeout=30) as client:
+        yield client
+
+
+def dispatch(login, options=""):
+    process = login.start(f"{DISPATCH} {options}", "dispatcher.out")
+    process.wait_logged("dispatching")
+    return process
+
+
+def test_submit_warns_only_of_what_will_not_happen(login, kv):
+    kv.jobs("jobs").pause()
+    dispatch(login)
+    (login.folder / "fit.sbatch").write_text(SCRIPT)
+    (login.folder / "sweep.txt").write_text("#SBATCH --time=8:00:00\necho 1\n")
+    advice = "--sbatch partition=gpu --sbatch gres=gpu:1 --sbatch time=8:00:00"
+    warnings = {
+        "--resources gpu=1,cpu=2 --run-limit 8h --sbatch partition=gpu true": "",
+        "- < fit.sbatch": "",
+        "--here true": "without --all-jobs",
+        "--resources gpu=a100:1 true": "write gpu=1,gpu_model=a100",
+        "--resources gpu=2 - < fit.sbatch": "does not agree with the job's gpu=2",
+        "--run-limit 9h - < fit.sbatch": "--time=8:00:00 is shorter than its --run-limit",
+        "-- ./fit.sbatch 0.1": f"`- < ./fit.sbatch`, or if it needs arguments, add {advice}",
+        "-- bash fit.sbatch": "Slurm ignores its #SBATCH lines",
+        f"{advice} -- ./fit.sbatch 0.1": "",
+        "-- sbatch fit.sbatch": "only submits another batch job",
+        "--sweep lr sweep.txt": "--sbatch time=8:00:00",
+        "--queue job true": "did you mean --queue jobs?",
+    }
+    for words, warning in warnings.items():
+        said = login.run(f"raftkv job submit {words}").stderr
+        assert warning in said and said.count("\n") == bool(warning), (words, said)
+    for words in ("--sbatch array=1-3 true", "--sbatch '' true", "--sbatch qos=low '[\"ls\"]'"):
+        assert "--sbatch" in login.run(f"raftkv job submit {words}", 2).stderr
+    ids = [
+        login.run(f"echo true | raftkv job submit --sweep s --queue {q}").stdout for q in ("a", "b --sbatch qos=low")
+    ]
+    assert ids[0] == ids[1]
+
+
+def test_a_dispatcher_is_listed_only_on_request_and_its_failure_shows(login, kv, cluster):
+    def states(options):
+        return [row["state"] for row in json.loads(login.run(f"raftkv job workers -o json {options}").stdout)]
+
+    jobs, browser, process = kv.jobs("jobs"), Browser(cluster.nodes[0]), dispatch(login, "--all-jobs")
+    (row,) = jobs.workers(dispatchers=True)
+    assert (jobs.workers(), states(""), states("--dispatchers"), row.resources["dispatcher"]) == (
+        [],
+        [],
+        ["idle"],
+        "slurm",
+    )
+    assert row.name not in login.run("raftkv job workers").stdout
+    on_terminal = """python -c 'import pty; pty.spawn(["raftkv", "job", "workers"])' < /dev/null"""
+    assert row.name in login.run(on_terminal).stdout
+    assert browser.until_listed("workers?dispatchers=true", row.name)["state"] == "idle"
+    assert not browser.items("workers")
+
+    job = jobs.wait(jobs.submit("echo trained", job_id="a").id, 30)
+    browser.get("session")
+    route, body = f"/api/v1/queues/{to_id('jobs:jobs')}/jobs/{to_id('a')}/log", {"path": job.logs[0]["path"]}
+    assert browser.ask(route, body)[1]["text"] == "trained\n"
+    wait_until(lambda: not jobs.workers() and not kv.get_prefix("jobs/raftkv.logs/"), "the end of the launch")
+    revision = kv.put("x", "").revision
+    holds_for(lambda: kv.range(prefix="x").revision == revision, "the store, while the dispatcher idles", seconds=2)
+
+    process.kill()
+    wait_until(lambda: states("--dispatchers") == ["not_answering"], "the failure", deadline_s=60, interval_s=0.5)
+    absence = f"the dispatcher {row.name} on {row.resources['host']} is not answering"
+    assert absence in login.run("raftkv job submit --id b true").stderr
+    assert jobs.explain("b") == browser.ask(route, body)[1]["problem"] == absence
+    assert browser.get(f"workers/{to_id(row.name)}")["state"] == "not_answering"
+
+    process = dispatch(login)
+    assert (jobs.wait("b", 30).state, [one.name for one in jobs.workers(dispatchers=True)][-1]) == (
+        "succeeded",
+        row.name,
+    )
+    process.send(signal.SIGHUP)
+    assert process.wait_exit() == 0 and "stopped by SIGHUP" in process.log_text()
+
+
+def test_a_deleted_registration_is_written_again_and_an_intact_one_is_not(kv, cluster, monkeypatch):
+    monkeypatch.setattr(presence, "CHECK_S", 0.1)
+    about = presence.DispatcherRecord("slurm", "0123abcd", "login"), ["n0"]
+    with presence.Presence({"endpoints": cluster.endpoints}, b"q/", lambda: about, "", (), print):
+        revision = kv.range(prefix="q/").revision
+        holds_for(lambda: kv.range(prefix="q/").revision == revision, "the store", seconds=1)
+        kv.delete_prefix("q/")
+        wait_until(lambda: kv.jobs("q").workers(dispatchers=True), "the new record")
+    assert not kv.jobs("q").workers(dispatchers=True)
+
+
+def test_a_launch_has_the_options_and_the_words_of_its_job(login, kv, tmp_path):
+    jobs = kv.jobs("jobs")
+    dispatch(login, "--all-jobs --logs elsewhere")
+    words = jobs.submit(["sh", "-c", 'echo "$0 $A" > "$RAFTKV_JOB_RESULT_FILE"', "$(one) word"], env={"A": "1"})
+    missing = jobs.submit("true", directory=str(tmp_path / "missing"), attempts=1)
+    assert jobs.wait(words.id, 30).result == "$(one) word 1"
+    assert jobs.show(words.id).logs[0]["path"].startswith(f"{tmp_path}/elsewhere/jobs/")
+    assert jobs.wait(missing.id, 30).error.startswith(f"cannot enter {tmp_path}/missing on n0")
+
+
+def test_a_skipped_save_does_not_repeat_for_ever(login, kv):
+    (login.folder / "train.py").write_text(STOPPABLE)
+    dispatch(login)
+    job = kv.jobs("jobs").wait(kv.jobs("jobs").submit("python train.py save error", attempts=1).id, 60)
+    assert job.state == "failed" and "exit code 75 (an error has skipped its save)" in job.error
+    assert [entry.get("unsaved", False) for entry in job.history if "see " in entry.get("note", "")] == [True] * 3
+
+
+@pytest.mark.parametrize(("words", "marks"), [("save", "+"), ("", "+"), ("error", "+"), ("save error", "-+")])
+def test_a_stoppable_block_says_whether_it_has_skipped_its_save(tmp_path, words, marks):
+    environment = {"RAFTKV_JOB_SAVE_FILE": str(tmp_path / "save")}
+    done = subprocess.run([sys.executable, "-c", STOPPABLE, *words.split()], env=environment, timeout=60)
+    assert (done.returncode, (tmp_path / "save").read_text()) == (75, marks)
+
+
+@pytest.mark.parametrize("has_squeue", [True, False])
+def test_a_launch_waits_for_the_controller_but_not_for_a_missing_squeue(monkeypatch, has_squeue):
+    answers = [ExecutorError("Socket timed out")] * 3 + [[BatchJob(*["7"] * len(BatchJob._fields))]]
+
+    def batch_jobs(selection):
+        if isinstance(answer := answers.pop(0), Exception):
+            raise answer
+        return answer
+
+    for name in ("SLURM_JOB_ID", "SLURMD_NODENAME"):
+        monkeypatch.setenv(name, "7")
+    monkeypatch.setattr(surroundings, "ASK_AGAIN_S", 0)
+    monkeypatch.setattr(surroundings.shutil, "which", lambda name: has_squeue)
+    monkeypatch.setattr(surroundings.squeue, "batch_jobs", batch_jobs)
+    if has_squeue:
+        assert surroundings.OwnBatchJob("scope").link == "7/7"
+    else:
+        with pytest.raises(ExecutorError):
+            surroundings.OwnBatchJob("scope")
