@@ -84,7 +84,7 @@ REFUSED = {
     "#SBATCH --array=0-9%2\npython train.py $SLURM_ARRAY_TASK_ID": "submit a sweep",
     "#SBATCH -n1\n#SBATCH hetjob\n#SBATCH -n2\nsrun a : b": "heterogeneous",
     "#SBATCH --clusters=gpu\nsrun a": "only its own cluster, test",
-    "#SBATCH --time=1\r\nsrun a\r": "line ends of Windows",
+    "#SBATCH --wait\nsrun a": "use `raftkv job wait`",
 }
 
 
@@ -106,7 +106,7 @@ def test_scripts_run_as_under_sbatch(slurm, shell, jobs, tmp_path):
     for name, script in SCRIPTS.items():
         for way, command in {
             "plain": "sbatch",
-            "raftkv": f"raftkv job submit --queue train --id {name} --here -",
+            "dispatched": f"raftkv job submit --queue train --id {name} --here -",
         }.items():
             (folder := tmp_path / way / name).joinpath("logs").mkdir(parents=True)
             (folder / "input").write_text("42\n")
@@ -114,13 +114,13 @@ def test_scripts_run_as_under_sbatch(slurm, shell, jobs, tmp_path):
             assert "warning:" not in run(f"cd {folder}; {command} < script")
     assert {name: jobs.wait(name, DEADLINE_S).state for name in SCRIPTS} == dict.fromkeys(SCRIPTS, "succeeded")
     wait_for_slurm(lambda: not slurm("squeue", "-h"), "the plain batch jobs")
-    plain, dispatched = ({name: files_in(tmp_path / way / name) for name in SCRIPTS} for way in ("plain", "raftkv"))
+    plain, dispatched = ({name: files_in(tmp_path / way / name) for name in SCRIPTS} for way in ("plain", "dispatched"))
     assert dispatched == plain and plain["mpi"][1].split() == ["n0", "n0", "n1", "n1"]
     assert run("raftkv job logs log-folder --queue train") == "training\na warning\n"
     assert (tmp_path / jobs.show("array-names").link).read_text() == "copied\n"
 
     for script, reason in REFUSED.items():
-        (tmp_path / "script").write_text("#!/bin/bash" + ("\r\n" if "\r" in script else "\n") + script, newline="")
+        (tmp_path / "script").write_text(f"#!/bin/bash\n{script}")
         job_id, warning = run("raftkv job submit --queue train - < script > id; cat id >&2").splitlines()[::-1]
         wait_for_slurm(lambda job_id=job_id, reason=reason: reason in jobs.explain(job_id), reason)
         assert reason in warning

@@ -164,7 +164,7 @@ class Site:
         self.dispatcher = Dispatcher(self.jobs, self, RECORD, Limits(2, 0, 5), print, lambda: self.now)
 
     def demand(self, job):
-        return Demand(None, job.payload, runs_once=job.payload == "once", names_output=job.payload == "chosen")
+        return Demand(None, job.payload, runs_once=job.payload == "once", has_own_output=job.payload == "chosen")
 
     def adjust(self, launch, job, avoided):
         self.avoided[job.id] = avoided

@@ -47,8 +47,8 @@ class Demand(NamedTuple):
     """The other options. Launches that are equal in both fail alike before their claims."""
     runs_once: bool = False
     """The job must not start again after an interruption."""
-    names_output: bool = False
-    """The job has a say in the path of its output, which may therefore be any file."""
+    has_own_output: bool = True
+    """The job may have a say in the path of its output, which can then be any file."""
 
 
 class Avoided(NamedTuple):

@@ -296,5 +296,5 @@ def _with_output(step: Step, demand: Demand) -> str:
     if not os.path.isdir(os.path.dirname(step.launch.log)):
         return f"{step.text}, whose folder the dispatcher does not find"
     # The dispatcher reads no file that a submitter has chosen.
-    line = "" if demand.names_output else last_line(step.launch.log)
+    line = "" if demand.has_own_output else last_line(step.launch.log)
     return f"{step.text}, which ends with: {line}" if line else step.text

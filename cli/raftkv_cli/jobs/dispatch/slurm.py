@@ -136,8 +136,8 @@ class Slurm:
         kind = frozenset(each.words for each in own if each.name not in directives.COSMETIC), *self._times_for(job)
         details = frozenset(each.words for each in own if each.name in directives.COSMETIC)
         # The template's --output may have the job's name in it.
-        names_output = any(each.name in ("output", "chdir", "job-name") for each in payload)
-        return Demand(kind, details, directives.forbids_requeue(payload), names_output)
+        has_own_output = any(each.name in ("output", "chdir", "job-name") for each in payload)
+        return Demand(kind, details, directives.forbids_requeue(payload), has_own_output)
 
     def _payload_of(self, job: Job) -> list[Directive]:
         own = directives.on_cluster(directives.parse(job.payload)[0], self.site.cluster)
@@ -236,8 +236,7 @@ class Slurm:
     def _submit(self, job: Job, scope: str, choice: _Sent, mode: str) -> str:
         own = self._directives_of(job)
         defaults = [directive("job-name", quote(job.id)[:NAME_CHARACTERS_MAX]), directive("open-mode", "append")]
-        options = [word for each in own if each.is_given and each.name not in _SET_HERE for word in each.words]
-        options += [mode, f"--comment={choice.mark} {value_of(own, 'comment')}".rstrip()]
+        options = [mode, f"--comment={choice.mark} {value_of(own, 'comment')}".rstrip()]
         exported = self._environment.get("SBATCH_EXPORT", value_of(own, "export", "ALL")).split(",")
         if "ALL" not in map(str.upper, exported):
             names = [name for name in self._environment if name.startswith("RAFTKV_")]
@@ -246,6 +245,10 @@ class Slurm:
             options.append(f"--time={choice.minutes}")
         if choice.excluded:
             options.append(f"--exclude={self._node_list(job, choice.excluded)}")
+        # sbatch could take a second word for the path of a script.
+        options += [
+            each.words[0] for each in own if each.is_given and each.name not in _SET_HERE and not each.words[1:]
+        ]
         remark = self._remark_on(job, choice)
         assignment = Assignment(SLURM, scope, job.order, self.grace_s, logs=self._logs, remark=remark)
         claim = claim_words(job, self._queue, self._ttl_s, assignment)
