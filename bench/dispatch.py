@@ -21,6 +21,7 @@ NODES = 1_000
 
 class Executor:
     grace_s = 0.0
+    version = ""
     site = Site([f"node-{number}" for number in range(NODES)])
 
     def __init__(self) -> None:

@@ -82,6 +82,12 @@ def test_submit_warns_only_of_what_will_not_happen(login, kv):
         login.run(f"echo true | raftkv job submit --sweep s --queue {q}").stdout for q in ("a", "b --sbatch qos=low")
     ]
     assert ids[0] == ids[1]
+    login.start("exec raftkv job work --logs logs --state-dir state --resources gpu=0", "worker.out")
+    wait_until(kv.jobs("jobs").workers, "the worker")
+    assert "would ignore --sbatch" in login.run("raftkv job submit --sbatch qos=low true").stderr
+    assert not login.run(
+        "raftkv job submit --sbatch qos=low --resources gpu=1 true; raftkv job submit --here true"
+    ).stderr
 
 
 def test_a_dispatcher_is_listed_only_on_request_and_its_failure_shows(login, kv, cluster):
@@ -129,12 +135,27 @@ def test_a_dispatcher_is_listed_only_on_request_and_its_failure_shows(login, kv,
 def test_a_deleted_registration_is_written_again_and_an_intact_one_is_not(kv, cluster, monkeypatch):
     monkeypatch.setattr(presence, "CHECK_S", 0.1)
     about = presence.DispatcherRecord("slurm", "0123abcd", "login"), ["n0"]
-    with presence.Presence({"endpoints": cluster.endpoints}, b"q/", lambda: about, "", (), print):
+    with presence.Presence({"endpoints": cluster.endpoints}, b"q/", lambda: about, "settings", "", (), print):
         revision = kv.range(prefix="q/").revision
         holds_for(lambda: kv.range(prefix="q/").revision == revision, "the store", seconds=1)
         kv.delete_prefix("q/")
         wait_until(lambda: kv.jobs("q").workers(dispatchers=True), "the new record")
     assert not kv.jobs("q").workers(dispatchers=True)
+
+
+def test_of_two_dispatchers_with_different_settings_only_the_later_one_launches(login, kv):
+    def template_of_a_job():
+        return jobs.wait(jobs.submit('echo $TEMPLATE > "$RAFTKV_JOB_RESULT_FILE"').id, 30).result
+
+    jobs, earlier = kv.jobs("jobs"), dispatch(login)
+    (login.folder / "header.sh").write_text("TEMPLATE=new")
+    later = dispatch(login, "--all-jobs")
+    earlier.wait_logged("standing by")
+    assert [template_of_a_job() for _ in range(3)] == ["new"] * 3
+    later.send(signal.SIGTERM)
+    later.wait_exit()
+    assert template_of_a_job() == ""
+    wait_until(lambda: "without --all-jobs" in login.run("raftkv job submit --here true").stderr, "the earlier record")
 
 
 def test_a_launch_has_the_options_and_the_words_of_its_job(login, kv, tmp_path):

@@ -94,6 +94,10 @@ def test_the_story_of_a_job(site):
     assert raftkv("logs flaky --attempt 1").stdout == f"0.5 in {login.folder}\nno data\n"
     assert (show("flaky")["attempt"], "exit code 3" in str(show("flaky")["history"])) == (2, True)
 
+    # torchrun starts on a port of its own.
+    submit("ranks", 'test "$PET_MASTER_PORT" -gt 0 && test "$PET_NPROC_PER_NODE" = 1')
+    raftkv("wait ranks")
+
     # A reader that lacks the file gets it from the runner, as the console does.
     assert login.run(f"python -c '{FETCH}' flaky").stdout == f"0.5 in {login.folder}\n"
 

@@ -28,7 +28,7 @@ def test_the_page(slurm, shell, jobs, tmp_path):
 
     # cron calls the script again and again.
     (tmp_path / "dispatch.sh").write_text(KEEP_RUNNING)
-    (tmp_path / "raftkv.env").write_text(f"PATH={tmp_path}/bin:$PATH")
+    (tmp_path / "raftkv.env").write_text(f"export RAFTKV_QUEUE=train PATH={tmp_path}/bin:$PATH")
     wait_for_slurm(lambda: not jobs.workers(dispatchers=True), "the exit of the first dispatcher")
     first = shell("chmod +x dispatch.sh; exec ./dispatch.sh")
     try:
@@ -112,6 +112,8 @@ def test_interruptions(slurm, shell, jobs, steps):
         SAVED,
         "USR1",
     )
+    only_steps = f"\n#SBATCH --signal=USR1@1\nset +e; srun {train} 1"
+    table["only-steps"] = (only_steps, "scancel --signal=USR1 {}", "succeeded", SAVED, "USR1")
     table["exit-trap"] = (f"trap true EXIT; {train}", warning, "succeeded", SAVED, "SIGUSR1")
     for name, (command, *_) in table.items():
         place = "-p low -w n1" if name.startswith("preemption") else "-w n0"

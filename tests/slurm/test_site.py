@@ -13,7 +13,7 @@ TIME = 'squeue -h -j "$SLURM_JOB_ID" -o%l' + RESULT
 
 def test_a_run_limit_gets_the_time_that_the_partition_allows(slurm, shell, jobs):
     slurm("scontrol", "update", "PartitionName=all", "MaxTime=12:00:00")
-    times = {1: "4:00:00", 8: "8:06:00", 12: "12:00:00", 48: "4:00:00"}
+    times = {1: "4:00:00", 8: "8:06:00", 12: "12:00:00", 48: "12:00:00"}
     for hours in times:
         jobs.submit(TIME, job_id=str(hours), run_limit=hours * 3600, attempts=1)
     jobs.submit(f"#SBATCH --clusters=test --time=7\n{TIME}", job_id="own", run_limit=8 * 3600)

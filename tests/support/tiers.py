@@ -51,6 +51,7 @@ FIRST_FILES = (
     "integration/test_celery.py",
     "integration/test_chaos.py",
     "integration/test_flipped_bits.py",
+    "integration/test_runners.py",
     "pytorch/test_docs.py",
     "pytorch/test_outages.py",
     "pytorch/test_sequences.py",

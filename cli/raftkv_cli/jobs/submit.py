@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shlex
 import sys
 from contextlib import suppress
@@ -75,7 +76,7 @@ def sbatch_line(text: str) -> str:
     """Converts --sbatch to a line of the payload, which every shell takes for a comment."""
     from raftkv_cli.jobs.dispatch import directives, executor  # imported late, because few calls need them
 
-    if not (text.strip("-= ") and text.isprintable()):
+    if not (re.fullmatch(r"-{0,2}[A-Za-z].{0,4000}", text) and text.isprintable()):
         raise ValueError("is not an option of sbatch, such as partition=gpu")
     try:
         return directives.given_line(text)
@@ -263,7 +264,7 @@ def why_refused(call: Call, existing: Job, differing: Sequence[str]) -> str:
         advice = "use the same ones, or submit this one with another id"
     copied = [name for name in HERE_VARIABLES if f"env {name}" in differing]
     if "payload" in differing and ("--sbatch" in call.options or "#SBATCH" in existing.payload):
-        advice += ". --sbatch is a part of the command"
+        advice += ". --sbatch is a part of the command, so to correct it, cancel and remove the job first"
     if "directory" in differing:
         copied.append("the directory")
     if copied and call.flag("--here"):

@@ -28,6 +28,10 @@ from raftkv_cli.output import is_terminal, readable, write_message
 NAMED_MAX: Final = 5
 SEARCHED_PAGES_MAX: Final = 20
 """The search for other queues reads so many pages of keys at most, so that a submit to a large cluster stays quick."""
+NOT_IN_SLURM: Final = (
+    "a worker or pod of this queue can take the job, and would ignore --sbatch and its #SBATCH lines: use a queue that "
+    "only `raftkv job dispatch slurm` serves"
+)
 GIB_OF_UNIT: Final = {"k": 2**-20, "m": 2**-10, "g": 1, "t": 2**10}
 
 Resources = Mapping[str, Any]
@@ -42,8 +46,9 @@ def warn_if_unrunnable(call: Call, job: Job) -> None:
         if problem := why_no_runner_can(call, job, workers, dispatchers):
             write_message("job", f"warning: {problem}")
         in_slurm = [one for one in dispatchers if one.executor == SLURM]
-        if (workers or dispatchers) and not in_slurm and "--sbatch" in call.options:
-            write_message("job", "warning: --sbatch is only for `raftkv job dispatch slurm`, and this queue has none")
+        has_other_runner = any(has_all(one.resources, job.resources) for one in workers) or in_slurm != dispatchers
+        if has_other_runner and re.search(r"^#SBATCH", job.payload, re.MULTILINE):
+            write_message("job", f"warning: {NOT_IN_SLURM}")
         if in_slurm or not (workers or dispatchers):  # the dispatcher may be started later
             from raftkv_cli.jobs.dispatch.script_checks import ignored_parts
 

@@ -63,7 +63,7 @@ def verdict_of(event: Event) -> Verdict:
         return Verdict("fail", event.why)
     if event.has_saved or event.stop is Stop.OUTSIDE:
         return Verdict("give back", event.why)
-    unsaved = f"the program has not saved and exited with {SAVED}"
+    unsaved = f"the program has not reported a save with exit code {SAVED}"
     if event.stop is Stop.TIME_LIMIT:
         return Verdict("fail", f"{event.why}, and {unsaved}")
     if event.unsaved_before < event.unsaved_max:

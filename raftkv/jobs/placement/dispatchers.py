@@ -4,7 +4,7 @@
 |---|---|---|
 | `about/NAME` | `DispatcherRecord`, as JSON | a week, so that a dispatcher which has stopped is still listed |
 | `nodes/NAME` | the names of the executor's nodes, as JSON. Only a drain needs them | the same lease |
-| `present/NAME/pLEASE` | one process of that dispatcher answers | some seconds |
+| `present/NAME/pLEASE` | one process of that dispatcher answers. The value is a digest of its settings | some seconds |
 
 They are neither in `v/` nor in `raftkv.fleet/m/`: workers and placers of all versions would leave jobs to them, offer
 them jobs, and count them for jobs with several workers.

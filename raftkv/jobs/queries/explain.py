@@ -200,13 +200,9 @@ def _reason_of_executor(job: Job, state: _QueueState) -> str:
     if not state.dispatchers:
         return reported
     able = [one for one in state.dispatchers if not one.refusal(job)]
-    is_served = any(not one.is_silent for one in able)
     if not (able and reported) and any(has_all(worker.resources, job.resources) for worker in state.workers):
         return ""
-    if is_served:
-        return reported or "waits for the next pass of the dispatcher"
-    last_report = f"; its last report was: {reported}" if able and reported else ""
-    return why_not_dispatched(job, state.dispatchers) + last_report
+    return why_not_dispatched(job, state.dispatchers) or reported or "waits for the next pass of the dispatcher"
 
 
 def _last_attempt(workers: Sequence[str], state: _QueueState) -> _Obstacle:

@@ -270,5 +270,8 @@ class DispatcherKeys:
     def nodes(self, name: str) -> bytes:
         return self._prefix + b"nodes/" + name.encode()
 
+    def presences_of(self, name: str) -> bytes:
+        return self.presences + name.encode() + b"/"
+
     def presence(self, name: str, lease: int) -> bytes:
-        return self.presences + name.encode() + b"/p%x" % lease
+        return self.presences_of(name) + b"p%x" % lease

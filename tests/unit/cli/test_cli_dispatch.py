@@ -2,6 +2,7 @@
 
 from contextlib import nullcontext
 from math import inf
+from signal import SIGTERM, SIGUSR1
 from unittest.mock import AsyncMock
 
 import pytest
@@ -78,6 +79,7 @@ def combined(template, payload, resources):
         ("--mem=1G", "-n 64 --mem-per-cpu 2G", {}, "-n 64 --mem-per-cpu 2G"),
         ("", "--nodes 2 --gpus-per-node=4 --mem=2g", {"gpu": 8, "mem_gb": 2}, "--nodes 2 --gpus-per-node=4 --mem=2g"),
         ("-n1", "", {"gpu": 4}, "--nodes=1 -n1 --gpus=4"),
+        ("-N1 --gres=gpu:1", "--gres=none", {}, "-N1 --gres=none"),
         ("-n2", "", {"gpu": 4}, "-n2 --gpus=4"),
         ("-N1 --gres=gpu:v100:1", "", {"gpu": 2, "gpu_model": "a100"}, "-N1 --gpus=a100:2"),
         # The template's tasks give way only where they would shrink the script.
@@ -106,6 +108,14 @@ def test_only_the_own_cluster_can_be_named(value, is_own):
     own = directives.parse(f"#SBATCH -M {value}")[0]
     with nullcontext() if is_own else pytest.raises(Unusable, match="only its own cluster, hpc"):
         assert directives.on_cluster(own, "hpc") == []
+
+
+@pytest.mark.parametrize(
+    ("value", "number"),
+    [("USR1@30", SIGUSR1), ("R:sigterm", SIGTERM), ("15@9", SIGTERM), ("B:USR1@30", 0), ("RB:USR1", 0), ("INT", 0)],
+)
+def test_the_warning_that_only_the_steps_get(value, number):
+    assert directives.step_signal(directives.parse(f"#SBATCH --signal={value}")[0]) == number
 
 
 @pytest.mark.parametrize(

@@ -286,6 +286,24 @@ def test_a_refusal_with_another_cause_costs_no_wish(fake_slurm: FakeSlurm, refus
     assert sum("--test-only" not in words for words in fake_slurm.commands) == 1
 
 
+@pytest.mark.parametrize(
+    ("payload", "time"), [("true", "720"), ("#SBATCH -p all,long", "1205"), ("#SBATCH -p short", "")]
+)
+def test_a_run_limit_that_is_too_long_gets_all_the_time_of_its_partition(
+    fake_slurm: FakeSlurm, monkeypatch: pytest.MonkeyPatch, payload: str, time: str
+) -> None:
+    monkeypatch.setattr(squeue, "time_limits", lambda: {"": "12:00:00", "long": "UNLIMITED", "short": "10"})
+    (connected := executor()).survey()
+    connected.start(Job("fit", payload, run_limit=20 * 3600), SCOPE, Avoided())
+    assert options_of_last(fake_slurm, "--time") == time
+    assert ("does not allow the 1200 minutes" in fake_slurm.last_input) == (time != "1205")
+
+
+def test_a_trap_in_the_template_gets_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
+    executor(f"{TEMPLATE}trap 'rm -r $SCRATCH' EXIT\n")
+    assert "trap never runs" in capsys.readouterr().out
+
+
 def test_a_time_for_which_a_batch_job_would_wait_for_ever_is_shortened(fake_slurm: FakeSlurm) -> None:
     connected, job, seen = executor(), Job("fit", "true", order=7, run_limit=8 * 3600), []
     for _ in range(3):

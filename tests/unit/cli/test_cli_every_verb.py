@@ -47,7 +47,7 @@ def test_an_argument_too_few(bad_usage, name):
 
 NONSENSE = ["", "-1e999", "nan", "two\nlines", "\udcff", "1" * 5000]
 FINE = {("put", "--lease", "-1e999"), ("dev", "--cluster-name", "nan")}  # a hexadecimal number, a name
-FINE |= {("cert", "--cluster-name", "nan"), ("cert", "--host", "nan")}
+FINE |= {("cert", "--cluster-name", "nan"), ("cert", "--host", "nan"), ("job", "--sbatch", "nan")}
 FINE |= {
     ("job", option, name) for option in ("--tenant", "--class", "--owner", "--directory") for name in ("-1e999", "nan")
 }

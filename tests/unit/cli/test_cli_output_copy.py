@@ -8,6 +8,7 @@ import pytest
 
 from raftkv_cli.jobs.dispatch import output_copy
 from raftkv_cli.jobs.dispatch.output_copy import OutputCopy
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="Slurm needs Linux")
 
@@ -57,3 +58,14 @@ def test_a_link_in_the_place_of_the_copy_is_not_followed(files, tmp_path):
 def test_output_that_is_no_file_has_no_copy(tmp_path):
     with open(os.devnull, "wb") as file, pytest.raises(OSError, match="no file"):
         OutputCopy(str(tmp_path / "a.log"), (file.fileno(),))
+
+
+@pytest.mark.parametrize("text", [b"new\n", b"a line that is longer than all that the file has had before\n"])
+def test_a_file_that_the_job_empties_is_copied_from_its_start(files, tmp_path, text, monkeypatch):
+    monkeypatch.setattr(output_copy, "POLL_S", 0.01)
+    copy = OutputCopy(str(tmp_path / "a.log"), (files[0].fileno(),))
+    files[0].write(b"old\n")
+    wait_until(lambda: copy.tail, "the first poll")
+    (tmp_path / "out").write_bytes(text)
+    copy.finish()
+    assert (tmp_path / "a.log").read_bytes() == b"old\n" + text and "emptied" in copy.problem

@@ -97,7 +97,9 @@ def test_a_training_that_saves_goes_on_through_200_stops_with_one_attempt():
 def test_the_history_says_why_an_interruption_counts_and_a_retry_starts_anew():
     cancels = [Run(Outcome(0), "cancelled in Slurm")] * 9
     job, starts = life_of(cancels, Job("a", "true", state="queued", attempts_max=1))
-    assert starts == 3 and re.match("cancelled in Slurm, .* not saved .* 3 times in a row", job.history[-1]["note"])
+    assert starts == 3 and re.match(
+        "cancelled in Slurm, .* not reported a save .* 3 times in a row", job.history[-1]["note"]
+    )
     assert life_of(cancels, job.retried("ann"))[1] == 3
 
 

@@ -82,6 +82,7 @@ def run(call: Call, name: str) -> None:
         client_arguments(call.settings),
         prefix_of(queue_of(call)),
         lambda: (dispatcher.record, executor.site.nodes),
+        digest(executor.version, record.takes_all),
         _logs(call) if name == SLURM else "",
         dispatcher.written,
         log.say,
@@ -89,14 +90,16 @@ def run(call: Call, name: str) -> None:
     try:
         with warnings_on_stderr("job dispatch"), presence:
             log.say(f"dispatching the jobs of queue {queue} to {name}, as {record.name}")
-            _dispatch(call, jobs, dispatcher, executor, log)
+            _dispatch(call, jobs, dispatcher, executor, presence, log)
     except KeyboardInterrupt as stop:
         number = signal.Signals(stop.number if isinstance(stop, Terminated) else signal.SIGINT)
         log.say(f"stopped by {number.name}: its launches continue, and other jobs wait until it is started again")
         raise
 
 
-def _dispatch(call: Call, jobs: Jobs, dispatcher: Dispatcher, executor: Executor, log: _Log) -> None:
+def _dispatch(
+    call: Call, jobs: Jobs, dispatcher: Dispatcher, executor: Executor, presence: Presence, log: _Log
+) -> None:
     """Returns only by an exception."""
     interval_s = call.seconds("--interval", INTERVAL_S)
     tends_at = 0.0
@@ -112,7 +115,11 @@ def _dispatch(call: Call, jobs: Jobs, dispatcher: Dispatcher, executor: Executor
                 surveys_at = began_at + SURVEY_S
                 executor.survey()
                 dispatcher.record = _at_site(dispatcher.record, executor)
-            dispatcher.run_pass()
+            if presence.is_superseded:
+                log.say("standing by, because a later dispatcher of this queue has another template or --all-jobs")
+                dispatcher.stand_by()
+            else:
+                dispatcher.run_pass()
         time.sleep(max(0.0, began_at + interval_s - time.monotonic()))
 
 

@@ -7,6 +7,7 @@ import math
 import os
 import re
 import shlex
+import signal
 from typing import Any, Final, Iterator, Mapping, NamedTuple, Sequence
 
 from raftkv.jobs.model.resources import GPU_MODEL
@@ -138,6 +139,13 @@ def forbids_requeue(payload: Sequence[Directive]) -> bool:
     return [each.name for each in payload if each.name in ("requeue", "no-requeue")][-1:] == ["no-requeue"]
 
 
+def step_signal(directives: Sequence[Directive]) -> int:
+    """The signal of a --signal without `B:`, if `stoppable` handles it. Otherwise 0."""
+    flags, _, name = value_of(directives, "signal").upper().partition("@")[0].rpartition(":")
+    handled = (each for each in (signal.SIGTERM, signal.SIGUSR1) if name in (each.name, each.name[3:], str(int(each))))
+    return 0 if "B" in flags else int(next(handled, 0))
+
+
 def minutes_of(time: str) -> float:
     """Convert a value of --time. It is infinite for no limit, and for what only Slurm can read."""
     if not (found := re.fullmatch(r"(?:(\d+)-)?(\d+(?::\d+){0,2})", time)):
@@ -178,6 +186,8 @@ def combine(template: list[Directive], payload: list[Directive], resources: Mapp
         if each.resource == "gpu" and is_other_model:
             raise Unusable(f"`{each}` does not agree with the job's {GPU_MODEL}: leave one of them out")
     overridden = {*resources, *(each.resource for each in payload)} - {""}
+    if value_of(payload, "gres").lower() == "none":
+        template = [each for each in template if each.name != "gres"]
     shrinking = _shrinking(template, payload)
     combined = [*(each for each in template if each.resource not in overridden and each.name != shrinking), *payload]
     has_one_task = value_of(combined, "ntasks") == "1"

@@ -63,6 +63,8 @@ class Executor(Protocol):
     grace_s: float
     """The time between SIGTERM and SIGKILL."""
     site: Site
+    version: str
+    """A digest of the template."""
 
     def connect(self) -> str:
         """Check the template, and return a name for the place of the launches. Raises Unusable or ExecutorError."""
@@ -98,6 +100,8 @@ class Assignment(NamedTuple):
     """The folder for the logs of this queue, which the dispatcher shares with the launch."""
     remark: str = ""
     """Which of the job's wishes the executor has refused."""
+    step_signal: int = 0
+    """The warning that only the steps of srun get, so that the launch does not see it."""
 
 
 def claim_words(job: Job, queue: str, ttl_s: float, assignment: Assignment) -> list[str]:

@@ -88,7 +88,7 @@ class Kubernetes:
         self._queue = queue
         self._ttl_s = ttl_s
         self._units = {"gpu": (gpu_resource, 1, ""), "cpu": ("cpu", 1000, "m"), "mem_gb": ("memory", 1024, "Mi")}
-        self._version = digest(template, gpu_resource)
+        self.version = digest(template, gpu_resource)
         self._template: Json = {}
         self._namespace = ""
         self._namespace_uid = ""
@@ -165,7 +165,7 @@ class Kubernetes:
             if name != meta["name"]:  # Somebody has copied a pod to debug it.
                 continue
             state, text, cause = state_of(pod, container)
-            if state in ("pending", "starting") and version != self._version:
+            if state in ("pending", "starting") and version != self.version:
                 state = "stuck"
                 text = f"has an older template, and {text}"
             has_failure_log, last_words = _log_of(pod, container)
@@ -224,7 +224,7 @@ class Kubernetes:
         container = spec["containers"][0]
         meta["name"] = name
         meta.setdefault("labels", {})[LABEL] = scope
-        mark = [name, job.id, job.order, container["name"], self._version]
+        mark = [name, job.id, job.order, container["name"], self.version]
         meta.setdefault("annotations", {})[ANNOTATION] = json.dumps(mark)
         spec["restartPolicy"] = "Never"
         if "serviceAccountName" not in spec:

@@ -152,7 +152,7 @@ def _run(
     signals.defer()
     stopper = _Stopper(launch, assignment, held, signals)
     orphan_codes: list[int] = []
-    warnings = [0]
+    warnings = [assignment.step_signal]
     work = Work(True, SAVED, on_orphan_exit=orphan_codes.append, is_batch_script=True, on_warning=warnings.append)
     with job_variables(call, held) as variables, stopper.watching():
         save_file = Path(variables["RAFTKV_JOB_RESULT_FILE"]).with_name("save")

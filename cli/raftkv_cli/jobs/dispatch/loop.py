@@ -116,6 +116,10 @@ class Dispatcher:
         self._record_causes(holders)
         self._take_steps(situations)
 
+    def stand_by(self) -> None:
+        """In place of a pass, only follow the jobs, so that their changes do not pile up. Raises RaftKVError."""
+        self._note_written(self._active.catch_up())
+
     def _note_written(self, active: Mapping[str, Job]) -> None:
         """Another thread reads the set, so a path that stays is never missing in it."""
         written = {job.logs[-1]["path"] for job in active.values() if job.state == RUNNING and job.logs}

@@ -16,6 +16,7 @@ START_BYTES_MAX: Final = 32 * MIB
 END_BYTES_MAX: Final = 1 * MIB
 """Of more output than START_BYTES_MAX, the copy gets only this much of the end of each file, after the job's exit."""
 TAIL_BYTES: Final = 16 * KIB
+COMPARED_BYTES: Final = 64
 PIECE_BYTES: Final = 1 * MIB
 POLL_S: Final = 0.5
 LAST_S: Final = 5.0
@@ -32,6 +33,8 @@ class OutputCopy:
         """The end of the output, even if the copy could not be written."""
         self._room_bytes = START_BYTES_MAX
         self._has_failed = False
+        self._last_read: dict[BinaryIO, bytes] = {}
+        """The bytes before each position. A file can be emptied and grow again between two polls."""
         self._ended = threading.Event()
         sources: dict[tuple[int, int], BinaryIO] = {}
         with ExitStack() as opened:
@@ -69,10 +72,15 @@ class OutputCopy:
             self.problem = error.strerror or str(error)
 
     def _copy_new(self, source: BinaryIO) -> None:
-        if os.fstat(source.fileno()).st_size < source.tell():  # The script has truncated its file.
+        last = self._last_read.get(source, b"")
+        is_rewritten = os.pread(source.fileno(), len(last), source.tell() - len(last)) != last
+        if is_rewritten or os.fstat(source.fileno()).st_size < source.tell():
+            self.problem = "the job has emptied Slurm's file, as `> /dev/stderr` does: write `>&2`"
+            self._last_read[source] = b""
             source.seek(0)
         while self._room_bytes and (data := source.read(min(PIECE_BYTES, self._room_bytes))):
             self._room_bytes -= len(data)
+            self._last_read[source] = data[-COMPARED_BYTES:]
             self._write(data)
             if not self._room_bytes:
                 note = f"raftkv: this copy is limited to {START_BYTES_MAX // MIB} MiB, and gets the end after the exit"

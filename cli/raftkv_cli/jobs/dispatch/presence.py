@@ -1,6 +1,6 @@
 """Keeps a dispatcher registered, and answers requests for logs. It has a thread, because an executor can be slow.
 
-No launch depends on anything here. While nothing changes, only leases are renewed, and no key is written.
+While nothing changes, only leases are renewed, and no key is written. A dispatcher that cannot register still launches.
 """
 
 import asyncio
@@ -24,6 +24,8 @@ from raftkv.jobs.storage.keys import DispatcherKeys
 REMEMBERED_S: Final = 7 * 86_400.0
 CHECK_S: Final = 60.0
 """How often the record's lease is renewed, and a deleted record is written again."""
+COMPARE_S: Final = 2.0
+"""How often the settings of the other processes are read."""
 POLL_S: Final = 0.2
 START_S: Final = 5.0
 STOP_S: Final = 2.0
@@ -39,11 +41,18 @@ class Presence:
         client_arguments: Mapping[str, Any],
         prefix: bytes,
         about: Callable[[], tuple[DispatcherRecord, Sequence[str]]],
+        settings: str,
         logs: str,
         written: Container[str],
         say: Callable[[str], None],
     ) -> None:
-        """`about` returns the record and the nodes. `logs` is the only folder from which files are sent, or ""."""
+        """`about` returns the record and the nodes. `settings` is a digest of the template and of --all-jobs.
+
+        `logs` is the only folder from which files are sent, or "".
+        """
+        self.is_superseded = False
+        """A later process of this dispatcher has other settings. The two would replace each other's launches."""
+        self._settings = settings.encode()
         self._client_arguments = client_arguments
         self._prefix = prefix
         self._about = about
@@ -78,19 +87,31 @@ class Presence:
 
     async def _stay(self, kv: raftkv.AsyncClient) -> None:
         presence = await enter_lease(kv, PRESENCE_S, None, "the presence of this dispatcher")
-        published, next_check = None, Deadline(0)
+        published = None
+        next_check = next_comparison = Deadline(0)
         try:
             while not presence.lost.is_set():
                 if (about := self._about()) != published or next_check.has_passed:
                     await self._register(kv, presence, *about, is_new=about != published)
                     published, next_check = about, Deadline(CHECK_S)
                     self._registered.set()
+                if next_comparison.has_passed:
+                    was_superseded = self.is_superseded
+                    self.is_superseded = await self._has_successor(kv, about[0].name)
+                    next_comparison = Deadline(COMPARE_S)
+                    if was_superseded and not self.is_superseded:  # The record is still that of the successor.
+                        published = None
                 await asyncio.sleep(POLL_S)
             raise LockLost("the presence of this dispatcher has expired")
         finally:
             with suppress(TimeoutError):
                 async with asyncio.timeout(STOP_S):
                     await presence.end()
+
+    async def _has_successor(self, kv: raftkv.AsyncClient, name: str) -> bool:
+        processes = await kv.get_prefix(DispatcherKeys(self._prefix).presences_of(name))
+        latest = max(processes, key=lambda entry: entry.create_revision, default=None)
+        return latest is not None and latest.value != self._settings
 
     async def _register(
         self,
@@ -114,6 +135,6 @@ class Presence:
         puts = (
             Put(keys.record(record.name), record.pack(), lease=lease),
             Put(keys.nodes(record.name), json.dumps(nodes if len(nodes) <= NODES_MAX else []), lease=lease),
-            Put(presence_key, "", lease=presence.id),
+            Put(presence_key, self._settings, lease=presence.id),
         )
         await kv.txn().then(*puts).commit()

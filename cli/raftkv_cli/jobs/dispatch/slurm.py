@@ -84,12 +84,14 @@ class Slurm:
         self._sent: dict[str, _Sent] = {}
         self._reasons: dict[str, str] = {}
         """Why each batch job is pending."""
+        self._minutes_max: dict[str, float] = {}
+        """The time limit of each partition. Those of a QOS or an account show only when Slurm refuses a job."""
         self._too_long: dict[Hashable, int] = {}
         """The shortest time that Slurm has been found not to allow, for each kind of job."""
         self._queue = queue
         self._ttl_s = ttl_s
         self._say = say
-        self._version = digest(template)
+        self.version = digest(template)
         self._directives, self._commands = directives.parse(template)
         self._first_line = template.partition("\n")[0] if template.startswith("#!") else "#!/bin/bash"
         if not re.search(r"\b(ba|da|k|z)?sh\b", self._first_line):
@@ -98,6 +100,8 @@ class Slurm:
             raise Unusable("sbatch would ignore an #SBATCH line after the first command: move it up")
         if re.search(r"^[^#\n]*raftkv job claim|^apiVersion:", self._commands, re.MULTILINE):
             raise Unusable("it must have only #SBATCH lines and commands that prepare a job; the claim is added")
+        if re.search(r"^[^#\n]*\btrap\s", self._commands, re.MULTILINE):
+            say("the template's trap never runs, because the launch replaces its shell: set the trap in the payload")
         for name in {"SBATCH_ARRAY_INX", "SBATCH_WAIT"} & os.environ.keys():
             raise Unusable(f"sbatch would add {name} to it: unset that variable")
         # The dispatcher may run in a batch job, whose allocation must not reach the `srun` of another.
@@ -128,6 +132,7 @@ class Slurm:
 
     def survey(self) -> None:
         self.site = Site(*squeue.nodes_and_gpu_models(), self.site.cluster)
+        self._minutes_max = {name: directives.minutes_of(time) for name, time in squeue.time_limits().items()}
         self._too_long.clear()  # The limits may have been raised.
 
     def demand(self, job: Job) -> Demand:
@@ -153,17 +158,26 @@ class Slurm:
     def _times_for(self, job: Job) -> list[int]:
         """The minutes that would make room for the job's run limit, the best first.
 
-        The payload's own --time stays, and the template's is never shortened.
+        The payload's own --time stays, and the template's is never shortened. A job that saves can run in pieces, so
+        it gets all that its partition allows if that is too little.
         """
         if not job.run_limit or value_of(payload := self._payload_of(job), "time"):
             return []
         # The warning must not come before the run limit.
         warning, _, lead = value_of([*self._directives, *payload], "signal").partition("@")
         lead_s = int(lead) if lead.isdigit() else WARNING_LEAD_S if warning else 0
+        partitions = value_of([*self._directives, *payload], "partition", self._environment.get("SBATCH_PARTITION", ""))
+        allowed = max(self._minutes_max.get(name, math.inf) for name in partitions.split(","))
+        # A run limit is often exactly what a QOS allows, which leaves no room for a margin.
+        wanted_s = job.run_limit + PREPARATION_S + self.grace_s + lead_s, job.run_limit
+        times = sorted({math.ceil(min(seconds / 60, allowed)) for seconds in wanted_s}, reverse=True)
+        return [minutes for minutes in times if minutes > self._usual_minutes]
+
+    @property
+    def _usual_minutes(self) -> float:
+        """The template's time, or 0 if it leaves that to the partition."""
         usual = self._environment.get("SBATCH_TIMELIMIT", value_of(self._directives, "time"))
-        # A run limit is often exactly what the partition allows, which leaves no room for a margin.
-        times = (math.ceil(s / 60) for s in (job.run_limit + PREPARATION_S + self.grace_s + lead_s, job.run_limit))
-        return [minutes for minutes in times if not usual or minutes > directives.minutes_of(usual)]
+        return directives.minutes_of(usual) if usual else 0
 
     def _allowed_times_for(self, job: Job) -> list[int]:
         too_long = self._too_long.get(self.demand(job).kind, math.inf)
@@ -189,7 +203,7 @@ class Slurm:
             if mark and (batch.has_run or batch.state != "FAILED"):
                 launch = _launch(batch, launch_id, unquote(mark[3]), int(mark[2]))
                 version, *tags = mark[1].split("_")  # A batch job of 0.9.0 has no tags.
-                if launch.state == "pending" and version != self._version:
+                if launch.state == "pending" and version != self.version:
                     launch = launch._replace(state="stuck", text=f"{launch.text}, and has an older template")
                 elif launch.state == "pending" and tags and members and members.isdisjoint(tags):
                     # Its variables were fixed by sbatch, so it would get its nodes and never reach the cluster.
@@ -198,7 +212,7 @@ class Slurm:
         return found
 
     def start(self, job: Job, scope: str, avoided: Avoided) -> None:
-        version = "_".join([self._version, *map(_tag, self._endpoints.addresses())])
+        version = "_".join([self.version, *map(_tag, self._endpoints.addresses())])
         mark = f"raftkv:{scope}:{version}:{job.order}:{quote(job.id)}"
         times = [*self._allowed_times_for(job), 0]
         choices = [
@@ -229,9 +243,10 @@ class Slurm:
 
     def _remark_on(self, job: Job, choice: _Sent) -> str:
         minutes = math.ceil(job.run_limit / 60)
-        if choice.minutes or minutes not in self._times_for(job):
+        if minutes <= (choice.minutes or self._usual_minutes) or value_of(self._payload_of(job), "time"):
             return ""
-        return f"Slurm does not allow the {minutes} minutes of the run limit, so the batch job has the usual time"
+        given = f"{choice.minutes} minutes" if choice.minutes else "the template's time"
+        return f"Slurm does not allow the {minutes} minutes of the run limit, so the batch job has {given}"
 
     def _submit(self, job: Job, scope: str, choice: _Sent, mode: str) -> str:
         own = self._directives_of(job)
@@ -250,7 +265,15 @@ class Slurm:
             each.words[0] for each in own if each.is_given and each.name not in _SET_HERE and not each.words[1:]
         ]
         remark = self._remark_on(job, choice)
-        assignment = Assignment(SLURM, scope, job.order, self.grace_s, logs=self._logs, remark=remark)
+        assignment = Assignment(
+            SLURM,
+            scope,
+            job.order,
+            self.grace_s,
+            logs=self._logs,
+            remark=remark,
+            step_signal=directives.step_signal(own),
+        )
         claim = claim_words(job, self._queue, self._ttl_s, assignment)
         # With --export=NONE, the batch job lacks the dispatcher's PATH.
         own_folder = shlex.quote(os.path.dirname(os.path.abspath(shutil.which("raftkv") or sys.argv[0])))

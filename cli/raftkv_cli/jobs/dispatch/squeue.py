@@ -110,3 +110,12 @@ def nodes_and_gpu_models() -> tuple[list[str], list[str]]:
     rows = slurm("scontrol", "--all", "--oneliner", "show", "nodes")
     models = re.findall(r"\bgpu:([\w.+-]+):\d", " ".join(re.findall(r" Gres=(\S+)", rows)))
     return re.findall(r"^NodeName=(\S+)", rows, re.MULTILINE), sorted({*models})
+
+
+def time_limits() -> dict[str, str]:
+    """The MaxTime of each partition, and under "" that of the default one. Raises ExecutorError."""
+    found: dict[str, str] = {}
+    rows = slurm("scontrol", "--all", "--oneliner", "show", "partitions")
+    for name, is_default, time in re.findall(r"^PartitionName=(\S+).* Default=(\w+).* MaxTime=(\S+)", rows, re.M):
+        found |= dict.fromkeys((name, "") if is_default == "YES" else (name,), time)
+    return found

@@ -1,8 +1,10 @@
 """The batch job or pod in which a launch runs: where it is, how it is stopped, and what has happened to its command."""
 
+import math
 import os
 import shutil
 import signal
+import socket
 import threading
 import time
 from contextlib import suppress
@@ -10,10 +12,13 @@ from typing import Final, NamedTuple, Sequence
 
 from raftkv.common.exit_codes import SAVE_DONE, SAVE_SKIPPED, SAVED
 from raftkv.jobs.model.job import Job
+from raftkv.jobs.model.options import RUNS_COMMANDS
+from raftkv.jobs.model.resources import has_all
 from raftkv.jobs.model.run_ends import unsaved_in_a_row
 from raftkv_cli.jobs.dispatch import directives, squeue
 from raftkv_cli.jobs.dispatch.executor import ExecutorError
 from raftkv_cli.jobs.dispatch.kubernetes import launch_id_for
+from raftkv_cli.jobs.work.launch import torch_variables
 from raftkv_cli.output import write_message
 from raftkv_cli.stop_signals import StopSignals
 from raftkv_cli.supervision.exit_cause import KilledByWarning, Outcome
@@ -37,7 +42,7 @@ class Run(NamedTuple):
     orphan_codes: Sequence[int] = ()
     """A signal kills a shell at once, while its program still saves. These are the exit codes of such programs."""
     warning: int = 0
-    """The latest SIGUSR1 or SIGUSR2 that the launch has got, or 0."""
+    """The latest SIGUSR1 or SIGUSR2 that the launch has got, or else the warning that its steps get, or 0."""
     marks: bytes = b""
     """What `stoppable` has written to the file of SAVE_FILE_VARIABLE."""
 
@@ -130,7 +135,9 @@ class OwnBatchJob:
             variables = {"SLURM_SUBMIT_DIR": os.path.expanduser(job.directory)} | _enter(
                 "" if has_own else job.directory
             )
-        variables |= job.env
+        variables |= _torch_defaults(job) | job.env
+        if "PATH" in job.env:  # The programs of the template's `module load` stay within reach.
+            variables["PATH"] += os.pathsep + os.environ.get("PATH", os.defpath)
         if "CUDA_VISIBLE_DEVICES" in os.environ:  # As under a worker, --env cannot choose other devices.
             variables.pop("CUDA_VISIBLE_DEVICES", None)
         exported = os.environ.get("SLURM_EXPORT_ENV", "ALL")
@@ -160,6 +167,17 @@ class OwnBatchJob:
         if squeue.is_any_down(os.environ.get("SLURM_JOB_NODELIST", self.node)):
             return squeue.LOST_NODE
         return "cancelled in Slurm" if batch.run == self._run else "requeued by Slurm"
+
+
+def _torch_defaults(job: Job) -> dict[str, str]:
+    """What `job work` would give a command. Batch scripts, and the jobs that 0.9 has launched too, run as written."""
+    is_alone = all(os.environ.get(name, "1") == "1" for name in ("SLURM_JOB_NUM_NODES", "SLURM_NTASKS"))
+    if not (is_alone and has_all(job.resources, RUNS_COMMANDS)) or job.payload.startswith("#!"):
+        return {}
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    defaults = torch_variables("127.0.0.1", port, 1, 0, math.ceil(job.resources.get("gpu", 0)))
+    return {name: value for name, value in defaults.items() if name not in os.environ}
 
 
 def _enter(directory: str) -> dict[str, str]:

@@ -69,16 +69,24 @@ def shared_variables(environment: Mapping[str, str], settings: Settings, passwor
     return {"PYTHONUNBUFFERED": "1", **found}
 
 
+def torch_variables(address: str, port: int, machines: int, rank: int, gpus: int) -> dict[str, str]:
+    """Returns the defaults for torchrun, and for a program that calls `init_process_group` without it."""
+    master = {"MASTER_ADDR": address, "MASTER_PORT": str(port)}
+    return {
+        **master,
+        **{f"PET_{name}": value for name, value in master.items()},
+        "PET_NNODES": str(machines),
+        "PET_NODE_RANK": str(rank),
+        "PET_NPROC_PER_NODE": str(gpus or 1),
+    }
+
+
 def job_variables(started: "Started") -> dict[str, str]:
     claim, job = started.claim, started.claim.job
     # A single-machine job gets its own port too, or two such jobs on one machine would both bind torch's default port.
-    torch = {"MASTER_ADDR": started.addresses[0] if job.workers > 1 else "127.0.0.1", "MASTER_PORT": started.port}
+    address = started.addresses[0] if job.workers > 1 else "127.0.0.1"
     found = {
-        **torch,
-        **{f"PET_{name}": value for name, value in torch.items()},
-        "PET_NNODES": job.workers,
-        "PET_NODE_RANK": claim.rank,
-        "PET_NPROC_PER_NODE": len(started.devices) or 1,
+        **torch_variables(address, started.port, job.workers, claim.rank, len(started.devices)),
         **{name: value for name, value in job.env.items() if name != HIP_VARIABLE},
         CUDA_VARIABLE: ",".join(started.devices),
         "CUDA_DEVICE_ORDER": "PCI_BUS_ID",  # the order of nvidia-smi; by default CUDA puts the fastest GPU first
