@@ -47,7 +47,8 @@ def warn_if_unrunnable(call: Call, job: Job) -> None:
             write_message("job", f"warning: {problem}")
         in_slurm = [one for one in dispatchers if one.executor == SLURM]
         has_other_runner = any(has_all(one.resources, job.resources) for one in workers) or in_slurm != dispatchers
-        if has_other_runner and re.search(r"^#SBATCH", job.payload, re.MULTILINE):
+        is_for_slurm = "--sbatch" in call.options or (in_slurm and re.search(r"^#SBATCH", job.payload, re.MULTILINE))
+        if has_other_runner and is_for_slurm:
             write_message("job", f"warning: {NOT_IN_SLURM}")
         if in_slurm or not (workers or dispatchers):  # the dispatcher may be started later
             from raftkv_cli.jobs.dispatch.script_checks import ignored_parts
