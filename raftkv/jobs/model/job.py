@@ -157,9 +157,9 @@ class Job:
         directory: The directory in which `raftkv job work` or `raftkv job dispatch` runs the command.
         env: The additional environment variables of that command.
         logs: Where a worker or a batch job has written the output of the latest attempts. Each entry has `attempt`,
-            `rank`, `machine` (for a batch job, its dispatcher) and `path`,
-            after a failure `last_lines`, and `problem` if output is missing in the file. It
-            has `devices` if the attempt got GPUs, and the worker's `directory` if the job names none.
+            `rank`, `machine` (for a batch job, its dispatcher) and `path`, after a failure `last_lines`, and
+            `problem` if output is missing in the file. It has `devices` if the attempt got GPUs, and the worker's
+            `directory` if the job names none.
             `leftovers` is a message about the processes that were stopped after the command's exit.
         cron: The cron expression of a recurring job.
         zone: The time zone of `cron`.

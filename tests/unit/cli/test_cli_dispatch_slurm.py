@@ -251,6 +251,11 @@ def test_a_gpu_model_has_the_spelling_of_slurm(fake_slurm: FakeSlurm) -> None:
     assert "#SBATCH --gpus=A100:2" in fake_slurm.last_input and "-M" not in fake_slurm.last_input
 
 
+def test_a_site_that_hides_its_nodes_is_served(fake_slurm: FakeSlurm) -> None:
+    fake_slurm.refuses = lambda words: "nodes" in words
+    assert executor().connect().startswith("hpc ")
+
+
 def test_an_option_of_submit_overrides_the_variables_of_sbatch(fake_slurm: FakeSlurm) -> None:
     """Like an option of sbatch, whereas a line of a script does not."""
     executor().start(Job("fit", f"#SBATCH --qos=low\n{given_line('partition=gpu')}\ntrue"), SCOPE, Avoided())

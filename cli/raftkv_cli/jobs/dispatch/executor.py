@@ -70,7 +70,7 @@ class Executor(Protocol):
         """Check the template, and return a name for the place of the launches. Raises Unusable or ExecutorError."""
 
     def survey(self) -> None:
-        """Read `site` again. Raises ExecutorError."""
+        """Read `site` again, if that is possible."""
 
     def demand(self, job: Job) -> Demand:
         """Raises Unusable."""

@@ -131,9 +131,12 @@ class Slurm:
         return f"{settings.get('ClusterName')} {os.getuid()}"
 
     def survey(self) -> None:
-        self.site = Site(*squeue.nodes_and_gpu_models(), self.site.cluster)
-        self._minutes_max = {name: directives.minutes_of(time) for name, time in squeue.time_limits().items()}
         self._too_long.clear()  # The limits may have been raised.
+        try:
+            self._minutes_max = {name: directives.minutes_of(time) for name, time in squeue.time_limits().items()}
+            self.site = Site(*squeue.nodes_and_gpu_models(), self.site.cluster)
+        except ExecutorError as error:  # A site's PrivateData may forbid it, and most jobs run without it.
+            self._say(f"Slurm does not list its nodes just now, so drains and GPU models may not work: {error}")
 
     def demand(self, job: Job) -> Demand:
         check_script(job.payload)
