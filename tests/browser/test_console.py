@@ -11,7 +11,9 @@ from playwright.sync_api import expect
 
 import raftkv
 from raftkv.client.sansio.txn import Put
+from raftkv.jobs.placement.dispatchers import DispatcherRecord
 from raftkv.rendezvous.torchrun.older import TorchrunRecord
+from raftkv_cli.jobs.dispatch.presence import Presence
 from tests.browser.markup import HOSTILE
 from tests.support.waiting import wait_until
 
@@ -113,6 +115,17 @@ def test_a_machine_is_drained_and_reinstated(shared_cluster, kv, open_page):
         page.get_by_role("dialog").get_by_role("button", name=action).click()
         expect(row(page, "gpu-1")).to_contain_text(state)
         assert [one.machine for one in kv.jobs("train").drained()] == drained
+
+
+def test_a_dispatcher_that_has_stopped_says_so(shared_cluster, kv, open_page):
+    record = DispatcherRecord("slurm", "0123abcd", "login-1")
+    page = open_page(shared_cluster.nodes[0], "#/workers")
+    with Presence({"endpoints": shared_cluster.endpoints}, b"train/", lambda: (record, []), "", "", (), print):
+        expect(row(page, record.name)).to_contain_text("idle")
+    page.get_by_role("link", name=record.name).click()
+    expect(page.get_by_text("This dispatcher has stopped")).to_be_visible()
+    expect(row(page, record.name)).to_contain_text("not answering")
+    kv.delete_prefix("train/raftkv.dispatchers/")
 
 
 def test_a_queue_that_is_paused_says_so(shared_cluster, kv, open_page):

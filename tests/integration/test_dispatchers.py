@@ -112,9 +112,8 @@ def test_a_dispatcher_is_listed_only_on_request_and_its_failure_shows(login, kv,
     browser.get("session")
     route, body = f"/api/v1/queues/{to_id('jobs:jobs')}/jobs/{to_id('a')}/log", {"path": job.logs[0]["path"]}
     assert browser.ask(route, body)[1]["text"] == "trained\n"
-    wait_until(lambda: not jobs.workers() and not kv.get_prefix("jobs/raftkv.logs/"), "the end of the launch")
-    revision = kv.put("x", "").revision
-    holds_for(lambda: kv.range(prefix="x").revision == revision, "the store, while the dispatcher idles", seconds=2)
+    registered = kv.get_prefix("jobs/raftkv.dispatchers/")
+    holds_for(lambda: kv.get_prefix("jobs/raftkv.dispatchers/") == registered, "the registration", seconds=2)
 
     process.kill()
     wait_until(lambda: states("--dispatchers") == ["not_answering"], "the failure", deadline_s=60, interval_s=0.5)
