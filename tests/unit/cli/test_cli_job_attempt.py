@@ -77,7 +77,7 @@ async def test_an_order_that_meets_the_exit_of_the_supervisor_logs_no_error(tmp_
     monkeypatch.setattr(attempt_module, "SUPERVISOR", "input(); print('[7]')")
     errors = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context["message"]))
-    claim = SimpleNamespace(id="a", token=1, rank=0, job=SimpleNamespace(attempt=1, workers=1))
+    claim = SimpleNamespace(id="a", token=1, rank=0, job=SimpleNamespace(id="a", attempt=1, workers=1))
     started = SimpleNamespace(queue="jobs", devices=[], claim=claim, leases=[], interrupted=asyncio.Event().wait)
     attempt = Attempt(Setup("m", "m:1", str(tmp_path), tmp_path, {}, 1, "", asyncio.Event(), print), started)
     attempt._order, attempt._send_renewals = lambda *_: [], send_too_late
