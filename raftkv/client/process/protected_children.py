@@ -5,7 +5,7 @@ hang before its next check. So these children accept a stop signal only from the
 Only a blocked signal shows its sender, and bypasses the handler of a DataLoader.
 
 A child of the fork server, the default from Python 3.14 on, is protected in the same way. `multiprocessing` has no
-hooks for that, so two of its functions are wrapped. A child of `spawn` is not protected: programs choose that method
+hooks for that, so three of its functions are wrapped. A child of `spawn` is not protected: programs choose that method
 for processes such as ranks, whose parent only waits, and relies on the signal to stop them.
 """
 
@@ -17,7 +17,8 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import contextmanager
+import time
+from contextlib import contextmanager, suppress
 from functools import cache, partial
 from typing import Any, Callable, Collection, Final, Iterator, Sequence
 
@@ -25,6 +26,8 @@ from raftkv.client.process import fork
 from raftkv.client.process.stop_signals import make_main_thread_wakeable, run_in_child, wake_main_thread
 
 _CAN_PROTECT: Final = hasattr(signal, "sigwaitinfo")  # macOS and Windows lack it.
+PENDING_S_MAX: Final = 10.0
+POLL_S: Final = 0.01
 
 _blocks: list[Collection[int]] = []
 """The signals of each open block of `protecting`. A child inherits them, and so protects its own children."""
@@ -153,11 +156,13 @@ class _FirstCalls:
 
     def __reduce__(self) -> tuple[Any, ...]:
         calls = []
-        if getattr(multiprocessing.context.get_spawning_popen(), "method", "") == "forkserver":
+        popen: Any = multiprocessing.context.get_spawning_popen()
+        if getattr(popen, "method", "") == "forkserver":
             numbers = _stop_signals()
             server = sys.modules["multiprocessing.forkserver"]._forkserver._forkserver_pid
             inherited = numbers if server is None else _helpers.get(server, set())  # A missing server starts next.
             if inherited:
+                _wrap_terminate(type(popen))
                 # The child may find raftkv only on the program's import path.
                 calls.append(_Call(multiprocessing.spawn.prepare, {"sys_path": self._import_path}))
                 calls.append(_Call(_begin_served_child, os.getpid(), inherited, numbers))
@@ -165,6 +170,30 @@ class _FirstCalls:
                 # A protected child whose server is killed would be left behind, because its parent forgets it.
                 _warn_once("comes from a fork server that has been running since before the block", "fork")
         return tuple, (calls,)
+
+
+@cache
+def _wrap_terminate(popen: Any) -> None:
+    """Make `terminate` wait while the child has a SIGTERM pending, as it can have until its filter has started.
+
+    The kernel would merge the two signals and keep the first sender, so the child would ignore its parent's.
+    """
+    terminate = popen.terminate
+
+    def terminate_separately(self: Any) -> None:
+        gives_up_at = time.monotonic() + PENDING_S_MAX
+        while self.poll() is None and _has_sigterm_pending(self.pid) and time.monotonic() < gives_up_at:
+            time.sleep(POLL_S)
+        terminate(self)
+
+    popen.terminate = terminate_separately
+
+
+def _has_sigterm_pending(process_id: int) -> bool:
+    with suppress(OSError), open(f"/proc/{process_id}/status", "rb") as status:
+        masks = (int(line.split()[1], 16) for line in status if line.startswith(b"ShdPnd:"))
+        return bool(next(masks, 0) >> (signal.SIGTERM - 1) & 1)
+    return False
 
 
 class _Call:

@@ -97,6 +97,25 @@ def test_a_later_block_is_protected_and_children_between_blocks_are_not(run):
     """) == ([str(-signal.SIGTERM), str(-signal.SIGUSR1), "step", "saved"], "", 75)
 
 
+def test_the_parent_can_terminate_a_child_that_another_has_signalled_while_it_starts(run):
+    """The kernel merges equal pending signals, and keeps only the first sender."""
+    assert run("""
+        import multiprocessing.spawn
+        class SlowStart:
+            def __reduce__(self):
+                return time.sleep, (1,)
+        get = multiprocessing.spawn.get_preparation_data
+        multiprocessing.spawn.get_preparation_data = lambda name: {"first": SlowStart()} | get(name)
+        with raftkv.stoppable():
+            (child := multiprocessing.Process(target=time.sleep, args=[600])).start()
+            os.system(f"kill -TERM {child.pid}")
+            child.terminate()
+            child.join(20)
+            print(child.exitcode)
+            child.kill()
+    """) == ([str(-signal.SIGTERM)], "", 0)
+
+
 def test_the_parent_can_terminate_a_child_at_any_time(run):
     assert run("""
         with raftkv.stoppable():
