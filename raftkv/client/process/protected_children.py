@@ -156,13 +156,13 @@ class _FirstCalls:
 
     def __reduce__(self) -> tuple[Any, ...]:
         calls = []
-        popen: Any = multiprocessing.context.get_spawning_popen()
+        popen: Any = type(multiprocessing.context.get_spawning_popen())
         if getattr(popen, "method", "") == "forkserver":
             numbers = _stop_signals()
             server = sys.modules["multiprocessing.forkserver"]._forkserver._forkserver_pid
             inherited = numbers if server is None else _helpers.get(server, set())  # A missing server starts next.
             if inherited:
-                _wrap_terminate(type(popen))
+                _wrap_terminate(popen)
                 # The child may find raftkv only on the program's import path.
                 calls.append(_Call(multiprocessing.spawn.prepare, {"sys_path": self._import_path}))
                 calls.append(_Call(_begin_served_child, os.getpid(), inherited, numbers))
