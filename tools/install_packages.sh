@@ -50,6 +50,16 @@ unpack() {
     rm -rf "$folder"
 }
 
+# unpack_all FOLDER PACKAGE...: all their files, without installing them.
+unpack_all() {
+    target=$1
+    shift
+    folder=$(mktemp -d)
+    (cd "$folder" && can_install && apt_get download "$@" && for deb in *.deb; do dpkg-deb -x "$deb" files || exit; done) &&
+        mv "$folder/files" "$target" || echo "some tests need $*, which could not be unpacked" >&2
+    rm -rf "$folder"
+}
+
 # For tests that name their packages themselves. RUNLEVEL keeps a package from starting its service.
 if test "${1:-}" = --only; then
     shift
@@ -75,8 +85,10 @@ for group; do
                 install "the tests of the console" --no-install-recommends chromium-headless-shell fonts-liberation || true ;;
         promtool)
             has promtool || exists .venv/bin/promtool || unpack prometheus promtool .venv/bin ;;
-        kubectl)  # the version that the image has
-            exists .venv/debian-kubectl/kubectl || unpack kubernetes-client kubectl .venv/debian-kubectl ;;
+        kubernetes)
+            exists .venv/debian-kubectl/kubectl || unpack kubernetes-client kubectl .venv/debian-kubectl  # as in the image
+            has debootstrap ip nft || install "real kubelets" --no-install-recommends debootstrap iproute2 nftables || true
+            exists .venv/container-runtime || unpack_all .venv/container-runtime containerd runc containernetworking-plugins ;;
         postgresql)
             exists /usr/lib/postgresql/*/bin/postgres || install "the tests with Patroni" postgresql || true ;;
         zookeeper)  # only its library, which has the server's code; the package `zookeeperd` would start a service
@@ -88,7 +100,7 @@ for group; do
         systemd)
             has systemd-nspawn debootstrap || install "the runbooks" systemd-container debootstrap || true ;;
         *)
-            echo "usage: $0 network|browser|promtool|kubectl|postgresql|zookeeper|slurm|systemd ..." >&2
+            echo "usage: $0 network|browser|promtool|kubernetes|postgresql|zookeeper|slurm|systemd ..." >&2
             echo "   or: $0 --only PACKAGE..., or $0 --conda FOLDER PROGRAM" >&2
             exit 2 ;;
     esac

@@ -120,7 +120,7 @@ test-slurm: $(DEV) torch
 
 # Kubernetes' API server, with raftkv as its etcd, the Helm chart and `job dispatch`; needs micromamba and root; eight minutes.
 test-kubernetes: $(DEV)
-	@tools/install_packages.sh kubectl
+	@tools/install_packages.sh kubernetes
 	$(PYTEST) -rs tests/kubernetes
 
 # Only the server and the wire format are compiled. Compiled code checks types, so each path into it runs on real members.

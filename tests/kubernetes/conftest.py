@@ -1,4 +1,4 @@
-"""Each file of tests has an API server of its own, with three members of raftkv as its etcd."""
+"""Each file of tests has a Kubernetes of its own: an API server with raftkv as its etcd, or the rig with real nodes."""
 
 from typing import Iterator
 
@@ -7,6 +7,7 @@ import pytest
 from raftkv_jepsen.machines.cluster import Cluster
 
 from .control_plane import ControlPlane, install
+from .rig.rig import Rig, running_rig
 
 
 @pytest.fixture(scope="module")
@@ -24,3 +25,9 @@ def kubernetes(storage_cluster: Cluster, tmp_path_factory: pytest.TempPathFactor
         yield control_plane
     finally:
         control_plane.close()
+
+
+@pytest.fixture(scope="module")
+def rig(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rig]:
+    with running_rig(tmp_path_factory.mktemp("rig")) as started:
+        yield started

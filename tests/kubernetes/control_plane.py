@@ -19,7 +19,10 @@ from tests.etcd_clients.environments import missing
 from tests.support.waiting import wait_until
 
 VERSION = "1.34.3"
-PACKAGES = {"kubernetes-server": VERSION, "kubernetes-client": VERSION, "kubernetes-helm": "4"}
+PACKAGES = {f"kubernetes-{part}": VERSION for part in ("server", "node", "client")} | {
+    "kubernetes-helm": "4",
+    "etcd": "3",
+}
 PREFIX = Path(__file__).resolve().parents[2] / ".venv" / "kubernetes"
 KUBECTL = PREFIX / "bin" / "kubectl"
 HELM = PREFIX / "bin" / "helm"

@@ -17,6 +17,8 @@ def build_wheel(directory: Path) -> Path:
     for name in ("raftkv", "cli", "tests/tidy", "docs", "examples"):
         shutil.copytree(PROJECT / name, source / name, ignore=shutil.ignore_patterns("__pycache__", "*.egg-info"))
     build = "import sys; from setuptools.build_meta import build_wheel; build_wheel(sys.argv[1])"  # as pip asks for it
-    subprocess.run([sys.executable, "-c", build, str(directory)], cwd=source, check=True, timeout=120)
+    subprocess.run(
+        [sys.executable, "-c", build, directory], cwd=source, check=True, stdout=subprocess.DEVNULL, timeout=120
+    )
     (path,) = directory.glob("raftkv-*.whl")
     return path
