@@ -18,7 +18,13 @@ spec:
             - {name: RAFTKV_PEER_KEY_FILE, value: /etc/raftkv/tls/tls.key}
             - {name: RAFTKV_PEER_TRUSTED_CA_FILE, value: /etc/raftkv/tls/ca.crt}
             - {name: RAFTKV_PEER_CLIENT_CERT_AUTH, value: "true"}
-            # For `kubectl exec raftkv-0 -- raftkv ...`
+            # A patch moves its variables to the front, and $(NAME) expands only earlier ones. So these three are named here,
+            # and keep the values of the base.
+            - {name: RAFTKV_NAME}
+            - {name: RAFTKV_NAMESPACE}
+            - {name: RAFTKV_PEERS_DOMAIN}
+            # For `kubectl exec raftkv-0 -- raftkv ...`. The certificate need not name the default endpoint, 127.0.0.1.
+            - {name: RAFTKV_ENDPOINTS, value: "$(RAFTKV_NAME).$(RAFTKV_PEERS_DOMAIN):2379"}
             - {name: RAFTKV_CACERT, value: /etc/raftkv/tls/ca.crt}
           startupProbe: {httpGet: {scheme: HTTPS}}
           livenessProbe: {httpGet: {scheme: HTTPS}}

@@ -24,6 +24,13 @@
   "advertise_peer" "$(RAFTKV_NAME).$(RAFTKV_PEERS_DOMAIN):2380"
   "initial_cluster" (join "," $founders)
   "join" (join "," $join) }}
+{{- /*
+`raftkv` in a pod connects to 127.0.0.1 by default, which the certificate need not name. It names the pod's host for the
+other members, while `advertise` may lead through a balancer. With another host or certificate, the names are unknown.
+*/}}
+{{- if and .Values.tls.secretName (not $settings.advertise_peer) (eq $settings.cert_file $settings.peer_cert_file) }}
+  {{- $settings = merge $settings (dict "endpoints" "$(RAFTKV_NAME).$(RAFTKV_PEERS_DOMAIN):2379") }}
+{{- end }}
 {{- $settings = merge $settings $defaults }}
 {{- include "raftkv.checkSettings" (list $settings (len $founders)) }}
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
