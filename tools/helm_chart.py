@@ -21,6 +21,9 @@ TEXT: Schema = {"type": "string"}
 OPTIONAL_TEXT: Schema = {"type": ["string", "null"]}
 SWITCH: Schema = {"type": "boolean"}
 QUANTITY: Schema = {"type": ["string", "number"], "pattern": r"^[0-9.]+([eE][0-9]+|[mkMGTPE]|[KMGTPE]i)?$"}
+RULES: Schema = {"type": ["object", "null"]}
+# The templates make text of these. A fraction must be quoted, because 1.10 would become 1.1.
+ANNOTATION: Schema = {"type": ["string", "boolean", "integer", "null"], "minimum": -NUMBER_MAX, "maximum": NUMBER_MAX}
 # The templates explain the 45 characters.
 NAME: Schema = {**OPTIONAL_TEXT, "pattern": "^([a-z]([-a-z0-9]*[a-z0-9])?)?$", "maxLength": 45}
 # What `snapshot save --keep` takes: a number as Python reads it, and a unit, or parts as in 1d12h.
@@ -93,6 +96,9 @@ def schema_text() -> str:
         resources=only(requests=quantities, limits=quantities, claims={"type": "array"}),
         nodeSelector={"type": "object", "additionalProperties": TEXT},
         tolerations={"type": "array", "items": toleration},
+        priorityClassName=OPTIONAL_TEXT,
+        affinity=only(nodeAffinity=RULES, podAffinity=RULES, podAntiAffinity=RULES),
+        podAnnotations={"type": "object", "additionalProperties": ANNOTATION},
         userId={"anyOf": [{"type": "integer", "minimum": 1, "maximum": 2**31 - 1}, {"const": "auto"}]},
         settings=of_settings(),
         tls=only(secretName=OPTIONAL_TEXT, clientCertificates=SWITCH),

@@ -25,6 +25,7 @@ from tests.support.waiting import wait_until
 
 from .control_plane import HELM, KUBECTL_SECONDS_MAX, ControlPlane, custom_resource
 from .local_pods import LOGIN, LocalPods, variables
+from .rig.images import RELEASE_0_9_0
 
 pytestmark = pytest.mark.integration
 
@@ -35,6 +36,8 @@ RELEASE_0_3_2 = "f1b44ba6"
 KINDS = "statefulsets,services,poddisruptionbudgets,networkpolicies,cronjobs,persistentvolumeclaims,servicemonitors"
 PROBES = ("startupProbe", "livenessProbe", "readinessProbe")
 WAIT_SECONDS = 60.0
+REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
+HAS_DISK = {"key": "disk", "operator": "Exists"}
 NUMBERS = itertools.count()
 
 Object = dict[str, Any]
@@ -130,15 +133,18 @@ def here(with_monitors: ControlPlane) -> Namespace:
     return Namespace(with_monitors)
 
 
-@pytest.fixture(scope="module")
-def old_chart(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("old-chart")
-    command = ["git", "archive", f"{RELEASE_0_3_2}:deploy/helm/raftkv"]
+def released_chart(commit: str, folder: Path) -> Path:
+    command = ["git", "archive", f"{commit}:deploy/helm/raftkv"]
     archive = subprocess.run(command, cwd=PROJECT, capture_output=True, check=False)
     if archive.returncode != 0:
-        missing(f"the git history has no chart of 0.3.2: {archive.stderr.decode()}")
+        missing(f"the git history has no chart of {commit}: {archive.stderr.decode()}")
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
     return folder
+
+
+@pytest.fixture(scope="module")
+def old_chart(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return released_chart(RELEASE_0_3_2, tmp_path_factory.mktemp("old-chart"))
 
 
 def pod(workload: Object) -> Object:
@@ -198,6 +204,7 @@ def test_the_values_of_the_manual(here: Namespace, tmp_path: Path) -> None:
     for spec in (pod(members)["spec"], pod(backup)["spec"]):
         assert (spec["imagePullSecrets"], spec["nodeSelector"]) == ([{"name": "registry"}], {"disk": "ssd"})
         assert spec["tolerations"] == [{"key": "dedicated", "value": "raftkv", "effect": "NoSchedule"}]
+        assert spec["priorityClassName"] == "raftkv" and "nodeAffinity" in spec["affinity"]
     for item in (*objects.values(), pod(members), pod(backup)):
         labels = item["metadata"]["labels"]
         assert (labels["app.kubernetes.io/name"], labels["app.kubernetes.io/instance"]) == ("raftkv", "prod")
@@ -264,6 +271,11 @@ def test_settings_reach_the_member_as_they_were_written(here: Namespace, tmp_pat
         ("{settings: {join_user: 'a:b'}, auth: {loginSecretName: root}}", "join_user"),
         ("tls: {clientCertificates: true}", "tls.secretName"),
         ("{tls: {secretName: a, clientCertificates: true}, settings: {listen_metrics: '127.0.0.1:1'}}", "probes"),
+        ("priorityClassName: 1000", "priorityClassName"),
+        ("podAnnotations: {version: 1.10}", "version"),
+        ("podAnnotations: {nested: {a: b}}", "nested"),
+        ("affinity: {antiAffinity: {}}", "antiAffinity"),
+        ("affinity: {podAntiAffinity: hard}", "podAntiAffinity"),
         ("userId: 0", "userId"),
         ("userId: any", "userId"),
         ("backup: {keep: week}", "keep"),
@@ -354,6 +366,80 @@ def test_the_ids_of_all_pods_can_be_chosen(here: Namespace, value: str, expected
     for workload in (objects["StatefulSet raftkv"], objects["CronJob raftkv-backup"], *here.jobs()):
         context = pod(workload)["spec"]["securityContext"]
         assert [context.get(name) for name in ("runAsUser", "runAsGroup", "fsGroup")] == [expected] * 3
+
+
+def test_priority_and_nodes_are_for_all_pods_and_keep_the_members_apart(here: Namespace) -> None:
+    upgrade = ("upgrade", "--install", "raftkv", CHART, "--set=backup.enabled=true")
+    here.helm(*upgrade)
+    apart = pod(here.objects()["StatefulSet raftkv"])["spec"]["affinity"]
+    nodes = {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [{"matchExpressions": [HAS_DISK]}]}}}
+    here.helm(*upgrade, values=json.dumps({"priorityClassName": "high", "affinity": nodes}))
+    objects = here.objects()
+    specs = [pod(each)["spec"] for each in (objects["StatefulSet raftkv"], objects["CronJob raftkv-backup"])]
+    specs += [pod(job)["spec"] for job in here.jobs()]
+    assert [spec["priorityClassName"] for spec in specs] == ["high"] * 3
+    assert [spec["affinity"] for spec in specs] == [apart | nodes, nodes, nodes]
+
+
+def test_the_affinity_to_pods_is_only_for_the_members(here: Namespace) -> None:
+    def term(**selector: object) -> Object:
+        return {"topologyKey": "rack", **({"labelSelector": selector} if selector else {})}
+
+    def installed(affinity: Object) -> Object:
+        values = json.dumps({"affinity": affinity, "backup": {"enabled": True}})
+        here.helm("upgrade", "--install", "raftkv", CHART, values=values)
+        objects = here.objects()
+        assert not any("affinity" in pod(job)["spec"] for job in (objects["CronJob raftkv-backup"], *here.jobs()))
+        return dict(pod(objects["StatefulSet raftkv"])["spec"]["affinity"])
+
+    default = installed({})
+    near = {"podAffinity": {REQUIRED: [term(matchLabels={"app": "cache"})]}}
+    assert installed(near | {"podAntiAffinity": None}) == default | near
+    not_backup = {"key": "app.kubernetes.io/component", "operator": "NotIn", "values": ["backup"]}
+    unchanged = [term(), term(matchLabels={"app.kubernetes.io/component": "backup"})]
+    apart = installed({"podAntiAffinity": {REQUIRED: [term(matchExpressions=[HAS_DISK]), *unchanged]}})
+    assert apart == {"podAntiAffinity": {REQUIRED: [term(matchExpressions=[HAS_DISK, not_backup]), *unchanged]}}
+    assert not installed({"podAntiAffinity": {}}).get("podAntiAffinity")
+
+
+def test_annotations_reach_the_members_as_text(here: Namespace) -> None:
+    texts = {"on": "no", "version": "1.10", "empty": "", "template": '{{ "a": 1 }}\n# b\n'}
+    values = {"podAnnotations": texts | {"off": False, "ms": 86_400_000, "gone": None}, "backup": {"enabled": True}}
+    here.helm("install", "raftkv", CHART, r"--set=podAnnotations.example\.com/port=2381", values=json.dumps(values))
+    objects = here.objects()
+    converted = {"off": "false", "ms": "86400000", "example.com/port": "2381"}
+    assert pod(objects["StatefulSet raftkv"])["metadata"]["annotations"] == texts | converted
+    assert not any("annotations" in pod(job)["metadata"] for job in (objects["CronJob raftkv-backup"], *here.jobs()))
+
+
+def test_a_release_without_the_values_for_scheduling_keeps_its_pods(here: Namespace, tmp_path: Path) -> None:
+    def specs() -> list[Object]:
+        """Without the labels that change with each version of the chart."""
+        objects = here.objects()
+        pods = [pod(each) for each in (objects["StatefulSet raftkv"], objects["CronJob raftkv-backup"], *here.jobs())]
+        return [each | {"metadata": each["metadata"] | {"labels": None}} for each in pods]
+
+    here.helm("install", "raftkv", released_chart(RELEASE_0_9_0, tmp_path), "--set=backup.enabled=true")
+    before = specs()
+    for flags in (["--reuse-values"], ["--reset-values", "--set=backup.enabled=true"]):
+        here.helm("upgrade", "raftkv", CHART, *flags)
+        assert specs() == before
+
+
+@pytest.mark.parametrize(
+    ("setting", "expected"),
+    [
+        ("advertise=balancer:2379", "raftkv-0.raftkv-peers.here.svc:2379"),
+        ("peers_domain=example.com", "raftkv-0.example.com:2379"),
+        ("endpoints=localhost:2379", "localhost:2379"),
+        ("advertise_peer=$(RAFTKV_NAME).example.com:2380", None),
+        ("cert_file=/etc/raftkv/tls/other.crt", None),
+    ],
+)
+def test_raftkv_in_a_pod_uses_a_name_of_the_certificate(here: Namespace, setting: str, expected: str | None) -> None:
+    """Where the chart cannot know the certificate's names, the command line keeps its default."""
+    here.helm("install", "raftkv", CHART, f"--set=tls.secretName=tls,settings.{setting}")
+    assert variables(container(here.objects()["StatefulSet raftkv"]), "raftkv-0").get("RAFTKV_ENDPOINTS") == expected
 
 
 @pytest.mark.parametrize(
@@ -609,6 +695,8 @@ def test_a_kustomization_stops_no_member_and_keeps_the_backups(here: Namespace, 
     )
     here.kubectl(*apply)
     assert_metrics_port(here.objects(), "raftkv", 2381)
+    member = variables(container(here.objects()["StatefulSet raftkv"]), "raftkv-0")
+    assert member["RAFTKV_ENDPOINTS"] == member["RAFTKV_ADVERTISE"], "the patches keep the variables in order"
     here.scale(5)
     assert ".spec.replicas" in here.kubernetes.ask(*apply).stderr
     path = folder / "kustomization.yaml"

@@ -24,8 +24,15 @@ resources:
 # For the members and the backup job.
 nodeSelector: {}
 tolerations: []
+priorityClassName: ""  # of an existing PriorityClass, above that of the trainings that could preempt members
 # The id of their user and group. `auto` leaves it to the cluster, as OpenShift requires.
 userId: 10001
+
+# nodeAffinity is for the members and the backup job, podAffinity and podAntiAffinity are only for the members. They prefer
+# different nodes and zones, unless podAntiAffinity replaces that rule. Their pods have the label `app: NAME`.
+affinity: {}
+# Only for the members, because an injected sidecar could keep the backup job from finishing.
+podAnnotations: {}
 
 # Further settings by their names in docs/reference/configuration.md, such as `cluster_name: prod` or `limits: {quota_bytes: 2GiB}`.
 # Choose cluster_name ("raftkv") at the start: only a restore changes it.

@@ -108,6 +108,68 @@ nodeSelector: {{- toYaml . | nindent 2 }}
 {{- with .Values.tolerations }}
 tolerations: {{- toYaml . | nindent 2 }}
 {{- end }}
+{{- with .Values.priorityClassName }}
+priorityClassName: {{ quote . }}
+{{- end }}
+{{- end -}}
+
+{{/* `podAnnotations` as a JSON object of texts. Helm makes numbers and booleans of some values, which Kubernetes refuses. */}}
+{{- define "raftkv.memberAnnotations" -}}
+{{- $all := dict -}}
+{{- range $name, $value := .Values.podAnnotations -}}
+  {{- if not (kindIs "invalid" $value) -}}
+    {{- $_ := set $all $name (include "raftkv.text" $value) -}}
+  {{- end -}}
+{{- end -}}
+{{- toJson $all -}}
+{{- end -}}
+
+{{/*
+The members' affinity. Each kind in `affinity` replaces only the default of that kind.
+A required anti-affinity also keeps the pods that it selects from the members' nodes. The backup job has the labels of the
+release, too, and might find no node. So such a term leaves it out, unless the term selects by the component itself.
+*/}}
+{{- define "raftkv.memberAffinity" -}}
+{{- $affinity := include "raftkv.defaultAffinity" . | fromYaml -}}
+{{- range $kind, $rules := .Values.affinity -}}
+  {{- if kindIs "map" $rules -}}
+    {{- $_ := set $affinity $kind (deepCopy $rules) -}}
+  {{- end -}}
+{{- end -}}
+{{- $component := "app.kubernetes.io/component" -}}
+{{- range $affinity.podAntiAffinity.requiredDuringSchedulingIgnoredDuringExecution -}}
+  {{- if and (kindIs "map" .labelSelector) (not (contains (quote $component) (toJson .labelSelector))) -}}
+    {{- $notBackup := dict "key" $component "operator" "NotIn" "values" (list "backup") -}}
+    {{- $_ := set .labelSelector "matchExpressions" (append (.labelSelector.matchExpressions | default list) $notBackup) -}}
+  {{- end -}}
+{{- end -}}
+{{- toYaml $affinity -}}
+{{- end -}}
+
+{{/* One member per node and zone where there are enough. Preferred, so that a cluster of one node can run it, too. */}}
+{{- define "raftkv.defaultAffinity" -}}
+{{- $name := include "raftkv.name" . -}}
+podAntiAffinity:
+  preferredDuringSchedulingIgnoredDuringExecution:
+    - weight: 100
+      podAffinityTerm:
+        topologyKey: kubernetes.io/hostname
+        labelSelector:
+          matchLabels: {app: {{ $name | quote }}}
+    - weight: 50
+      podAffinityTerm:
+        topologyKey: topology.kubernetes.io/zone
+        labelSelector:
+          matchLabels: {app: {{ $name | quote }}}
+{{- end -}}
+
+{{/* The part of a pod's spec that the backup job shares with the job that binds its claim. Of `affinity`, only the nodes apply. */}}
+{{- define "raftkv.backupPod" -}}
+{{- include "raftkv.pod" . }}
+{{- with (.Values.affinity).nodeAffinity }}
+affinity:
+  nodeAffinity: {{- toYaml . | nindent 4 }}
+{{- end }}
 {{- end -}}
 
 {{/* The template of a pod that mounts the claim of the backups, and exits at once. */}}
@@ -118,7 +180,7 @@ metadata:
     app.kubernetes.io/component: backup
 spec:
   restartPolicy: Never
-  {{- include "raftkv.pod" . | nindent 2 }}
+  {{- include "raftkv.backupPod" . | nindent 2 }}
   containers:
     - name: bind
       image: {{ .Values.image | quote }}

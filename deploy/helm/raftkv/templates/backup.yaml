@@ -73,7 +73,7 @@ spec:
             app.kubernetes.io/component: backup
         spec:
           restartPolicy: Never
-          {{- include "raftkv.pod" . | nindent 10 }}
+          {{- include "raftkv.backupPod" . | nindent 10 }}
           containers:
             - name: backup
               image: {{ .Values.image | quote }}

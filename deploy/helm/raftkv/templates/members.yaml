@@ -119,23 +119,16 @@ spec:
         {{- include "raftkv.labels" . | nindent 8 }}
         app.kubernetes.io/component: member
         app: {{ $name | quote }}
+      {{- with include "raftkv.memberAnnotations" . | fromJson }}
+      annotations:
+        {{- range $key, $text := . }}
+        {{ toJson $key }}: {{ toJson $text }}
+        {{- end }}
+      {{- end }}
     spec:
       terminationGracePeriodSeconds: 15
       {{- include "raftkv.pod" . | nindent 6 }}
-      # One member per node and zone where there are enough. Preferred, so that a cluster of one node can run it, too.
-      affinity:
-        podAntiAffinity:
-          preferredDuringSchedulingIgnoredDuringExecution:
-            - weight: 100
-              podAffinityTerm:
-                topologyKey: kubernetes.io/hostname
-                labelSelector:
-                  matchLabels: {app: {{ $name | quote }}}
-            - weight: 50
-              podAffinityTerm:
-                topologyKey: topology.kubernetes.io/zone
-                labelSelector:
-                  matchLabels: {app: {{ $name | quote }}}
+      affinity: {{- include "raftkv.memberAffinity" . | nindent 8 }}
       containers:
         - name: raftkv
           image: {{ .Values.image | quote }}
