@@ -17,6 +17,7 @@ from tests.support.replay import PROJECT
 from tests.support.wheel import build_wheel
 
 RAFTKV = "localhost/raftkv:new"
+RAFTKV_OF_MANIFESTS = "raftkv:local"  # the same image, by the name that deploy/kubernetes has
 TRAINER = "localhost/trainer:new"
 OLD_TRAINER = "localhost/trainer:0.9.0"
 RELEASE_0_9_0 = "86beb571"
@@ -92,6 +93,7 @@ def write_images(archive):
         images = {
             "localhost/pause:1": ({"Entrypoint": ["/pause"], "User": "65535"}, [_layer(work / "pause", out)]),
             RAFTKV: (MEMBER, [base, new]),
+            RAFTKV_OF_MANIFESTS: (MEMBER, [base, new]),
             TRAINER: ({"Env": [PATH], "Cmd": ["bash"]}, [base, new]),
             OLD_TRAINER: ({"Env": [PATH], "Cmd": ["bash"]}, [base, old]),
         }
