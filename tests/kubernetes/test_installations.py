@@ -1,10 +1,10 @@
 """The Helm chart and the kustomizations on a real API server: installed, upgraded, scaled and uninstalled.
 
 No controller runs, so a test makes the members' claims itself, and a deleted claim stays with a deletionTimestamp.
+test_members.py runs the pods.
 """
 
 import argparse
-import contextlib
 import dataclasses
 import itertools
 import json
@@ -21,10 +21,8 @@ from raftkv.server.config.config import DaemonConfig, add_arguments, load_config
 from raftkv_jepsen.machines.process import run_raftkv
 from tests.etcd_clients.environments import missing
 from tests.support.runbook import block, row, section, steps
-from tests.support.waiting import wait_until
 
 from .control_plane import HELM, KUBECTL_SECONDS_MAX, ControlPlane, custom_resource
-from .local_pods import LOGIN, LocalPods, variables
 from .rig.images import RELEASE_0_9_0
 
 pytestmark = pytest.mark.integration
@@ -35,7 +33,6 @@ CHART = PROJECT / "deploy" / "helm" / "raftkv"
 RELEASE_0_3_2 = "f1b44ba6"
 KINDS = "statefulsets,services,poddisruptionbudgets,networkpolicies,cronjobs,persistentvolumeclaims,servicemonitors"
 PROBES = ("startupProbe", "livenessProbe", "readinessProbe")
-WAIT_SECONDS = 60.0
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 HAS_DISK = {"key": "disk", "operator": "Exists"}
 NUMBERS = itertools.count()
@@ -157,6 +154,21 @@ def container(workload: Object) -> Object:
     only: Object
     (only,) = pod(workload)["spec"]["containers"]
     return only
+
+
+def variables(container: Object, pod_name: str) -> dict[str, str]:
+    """The environment of a container. A Secret's values are its keys, and $(NAME) is an earlier variable."""
+    found: dict[str, str] = {}
+    for variable in container["env"]:
+        name, source = variable["name"], variable.get("valueFrom", {})
+        assert name not in found, f"{name} is there twice"
+        if "fieldRef" in source:
+            found[name] = {"metadata.name": pod_name, "metadata.namespace": "here"}[source["fieldRef"]["fieldPath"]]
+        elif "secretKeyRef" in source:
+            found[name] = source["secretKeyRef"]["key"]
+        else:
+            found[name] = re.sub(r"\$\((\w+)\)", lambda match: found[match[1]], variable.get("value", ""))
+    return found
 
 
 def config(stateful_set: Object, folder: Path) -> DaemonConfig:
@@ -706,44 +718,3 @@ def test_a_kustomization_stops_no_member_and_keeps_the_backups(here: Namespace, 
     here.kubectl(*delete)
     assert list(here.objects()) == ["PersistentVolumeClaim raftkv-backups"]
     assert here.kubectl("get", "namespace", here.name, "-o", "jsonpath={.status.phase}") == "Active"
-
-
-@pytest.mark.parametrize("tool", ["helm", "helm without client certificates", "kustomize"])
-def test_real_members_pass_probes_join_and_are_backed_up(here: Namespace, tool: str, tmp_path: Path) -> None:
-    """With TLS and users."""
-    if tool == "kustomize":
-        here.kubectl("apply", "--server-side", "-k", str(example(here, tmp_path)))
-    else:
-        flags = f"--set=replicaCount=3,tls.clientCertificates={str(tool == 'helm').lower()}"
-        here.helm("install", "raftkv", CHART, flags, values=block("Helm", after="For production"))
-    objects = here.objects()
-    member, backup = container(objects["StatefulSet raftkv"]), container(objects["CronJob raftkv-backup"])
-
-    def run(where: Object, *words: str) -> str:
-        done = run_raftkv(*words, environment=pods.environment(where, "raftkv-0"))
-        assert done.returncode == 0, done.stderr.decode()
-        return done.stderr.decode()
-
-    def start(*names: str) -> None:
-        processes = [pods.start(member, name) for name in names]
-        wait_until(
-            lambda: all(pods.passes(member, name, probe) for name in names for probe in PROBES),
-            f"{names} to pass their probes",
-            deadline_s=WAIT_SECONDS,
-            interval_s=0.5,
-            seen=lambda: [process.log_text() for process in processes],
-        )
-
-    def back_up(name: str) -> None:
-        (tmp_path / name).mkdir()
-        run(backup, *(str(tmp_path / name) if word == "/backup" else word for word in backup["args"]))
-        assert len(list((tmp_path / name).glob("*.rkv"))) == 1
-
-    with contextlib.closing(LocalPods(tmp_path, "raftkv")) as pods:
-        start("raftkv-0", "raftkv-1", "raftkv-2")
-        back_up("before the user exists")
-        run(member, "user", "add", "root", "--new-user-password", LOGIN["password"])
-        run(member, "user", "grant-role", "root", "root")
-        assert "warning" not in run(member, "auth", "enable")
-        start("raftkv-3")
-        back_up("with users")
