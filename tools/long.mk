@@ -118,7 +118,8 @@ test-slurm: $(DEV) torch
 	@tools/install_packages.sh slurm
 	$(PYTEST) tests/slurm tests/integration/test_runners.py
 
-# Kubernetes' API server, with raftkv as its etcd, the Helm chart and `job dispatch`; needs micromamba and root; eight minutes.
+# Kubernetes with raftkv as its etcd, and the Helm chart, the runbooks and `job dispatch`, also on real kubelets; needs micromamba
+# and root.
 test-kubernetes: $(DEV)
 	@tools/install_packages.sh kubernetes
 	$(PYTEST) -rs tests/kubernetes
@@ -163,7 +164,7 @@ check-workflow: | venv
 test-compose: $(DEV) network-tools
 	$(PYTEST) tests/e2e -k "not runbooks"
 
-# The runbooks for systemd, compose and Kubernetes, word for word; over half an hour.
+# The runbooks for systemd and compose, word for word; about half an hour. test-kubernetes has those for Kubernetes.
 test-runbooks: $(DEV) network-tools
 	@tools/install_packages.sh systemd
 	$(PYTEST) tests/systemd tests/e2e -k "systemd or runbooks"

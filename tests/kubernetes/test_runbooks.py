@@ -1,69 +1,66 @@
-"""The runbooks for Kubernetes, word for word from the pages, on a real API server.
+"""The runbooks for Kubernetes, word for word from the pages, on real kubelets.
 
 In the order of this file, on one cluster.
-
-The server's etcd is another raftkv. Its pods are containers of the tests' engine.
 """
 
+import json
 import re
 import shlex
 import subprocess
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Iterator
 
 import pytest
 
-from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
-from tests.kubernetes.control_plane import ControlPlane, install
 from tests.support.lost_machines import LostMachines
+from tests.support.replay import PROJECT
+from tests.support.runbook import block
 from tests.support.runbook_commands import KubernetesRunbook
 from tests.support.runbook_shell import Shell
 from tests.support.waiting import wait_until
 
-from .harness.compose import ComposeCluster
-from .harness.kubelet import CLIENT, SHELL, Kubelet
+from .rig.images import RAFTKV
+from .rig.rig import NODES, SYSTEM_NODE, Rig
 
 MEMBERS = ("raftkv-0", "raftkv-1", "raftkv-2")
-CONTROLLERS = ("statefulset-controller", "persistentvolumeclaim-protection-controller", "job-controller")
+CLIENT = "client"
 NAMESPACE = "raftkv"
 WAIT_SECONDS = 120.0
-PHASE_S_MAX = 900  # the first test may have to build the image, and a restore starts most members twice
+PHASE_S_MAX = 900  # the first test may have to build the images, and a restore starts most members twice
 
 
 class Terminal:
     """Where the commands are typed: in a checkout, with kubectl and the folder of the backup."""
 
-    def __init__(self, kubernetes: ControlPlane, kubelet: Kubelet, docker: dict[str, str], project: Path) -> None:
-        self.kubelet = kubelet
-        self._shell = SHELL.replace("PREFIX", kubelet.prefix)
-        self._environment = docker | kubernetes.environment
-        self._project = project
+    def __init__(self, rig: Rig, checkout: Path) -> None:
+        self._rig = rig
+        self.checkout = checkout
 
     def ask(self, line: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(
-            ["bash", "-e", "-o", "pipefail", "-c", self._shell + line],
-            cwd=self._project,
-            env=self._environment,
-            capture_output=True,
-            text=True,
-            timeout=WAIT_SECONDS,
-            check=False,
-        )
+        return self._rig.ask("bash", "-e", "-o", "pipefail", "-c", line, folder=self.checkout)
 
     def type(self, line: str) -> str:
         done = self.ask(line)
-        assert done.returncode == 0, f"{line}\n{done.stdout}{done.stderr}\n{self.kubelet.failure}"
+        assert done.returncode == 0, f"{line}\n{done.stdout}{done.stderr}\n{self.logs()}"
         return done.stdout
+
+    def logs(self) -> str:
+        return self.ask("kubectl get pods,pvc -o wide; kubectl logs -l app=raftkv --prefix --tail=20 2>&1").stdout
 
     def client_shell(self) -> Shell:
         """A shell in the pods' network that outlives the members."""
+        return Shell(lambda script: self.ask(f"kubectl exec {CLIENT} -- sh -ec {shlex.quote(script)}"), self.logs)
 
-        def logs() -> str:
-            return "\n".join(
-                self.ask(f"docker logs --tail 20 {self.kubelet.prefix}{name} 2>&1").stdout for name in MEMBERS
-            )
-
-        return Shell(lambda script: self.ask(f"kubectl exec {CLIENT} -- sh -ec {shlex.quote(script)}"), logs)
+    @contextmanager
+    def without_kubelets(self) -> Iterator[None]:
+        """As on nodes that are cut off: the members keep running, whatever happens to their pods."""
+        with ExitStack() as stack:
+            for node in NODES:
+                if node != SYSTEM_NODE:
+                    self._rig.cause("stop-kubelet", node)
+                    stack.callback(self._rig.cause, "start-kubelet", node)
+            yield
 
     def wait_ready(self, *names: str) -> None:
         columns = """{.metadata.name}={.status.conditions[?(@.type=="Ready")].status}"""
@@ -73,7 +70,7 @@ class Terminal:
             f"{names} to be ready",
             deadline_s=WAIT_SECONDS,
             interval_s=0.5,
-            seen=lambda: (self.type(ready), self.kubelet.failure),
+            seen=self.logs,
         )
 
     def wait_voters(self, *names: str) -> None:
@@ -88,29 +85,20 @@ class Terminal:
 
 
 @pytest.fixture(scope="module")
-def terminal(built: ComposeCluster, project: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terminal]:
-    """A checkout in which the cluster was started as the page says."""
-    install()
-    checkout = tmp_path_factory.mktemp("checkout")
-    (checkout / "deploy").symlink_to(project / "deploy")
-    with Cluster(ClusterOptions(size=1)) as etcd:
-        kubernetes = ControlPlane(tmp_path_factory.mktemp("kubernetes"), etcd.start().endpoints)
-        kubelet = Kubelet(kubernetes, built.engine, NAMESPACE, built.image)
-        terminal = Terminal(kubernetes, kubelet, built.engine.environment, checkout)
-        try:
-            kubernetes.start()
-            kubernetes.start_controllers(*CONTROLLERS)
-            kubernetes.kubectl("create", "namespace", NAMESPACE)
-            terminal.type(KubernetesRunbook().choose_namespace)
-            start = KubernetesRunbook().start
-            terminal.type(start)
-            kubelet.start()
-            kubelet.start_client()
-            terminal.wait_ready(*MEMBERS)
-            yield terminal
-        finally:
-            kubelet.close()
-            kubernetes.close()
+def terminal(rig: Rig, tmp_path_factory: pytest.TempPathFactory) -> Terminal:
+    """A checkout in which the cluster was started as the page says. Only the client runs on the system node."""
+    terminal = Terminal(rig, tmp_path_factory.mktemp("checkout"))
+    (terminal.checkout / "deploy").symlink_to(PROJECT / "deploy")
+    terminal.type(f"kubectl create namespace {NAMESPACE}")
+    terminal.type(KubernetesRunbook().choose_namespace)
+    terminal.type(f"kubectl wait --for=create serviceaccount/default --timeout={WAIT_SECONDS:.0f}s")
+    overrides = shlex.quote(json.dumps({"spec": {"enableServiceLinks": False}}))
+    with rig.only_on_system_node():
+        terminal.type(f"kubectl run {CLIENT} --image={RAFTKV} --overrides={overrides} --command -- sleep infinity")
+        terminal.type(f"kubectl wait --for=condition=Ready pod/{CLIENT} --timeout={WAIT_SECONDS:.0f}s")
+    terminal.type(KubernetesRunbook().start)
+    terminal.wait_ready(*MEMBERS)
+    return terminal
 
 
 def in_pod(command: str) -> str:
@@ -138,7 +126,7 @@ def restore(terminal: Terminal, lines: list[str]) -> None:
             terminal.type(line)
         clients.check_return(lambda: terminal.type(start_all))
         # The pods of a lost node do not end by themselves.
-        with terminal.kubelet.paused():
+        with terminal.without_kubelets():
             terminal.type(start_first.partition(" && ")[0])
             for line in keep_out:
                 terminal.type(line)
@@ -163,7 +151,7 @@ def test_recover_a_lost_quorum(terminal: Terminal) -> None:
     terminal.type(in_pod("raftkv put last 1"))
     recover = KubernetesRunbook().recover
     stop, repair, _, command, *others = KubernetesRunbook().restore
-    recover = re.sub("(?<= -- ).*", recover, command)
+    recover = re.sub("(?<= -- ).*", recover, command).replace("kubectl exec", KubernetesRunbook().exec_with_input)
     restore(terminal, [stop, repair, f"echo raftkv-0 | {recover}", *others])
     assert terminal.type(in_pod("raftkv get last")) == "1\n"
 
@@ -182,7 +170,7 @@ def test_grow_and_shrink(terminal: Terminal) -> None:
 
 def test_upgrade(terminal: Terminal) -> None:
     """A changed image, and the StatefulSet replaces one pod after the other."""
-    terminal.type("kubectl set image statefulset raftkv raftkv=raftkv:new")
+    terminal.type(f"kubectl set image statefulset raftkv raftkv={RAFTKV}")
     terminal.type(f"kubectl rollout status statefulset raftkv --timeout={WAIT_SECONDS:.0f}s")
     assert terminal.type(in_pod("raftkv get last")) == "1\n"
 
@@ -191,3 +179,6 @@ def test_hourly_backups(terminal: Terminal) -> None:
     terminal.type("kubectl apply -f deploy/kubernetes/backup/cronjob.yaml")
     terminal.type("kubectl create job --from=cronjob/raftkv-backup now")
     terminal.type("kubectl wait --for=condition=Complete job/now --timeout=60s")
+    (terminal.checkout / "backup.rkv").unlink(missing_ok=True)
+    terminal.type(block("Fetch a backup"))
+    assert (terminal.checkout / "backup.rkv").exists() and not (terminal.checkout / "backup.new").exists()

@@ -46,6 +46,7 @@ class KubernetesRunbook(Runbook):
         self.choose_namespace = inline("Restore a backup", "kubectl config ")
         self.start = inline("Kustomize", "kubectl apply -k ")
         self.in_member = "kubectl exec raftkv-0 --"
+        self.exec_with_input = inline("A majority is lost for good", "kubectl exec ")
         (self.grow,) = row("Add and remove members", "Kubernetes")
         assert f"`{self.in_member} raftkv ...`" in section("Changing the members")
 
