@@ -44,6 +44,7 @@ pytest.register_assert_rewrite(
     "tests.integration",
     "tests.properties",
     "tests.pytorch",
+    "tests.support.job_story",
     "tests.support.processes",
     "tests.unit",
     "tests.upgrade.leadership",

@@ -86,7 +86,6 @@ for group; do
         promtool)
             has promtool || exists .venv/bin/promtool || unpack prometheus promtool .venv/bin ;;
         kubernetes)
-            exists .venv/debian-kubectl/kubectl || unpack kubernetes-client kubectl .venv/debian-kubectl  # as in the image
             has debootstrap ip nft || install "real kubelets" --no-install-recommends debootstrap iproute2 nftables || true
             exists .venv/container-runtime || unpack_all .venv/container-runtime containerd runc containernetworking-plugins ;;
         postgresql)

@@ -604,7 +604,8 @@ class AsyncJobs(AsyncWorkQueue):
         Make sure first that the machine is off. If it is only cut off from the cluster, its jobs keep running beside
         their next attempts. The attempts count as lost. A machine that comes back gets jobs again unless it is drained.
 
-        Detached claims and claims by id are not freed, because their work may run elsewhere. A job for several machines
+        The pods of `raftkv job dispatch` are freed once Kubernetes reports that it cannot reach their node. Other
+        claims by id and detached claims are not freed, because their work may run elsewhere. A job for several machines
         keeps its quota until the others have stopped it.
 
         Args:
@@ -616,7 +617,7 @@ class AsyncJobs(AsyncWorkQueue):
         Raises:
             JobState: The machine still answers, and nothing was changed. `raftkv job work` counts as answering for ten
                 seconds after its failure, and any other worker for up to half of its `ttl`. A cluster that is too
-                full to ask the machine also refuses the call.
+                full to ask the machine also refuses the call, and so does a node of Slurm, which frees its own jobs.
             PermissionDenied: The user may not write the queue, or is no administrator of its pool.
             InvalidRequest: The name is empty.
             RaftKVError: The cluster is unavailable, or has refused the call. The call can be repeated.

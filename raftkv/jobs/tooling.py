@@ -9,12 +9,13 @@ from raftkv.client.recipes.base.adapter import iterate, run
 from raftkv.client.recipes.base.paging import pages
 from raftkv.common.units import Revision
 from raftkv.jobs.jobs import AsyncJobs
-from raftkv.jobs.model.job import Job, State, as_id, with_cause
+from raftkv.jobs.model.job import Job, State, as_id, replaced
 from raftkv.jobs.placement.avoidance import Failures
 from raftkv.jobs.queries import explain
 from raftkv.jobs.storage.bulk import Action
 from raftkv.jobs.storage.keys import AT_WORK_TABLE
 from raftkv.jobs.storage.selection import before_all_jobs
+from raftkv.jobs.storage.table import is_claim
 from raftkv.jobs.submitting import Unfinished
 from raftkv.jobs.worker import executor_reports
 from raftkv.jobs.worker.claim import AsyncJobClaim
@@ -64,7 +65,7 @@ def explain_briefly(jobs: BlockingJobs, active: Sequence[Job]) -> dict[str, str]
 
 
 def silent_workers(jobs: BlockingJobs, job: Job) -> list[str]:
-    """The workers of a job that runs under `job work` which do not answer. Raises RaftKVError."""
+    """The workers of a running job whose machines are known not to answer. Raises RaftKVError."""
     return run(explain.silent_workers(jobs._async._table, [job])).get(job.id, [])
 
 
@@ -127,9 +128,9 @@ def finish_notifications(jobs: BlockingJobs) -> None:
     run(jobs._async._upkeep.finish_notifications())
 
 
-def add_cause(jobs: BlockingJobs, job_id: str, worker_suffix: str, cause: str, *, is_outside: bool) -> None:
-    """Record why an attempt has ended, if only its executor knows that. Raises RaftKVError."""
-    run(jobs._async._table.change(job_id, lambda job: with_cause(job, worker_suffix, cause, is_outside=is_outside)))
+def change(jobs: BlockingJobs, job_id: str, changed: Callable[[Job], Job]) -> Job:
+    """Apply a function of model/run_ends.py or fleet/logs.py to a job, and return the job. Raises RaftKVError."""
+    return run(jobs._async._table.change(job_id, changed))
 
 
 def give_back(claim: BlockingClaim, why: str, *, is_unsaved: bool) -> None:
@@ -142,6 +143,20 @@ def fail(claim: BlockingClaim, error: str, *, retry: bool, is_unsaved: bool) -> 
     """Like the claim's `fail`, and perhaps with the mark UNSAVED. Raises RaftKVError."""
     own = claim._async
     run(own._end(own._reporter.failure(own.id, own.token, error, retry, own._known, is_unsaved)))
+
+
+def drop_link(claim: BlockingClaim) -> None:
+    """Remove the link of a claimed job. The write is retried through an outage. Raises RaftKVError."""
+    own = claim._async
+    table = own._reporter.table
+
+    async def write() -> Job:
+        while True:
+            attempt = await table.read_attempt(own.id, own.token)
+            if written := await table.write(attempt.job, replaced(attempt.job, link=""), is_claim(attempt.claim)):
+                return written
+
+    run(own._reporter.send(own.id, own.token, write))
 
 
 def fail_finally(jobs: BlockingJobs, queued: Job, error: str) -> Job:

@@ -40,6 +40,6 @@ def test_pods_are_recognized(monkeypatch):
     metadata = {"name": "train-0", "uid": "01234567-89ab-cdef-0123-456789abcdef", "annotations": {"raftkv/job": mark}}
     pod = {"metadata": {**metadata, "creationTimestamp": ""}, "spec": {}, "status": {"phase": "Pending"}}
     answers = {f"/pods?labelSelector=raftkv/dispatcher={SCOPE}": {"items": [pod]}}
-    monkeypatch.setattr(kubernetes, "_kubectl", lambda *words: answers[words[-1]])
-    found = kubernetes.Kubernetes("kind: Pod\n", "train", 60, "nvidia.com/gpu").launches(SCOPE, {})
+    monkeypatch.setattr(kubernetes, "request", lambda verb, url: answers[url])
+    found = kubernetes.Kubernetes("kind: Pod\n", "train", 60, "nvidia.com/gpu", "", print).launches(SCOPE, {})
     assert [launch[:4] for launch in found] == [(f"{SCOPE}/01234567-89ab-cdef", "fit", 7, "pending")]

@@ -142,6 +142,36 @@ def test_a_deleted_registration_is_written_again_and_an_intact_one_is_not(kv, cl
     assert not kv.jobs("q").workers(dispatchers=True)
 
 
+def registered(cluster, executor, lost=()):
+    about = presence.DispatcherRecord(executor, "0123abcd", "login", lost=lost), []
+    return presence.Presence({"endpoints": cluster.endpoints}, b"jobs/", lambda: about, "", "", (), print)
+
+
+def test_a_launch_is_declared_gone_only_if_its_executor_has_lost_its_node(login, kv, cluster):
+    def refusal():
+        return login.run("raftkv job declare-gone n1", 1).stderr
+
+    jobs, worker = kv.jobs("jobs"), "n1:0123abcd/01234567-89ab-cdef"
+    jobs.submit("true", job_id="a")
+    claim = kv.jobs("jobs", worker=worker, ttl=3600).claim(job_id="a")
+    with registered(cluster, "kubernetes"):
+        assert "does not report n1 as unreachable" in refusal()
+    assert "is not answering" in refusal()
+    kv.delete_prefix("jobs/raftkv.dispatchers/")
+    with registered(cluster, "slurm"):
+        assert "once n1 is DOWN there" in refusal()
+    kv.delete_prefix("jobs/raftkv.dispatchers/")
+    with registered(cluster, "kubernetes", [worker]):
+        assert "`raftkv job declare-gone n1`" in login.run("raftkv job show a").stdout
+        browser = Browser(cluster.nodes[0])
+        assert "declare-gone n1" in browser.get(f"queues/{to_id('jobs:jobs')}/jobs/{to_id('a')}")["why"]
+        assert browser.until_listed("workers", "n1")["state"] == "not_answering"
+        assert jobs.declare_gone("n1") == ["a"]
+    assert claim.lost.wait(30)
+    job = jobs.show("a")
+    assert (job.state, job.attempt, job.error) == ("queued", 1, "lost its node: n1 was declared gone")
+
+
 def test_of_two_dispatchers_with_different_settings_only_the_later_one_launches(login, kv):
     def template_of_a_job():
         return jobs.wait(jobs.submit('echo $TEMPLATE > "$RAFTKV_JOB_RESULT_FILE"').id, 30).result

@@ -5,10 +5,7 @@ knows only this server.
 import json
 import os
 import shutil
-import ssl
 import subprocess
-from contextlib import closing
-from http.client import HTTPSConnection
 from pathlib import Path
 
 import trustme
@@ -86,12 +83,10 @@ class ControlPlane:
         self._folder = folder
         self._ports = PortReservations()
         self._processes: dict[str, Process] = {}
-        self.port = port = self._ports.take()
+        port = self._ports.take()
         authority = trustme.CA()
         certificate = authority.issue_cert("127.0.0.1")
         authority.cert_pem.write_to_path(str(folder / "ca.pem"))
-        self.ca = folder / "ca.pem"
-        self._tls = ssl.create_default_context(cafile=self.ca)
         certificate.private_key_and_cert_chain_pem.write_to_path(str(folder / "server.pem"))
         certificate.private_key_pem.write_to_path(str(folder / "key.pem"))
         (folder / "tokens.csv").write_text("secret,admin,admin,system:masters\n")
@@ -144,21 +139,6 @@ class ControlPlane:
             "flex-volume-plugin-dir": str(self._folder / "plugins"),  # made at the start
         }
         self._run("kube-controller-manager", flags)
-
-    def start_scheduler(self) -> None:
-        self._run("kube-scheduler", {"kubeconfig": str(self._kubeconfig), "secure-port": "0", "leader-elect": "false"})
-
-    def api(self, method: str, path: str, body: object = None) -> dict:
-        """A request as the administrator, which is far cheaper than kubectl. Raises OSError."""
-        kind = "application/strategic-merge-patch+json" if method == "PATCH" else "application/json"
-        url = path if path.startswith("/") else f"/api/v1/{path}"
-        with closing(HTTPSConnection("127.0.0.1", self.port, timeout=60, context=self._tls)) as connection:
-            headers = {"Authorization": "Bearer secret", "Content-Type": kind}
-            connection.request(method, url, body and json.dumps(body), headers)
-            with connection.getresponse() as response:
-                if response.status >= 300:
-                    raise OSError(response.read().decode())
-                return json.load(response)
 
     def _run(self, program: str, flags: dict[str, str]) -> None:
         words = [f"--{name}={value}" for name, value in flags.items()]

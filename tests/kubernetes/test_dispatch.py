@@ -1,118 +1,28 @@
-"""`raftkv job dispatch kubernetes` with the real API server, scheduler and controllers, and a fake kubelet.
+"""`raftkv job dispatch kubernetes` on real kubelets, with members of the chart that have TLS and users.
 
-Each event has a namespace, a node, a queue and a dispatcher of its own. The events mostly wait, so they run side by
-side. The dispatcher has the Role of deploy/, logs in as in a pod, and has only the rights of its queue in raftkv.
+The events mostly wait, so they run side by side on the node n0. Those that harm a node take turns on n1.
 """
 
 import json
-import os
 import shutil
-import signal
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
-from functools import partial
-from pathlib import Path
+from contextlib import ExitStack
+from itertools import pairwise
 
 import pytest
-import yaml
 
-import raftkv
-from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
-from raftkv_jepsen.machines.process import RAFTKV
-from tests.kubernetes.kubelet import Kubelet, ThreadChild, container_status
-from tests.support.processes.users import ENVIRONMENT, ROOT, found
-from tests.support.replay import PROJECT
+from tests.kubernetes.members import install_with_users, run_script
+from tests.kubernetes.rig.images import OLD_TRAINER, RAFTKV, TRAINER
+from tests.kubernetes.sites import DEPLOY, HOSTNAME, RIGHTS_OF_0_9, Site
+from tests.support import runners
+from tests.support.job_story import tell_story
+from tests.support.runbook import block
 from tests.support.waiting import holds_for, wait_until
 
-DEPLOY = PROJECT / "deploy/kubernetes/dispatcher"
-CONTROLLERS = ("resourcequota", "nodelifecycle", "taint-eviction-controller", "podgc", "disruption")
-QUICK = {"node-monitor-grace-period": "25s", "node-monitor-period": "2s", "node-eviction-rate": "2"}
-AS_IN_A_POD = """mount -t tmpfs none /var/run; mkdir -p /var/run/secrets/kubernetes.io
-ln -s "$PWD" /var/run/secrets/kubernetes.io/serviceaccount; exec "$@"
-"""
 SAVED = ["began", "saved", "resumed"]
-EVENTS = []
-
-
-class Site(ExitStack):
-    def __init__(self, kubernetes, kubelet, cluster, root, name):
-        super().__init__()
-        self.name = name = name.replace("_", "-")
-        self.kubernetes, self.kubelet, self.api, self.jobs = kubernetes, kubelet, kubernetes.api, root.jobs(name)
-        self.cluster, self.home, self.folder = cluster, f"namespaces/{name}", kubelet.folder / name
-        self.kubectl = partial(kubernetes.ask, "--namespace", name)
-        root.user_add(name, "secret")
-        root.role_add(name)
-        root.role_grant_permission(name, "readwrite", prefix=f"{name}/")
-        root.user_grant_role(name, name)
-        self.login = {"RAFTKV_ENDPOINTS": cluster.endpoints, "RAFTKV_USER": name, "RAFTKV_PASSWORD": "secret"}
-        self.api("POST", "namespaces", {"metadata": {"name": name}})
-        self.api("POST", f"{self.home}/secrets", {"metadata": {"name": "raftkv-train"}, "stringData": self.login})
-        kubernetes.kubectl("apply", "--namespace", name, "-k", str(DEPLOY))
-        self.folder.mkdir()
-        self.renew_token()
-        (self.folder / "namespace").write_text(name)
-        shutil.copy(kubernetes.ca, self.folder / "ca.crt")
-        shutil.copy(PROJECT / "tests/support/trainer.py", self.folder)
-        kubelet.add_node(name, name)
-        self.template = yaml.safe_load((DEPLOY / "pod.yaml").read_text())
-        self.spec = self.template["spec"]
-        self.spec |= {"nodeSelector": {"group": name}, "terminationGracePeriodSeconds": 25}
-
-    def renew_token(self):
-        made = self.api("POST", f"{self.home}/serviceaccounts/raftkv-dispatcher/token", {"spec": {}})
-        (self.folder / "token").write_text(made["status"]["token"])
-
-    def dispatch(self, *options, from_laptop=False):
-        (self.folder / "pod.new").write_text(yaml.safe_dump(self.template), "utf-8-sig", newline="\r\n")
-        (self.folder / "pod.new").replace(self.folder / "pod.yaml")
-        words = [*RAFTKV, "job", "dispatch", "kubernetes", "pod.yaml", "--queue", self.name, "--interval=2", *options]
-        variables = self.kubernetes.environment | self.login
-        if not from_laptop:
-            words = ["unshare", "--mount", "sh", "-ec", AS_IN_A_POD, "-", *words]
-            variables["PATH"] = f"{PROJECT}/.venv/debian-kubectl:{variables['PATH']}"  # as in the image
-            variables |= {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "KUBERNETES_SERVICE_PORT": str(self.kubernetes.port)}
-            del variables["KUBECONFIG"]
-        process = ThreadChild(words, self.folder / "dispatcher.log", environment=variables)
-        self.callback(process.kill)
-        return process
-
-    def until(self, condition):
-        def logs():
-            return "\n".join(path.read_text()[-1500:] for path in self.folder.glob("*.log"))
-
-        return wait_until(condition, self.name, deadline_s=180, interval_s=0.5, seen=logs)
-
-    def submit(self, payload="true", job_id="a", **options):
-        self.jobs.submit(payload, job_id=job_id, **options)
-
-    def train(self, arguments="", **options):
-        self.submit(f"python trainer.py {arguments}; true", **options)
-        self.until(lambda: self.steps() and self.pods()[0]["status"]["phase"] == "Running")
-        return self.kubelet.pods[self.pods()[0]["metadata"]["uid"]]
-
-    def steps(self):
-        return path.read_text().split() if (path := Path(self.folder, "a.steps")).exists() else []
-
-    def pods(self):
-        return self.api("GET", f"{self.home}/pods")["items"]
-
-    def waits(self, text, job_id="a"):
-        self.until(lambda: text in self.jobs.explain(job_id))
-        assert self.jobs.show(job_id).attempt == 0
-
-    def ends(self, attempt=1, note="", job_id="a", state="succeeded"):
-        self.until(lambda: self.jobs.show(job_id).has_ended)
-        job = self.jobs.show(job_id)
-        assert (job.state, job.attempt) == (state, attempt), job
-        assert note in json.dumps([entry for entry in job.history if "waiting" not in entry])
-        assert "overlapped" not in self.steps()
-        return job
-
-    def lose_node(self, pod):
-        self.kubelet.nodes.discard(self.name)
-        pod.send(signal.SIGKILL)
-        self.kubelet.add_node(f"{self.name}-spare", self.name)
+EVENTS, NODE_EVENTS = [], []
+# It runs until it is stopped, and then exits without a save.
+UNSAVED = "echo began | tee -a a.steps; sleep 999"
 
 
 def event(function):
@@ -120,70 +30,191 @@ def event(function):
     return function
 
 
-@event
+def node_event(function):
+    NODE_EVENTS.append(function)
+    return function
+
+
+def marks(site):
+    """For each run that has ended, whether it counts for the bound on free returns."""
+    history = site.show()["history"]
+    return ["unsaved" in end for start, end in pairwise(history) if start["state"] == "running"]
+
+
+def start_on_n1(site, *options, **training):
+    """Later attempts can also run on n0."""
+    prefers = {
+        "weight": 50,
+        "preference": {"matchExpressions": [{"key": HOSTNAME, "operator": "In", "values": ["n1"]}]},
+    }
+    site.spec["affinity"]["nodeAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"] = [prefers]
+    site.until(lambda: not site.kubectl("get", "node", "n1", "-o=jsonpath={.spec.taints}"))
+    dispatcher = site.dispatch(*options)
+    assert site.train(**training)["spec"]["nodeName"] == "n1"
+    return dispatcher
+
+
+@node_event
+def drain(site):
+    start_on_n1(site)
+    site.callback(site.kubectl, "uncordon", "n1")
+    site.kubectl("drain", "n1")
+    site.ends(1, "evicted")
+    assert site.steps() == SAVED
+    assert site.job("logs", "a", "--attempt=1").count("training\n") == 2
+
+
+@node_event
 def lost_node(site):
+    dispatcher = start_on_n1(site)
+    assert "does not report n1 as unreachable" in site.ask("declare-gone", "n1").stderr
+    site.rig.cause("power-off", "n1")
+    site.callback(site.rig.cause, "power-on", "n1")
+    site.until(lambda: "`raftkv job declare-gone n1`" in site.job("show", "a"))
+    assert "not answering: n1" in site.job("list", "--active") and "not answering" in site.job("workers")
+    assert dispatcher.log_text().count("its node n1 is unreachable") == 1
+    assert (site.show()["state"], site.job("logs", "a")) == ("running", "training\n")
+    assert site.job("declare-gone", "n1") == "freed 1 job\n"
+    assert site.ends(2, "lost its node")["failed_on"] == ["n1"]
+
+
+@node_event
+def node_that_is_only_cut_off(site):
     unreachable = {"key": "node.kubernetes.io/unreachable", "operator": "Exists", "effect": "NoExecute"}
     site.spec["tolerations"] = [unreachable | {"tolerationSeconds": 1}]
-    site.dispatch()
-    site.lose_node(site.train())
-    site.until(lambda: "deletionTimestamp" in site.pods()[0]["metadata"])
-    holds_for(lambda: site.jobs.show("a").state == "running", "the claim of a pod that may run", seconds=5)
-    site.kubectl("taint", "node", site.name, "node.kubernetes.io/out-of-service=x:NoExecute")
-    assert site.ends(2, "lost its node").failed_on == [site.name]
+    start_on_n1(site)
+    with ExitStack() as cut_off:
+        site.rig.cause("stop-kubelet", "n1")
+        cut_off.callback(site.rig.cause, "start-kubelet", "n1")
+        site.until(lambda: site.show()["silent_workers"] and "deletionTimestamp" in site.pods()[0]["metadata"])
+        refusal = site.ask("declare-gone", "n1")
+        assert refusal.returncode == 1 and "still answers" in refusal.stderr
+        holds_for(lambda: site.steps() == ["began"] and len(site.pods()) == 1, "the only attempt", seconds=7)
+    site.ends(1)
+    assert site.steps() == SAVED
 
 
-@event
-def deleted_node_after_cancel_and_retry(site):
-    site.template["metadata"]["finalizers"] = ["a.invalid/kept"]
-    site.dispatch()
-    site.lose_node(site.train())
-    site.jobs.cancel("a")
-    site.jobs.retry("a")
-    site.api("DELETE", f"nodes/{site.name}")
+@node_event
+def node_out_of_service_after_cancel_and_retry(site):
+    site.spec["terminationGracePeriodSeconds"] = 1
+    start_on_n1(site)
+    site.rig.cause("power-off", "n1")
+    site.callback(site.rig.cause, "power-on", "n1")
+    site.job("cancel", "a")
+    site.job("retry", "a")
+    site.waits("Not answering: n1")
+    site.kubectl("taint", "node", "n1", "node.kubernetes.io/out-of-service=x:NoExecute")
+    site.callback(site.kubectl, "taint", "node", "n1", "node.kubernetes.io/out-of-service-")
     site.ends()
 
 
-@event
-def collected_pod(site):
-    dispatcher = site.dispatch()
-    pod = site.train()
-    dispatcher.kill()
-    pod.send(signal.SIGKILL)
-    site.kubectl("delete", "pods", "--all")
+@node_event
+def node_short_of_memory(site):
+    """The job gives way at once, so that the kubelet's two seconds are enough."""
+    site.spec["nodeSelector"] = {HOSTNAME: "n1"}
     site.dispatch()
-    site.ends(2, pod.document["metadata"]["name"])
+    fills = """import time
+def is_full(): return int(open("/sys/fs/cgroup/memory/memory.usage_in_bytes").read()) > 3090 * 2**20
+print("filling", flush=True)
+data = []
+while not is_full(): data.append(b"x" * 2**22)
+time.sleep(999)"""
+    site.submit(f"test -e seen && exit; touch seen; python -c '{fills}'", "--attempts=1")
+    site.ends(1, "evicted by the kubelet: The node was low on resource: memory")
+    assert marks(site) == [True, False]
+    assert "filling" in site.job("logs", "a", "--attempt=1")
+
+
+@event
+def probe_that_always_fails(site):
+    site.container["livenessProbe"] = {"exec": {"command": ["test", "!", "-e", "hung"]}, "periodSeconds": 1}
+    site.container["livenessProbe"]["failureThreshold"] = 1
+    site.dispatch()
+    site.submit("trap 'rm hung' EXIT; touch hung; sleep 999", "--attempts=1")
+    for runs in (4, 8, 10):  # The pauses between the runs grow to a minute.
+        site.until(lambda runs=runs: len(marks(site)) >= runs, interval_s=5)
+    assert "10 times in a row" in site.ends(1, "Liveness probe failed", state="failed")["error"]
+
+
+@event
+def probe_that_cures_a_hang(site):
+    site.container["livenessProbe"] = {"exec": {"command": ["sh", "-c", "! rm hung"]}, "periodSeconds": 1}
+    site.container["livenessProbe"]["failureThreshold"] = 1
+    site.dispatch()
+    site.train()
+    (site.folder / "hung").touch()
+    site.ends(1, "Liveness probe failed")
+    assert site.steps() == SAVED
+
+
+@event
+def disk_limit(site):
+    site.mount("/scratch", emptyDir={"sizeLimit": "10Mi"})
+    site.dispatch()
+    site.submit("echo writing; head -c 30M /dev/zero >/scratch/data; sleep 999", "--attempts=2")
+    assert 'exceeds the limit "10Mi"' in site.ends(2, "evicted by the kubelet", state="failed")["error"]
+    assert len(marks(site)) == 2
+    assert site.job("logs", "a").startswith("writing\n")
+
+
+@event
+def deletion(site):
+    site.dispatch()
+    site.train()
+    site.kubectl("delete", "pods", "--all")
+    site.ends(1, "its pod was deleted")
+    assert site.steps() == SAVED
+
+
+@event
+def deletion_that_no_pass_sees(site):
+    dispatcher = site.dispatch()
+    site.submit(UNSAVED, "--attempts=1")
+    site.until(site.steps)
+    dispatcher.kill()
+    site.kubectl("delete", "pods", "--all")
+    assert marks(site) == [True]
+    site.dispatch()
+    site.until(lambda: site.steps() == ["began"] * 2)
+    assert marks(site) == [False] and "its pod was deleted" in site.notes()
 
 
 @event
 def forced_deletion(site):
+    """The kubelet then grants only its minimum of two seconds."""
+    site.spec["terminationGracePeriodSeconds"] = 15
     site.dispatch()
     site.train()
     site.kubectl("delete", "pods", "--all", "--force", "--grace-period=0")
-    site.ends()
-    assert site.steps() == SAVED
+    site.ends(2, "disappeared without a report")
+    assert site.steps() == ["began", "resumed"]
 
 
 @event
-def eviction(site):
+def collected_pod(site):
+    site.spec["terminationGracePeriodSeconds"] = 1
+    dispatcher = site.dispatch()
+    site.train()
+    dispatcher.kill()
+    site.kubectl("delete", "pods", "--all")
     site.dispatch()
-    site.train("12 0")
-    site.kubelet.add_node(f"{site.name}-spare", site.name)
-    site.kubectl("drain", "--force", site.name)
-    site.ends(1, "evicted")
-    assert site.steps() == SAVED
+    site.ends(2, "disappeared without a report")
+    assert "pod/train" not in site.job("show", "a")
 
 
 @event
 def preemption(site):
-    site.dispatch()
-    site.train(resources={"gpu": 2})
-    site.api("POST", "/apis/scheduling.k8s.io/v1/priorityclasses", {"metadata": {"name": "urgent"}, "value": 9})
-    container = {"name": "c", "image": "none", "command": ["true"], "resources": {"limits": {"nvidia.com/gpu": 2}}}
-    spec = site.spec | {"restartPolicy": "Never", "priorityClassName": "urgent", "containers": [container]}
-    site.api("POST", f"{site.home}/pods", {"metadata": {"name": "urgent"}, "spec": spec})
+    gpus = site.add_gpus(2)
+    site.dispatch(gpus)
+    site.train("--resources=gpu=2")
+    site.kubectl("create", "priorityclass", "urgent", "--value=9")
+    limits = {"limits": {gpus.partition("=")[2]: 2}}
+    container = {"name": "c", "image": TRAINER, "command": ["true"], "resources": limits}
+    spec = {"restartPolicy": "Never", "priorityClassName": "urgent", "containers": [container]}
+    site.apply({"kind": "Pod", "metadata": {"name": "urgent"}, "spec": spec})
     site.ends(1, "preempted")
     assert site.steps() == SAVED
-    assert site.api("GET", f"{site.home}/pods/urgent")
+    assert site.kubectl("get", "pod", "urgent")
 
 
 @event
@@ -191,108 +222,167 @@ def time_limit(site):
     site.spec["activeDeadlineSeconds"] = 15
     site.dispatch()
     site.train()
-    site.submit("sleep 999", "hung", attempts=1)
+    site.submit("sleep 999", "--attempts=1", job_id="hung")
     site.ends(1, "out of time")
     site.ends(1, "out of time", "hung", "failed")
     assert site.steps() == SAVED
 
 
 @event
-def cancel(site):
+def run_limit(site):
     site.dispatch()
-    site.train(resources={"gpu": 2})
-    site.submit(job_id="b", resources={"gpu": 1})
-    site.waits("Insufficient", "b")
-    site.jobs.cancel("b")
-    site.until(lambda: len(site.pods()) == 1)
-    site.jobs.cancel("a")
+    site.train("--run-limit=15")
+    site.ends(state="timed_out")
     site.until(lambda: site.steps() == SAVED[:2])
 
 
 @event
-def out_of_memory_beside_a_sidecar(site):
-    site.spec["containers"].append({"name": "proxy", "image": "none"})
+def cancel(site):
+    site.dispatch(site.add_gpus(2))
+    site.train("--resources=gpu=2")
+    site.submit("true", "--resources=gpu=1", job_id="b")
+    site.waits("Insufficient", "b")
+    site.job("cancel", "b")
+    site.until(lambda: len(site.pods()) == 1)
+    site.job("cancel", "a")
+    site.until(lambda: site.steps() == SAVED[:2])
+
+
+@event
+def output_beside_a_sidecar(site):
+    site.add_sidecar()
     site.dispatch()
-    pod = site.train()
-    pod.reason = "OOMKilled"
-    pod.send(signal.SIGKILL)
-    site.ends(2, "out of memory")
-    site.submit("python -c 'import nope'", "b", attempts=1)
-    site.until(lambda: "nope" in site.jobs.show("b").error)
+    site.submit("seq 3; printf 'no newline'")
+    site.submit("echo loading; exec python -c 'b\"x\" * 2**30'", "--attempts=1", "--resources=mem_gb=0.2", job_id="b")
+    site.ends()
+    assert site.job("logs", "a") == "1\n2\n3\nno newline"
+    site.ends(1, "out of memory", "b", "failed")
     site.until(lambda: not site.pods())
+    assert site.job("logs", "a") == "1\n2\n3\nno newline"
+    assert site.job("logs", "b").startswith("loading\n") and "| loading" in site.job("show", "b")
+    assert "pod/train" not in site.job("show", "a") + site.job("show", "b") + site.job("list")
+
+
+@event
+def output_through_restarts_of_the_dispatcher(site):
+    dispatcher = site.dispatch()
+    site.submit("for step in 1 2 3; do seq ${step}000; until test -e $step; do sleep 0.2; done; done")
+    expected = ["".join(f"{number + 1}\n" for number in range(step * 1000)) for step in (1, 2, 3)]
+    site.until(lambda: site.ask("logs", "a").stdout == expected[0])
+    dispatcher.kill()
+    (site.folder / "1").touch()
+    dispatcher = site.dispatch()
+    site.until(lambda: site.ask("logs", "a").stdout == "".join(expected[:2]))
+    dispatcher.kill()
+    for step in "23":
+        (site.folder / step).touch()
+    site.ends()
+    site.dispatch()
+    site.until(lambda: not site.pods())
+    assert site.job("logs", "a") == "".join(expected)
+
+
+@event
+def role_and_image_of_0_9(site):
+    site.role["rules"] = [rule for rule in site.role["rules"] if rule["resources"][0] in RIGHTS_OF_0_9]
+    site.apply(site.role)
+    site.container["image"] = OLD_TRAINER
+    dispatcher = site.dispatch("--keep-failed=25")
+    site.submit()
+    site.submit("echo no data; exit 4", "--attempts=1", job_id="b")
+    site.ends()
+    link = site.ends(job_id="b", state="failed")["link"]
+    holds_for(lambda: site.kubectl("logs", link) == "no data\n", "the failed pod", seconds=6)
+    assert link in site.ask("logs", "b").stderr
+    site.until(lambda: not site.pods())
+    assert "pod/train" not in "".join(site.job("show", job_id) + site.ask("logs", job_id).stderr for job_id in "ab")
+    assert [dispatcher.log_text().count(right) for right in ("on pods/log", "on events")] == [1, 1]
 
 
 @event
 def failed_start(site):
-    site.spec["initContainers"] = [{"name": "fetch", "image": "none"}]
-    failed = container_status("fetch", terminated={"exitCode": 1, "message": "no data set"})
-    site.kubelet.staged[site.name] = {"phase": "Failed", "initContainerStatuses": [failed]}
+    script = "test -e data || { echo no data set; exit 1; }"
+    site.spec["initContainers"] = [site.container | {"name": "fetch", "command": ["sh", "-c", script]}]
+    site.mount("/keys", secret={"secretName": "late"})
     site.dispatch()
     site.submit()
+    site.waits('FailedMount: MountVolume.SetUp failed for volume "volume-2" : secret "late" not found')
+    site.kubectl("create", "secret", "generic", "late")
     site.waits("no data set")
-    pulling = container_status("train", waiting={"reason": "ImagePullBackOff"})
-    site.kubelet.staged[site.name] = {"containerStatuses": [pulling]}
-    site.waits("ImagePullBackOff")
-    del site.kubelet.staged[site.name]
+    (site.folder / "data").touch()
+    site.ends()
+
+
+@event
+def drain_in_raftkv(site):
+    site.dispatch()
+    site.submit(job_id="first")
+    site.ends(job_id="first")
+    site.until(lambda: site.ask("drain", "n0").returncode == 0)
+    site.submit()
+    site.waits("drained: n0")
+    site.job("reinstate", "n0")
     site.ends()
 
 
 @event
 def quota(site):
-    limit = {"metadata": {"name": "q"}, "spec": {"hard": {"requests.nvidia.com/gpu": "1"}}}
-    site.api("POST", f"{site.home}/resourcequotas", limit)
-    site.dispatch()
-    site.submit(resources={"gpu": 2})
-    site.submit(job_id="small", resources={"gpu": 1, "cpu": 0.5, "mem_gb": 1.5})
+    site.kubectl("create", "quota", "q", f"--hard=requests.example.com/{site.name}=1")
+    site.dispatch(site.add_gpus(2))
+    site.submit("true", "--resources=gpu=2")
+    site.submit("true", "--resources=gpu=1,cpu=0.1,mem_gb=0.5", job_id="small")
     site.waits("exceeded quota")
     site.ends(job_id="small")
-    site.api("DELETE", f"{site.home}/resourcequotas/q")
+    site.kubectl("delete", "quota", "q")
     site.ends()
 
 
 @event
 def failed_pods_fill_the_quota(site):
-    site.api("POST", f"{site.home}/resourcequotas", {"metadata": {"name": "q"}, "spec": {"hard": {"count/pods": "1"}}})
+    site.kubectl("create", "quota", "q", "--hard=count/pods=1")
     site.dispatch()
-    site.submit("false", attempts=2)
+    site.submit("echo failing; false", "--attempts=2")
     site.ends(2, state="failed")
+    assert site.job("logs", "a", "--attempt=1") == "failing\n"
 
 
 @event
 def names_and_two_dispatchers(site):
     site.template["metadata"] = {"name": "t" * 63, "namespace": site.name}
-    site.spec["containers"][0] |= {"command": ["sh", "-c"], "args": ["printenv RAFTKV_JOB_ID >$RAFTKV_JOB_RESULT_FILE"]}
+    script = "echo >>starts; printenv RAFTKV_JOB_ID | tee $RAFTKV_JOB_RESULT_FILE"
+    site.container |= {"command": ["sh", "-c"], "args": [script]}
     site.dispatch()
-    site.dispatch(from_laptop=True)
+    site.dispatch()
     ids = ["-lr", "$(RAFTKV_ENDPOINTS)", "a$$b", "Ü _.模型", "x" * 200, "A", "a"]
     for job_id in ids:
         site.submit(job_id=job_id)
-    assert [site.ends(job_id=job_id).result for job_id in ids] == ids
+    assert [site.ends(job_id=job_id)["result"] for job_id in ids] == ids
     site.until(lambda: not site.pods())
-    assert len(list(site.folder.glob("pod-*.log"))) == len(ids)
+    assert [site.job("logs", "--", job_id) for job_id in ids] == [f"{job_id}\n" for job_id in ids]
+    assert (site.folder / "starts").read_text() == "\n" * len(ids)
 
 
 @event
-def log_of_a_failure(site):
-    site.dispatch("--keep-failed", "20")
-    site.submit("exit 4", attempts=1)
-    job = site.ends(state="failed")
-    holds_for(lambda: site.pods()[0]["metadata"]["name"] in job.error, "the failed pod", seconds=6)
-    site.until(lambda: not site.pods())
-
-
-@event
-def credentials_and_gates(site):
+def credentials_gates_and_preferences(site):
+    wishes = {"get": ("output", "wide"), "delete": ("interactive", "true"), "create": ("output", "yaml")}
+    defaults = [
+        {"command": verb, "options": [{"name": name, "default": value}]} for verb, (name, value) in wishes.items()
+    ]
+    (site.folder / ".kube").mkdir()
+    preferences = {"apiVersion": "kubectl.config.k8s.io/v1beta1", "kind": "Preference", "defaults": defaults}
+    (site.folder / ".kube/kuberc").write_text(json.dumps(preferences))
     site.spec["schedulingGates"] = [{"name": "a.invalid/admission"}]
     site.dispatch()
-    site.submit()
+    site.submit("echo admitted")
     site.waits("SchedulingGated")
-    (site.folder / "token").write_text("expired")
+    site.log_in("expired")
     site.waits("logged in")
-    site.renew_token()
+    site.log_in(site.kubectl("create", "token", "raftkv-dispatcher").strip())
     site.waits("SchedulingGated")
-    site.api("PATCH", f"{site.home}/pods/{site.pods()[0]['metadata']['name']}", {"spec": {"schedulingGates": None}})
+    site.kubectl("patch", "pod", site.pods()[0]["metadata"]["name"], "-p", '{"spec": {"schedulingGates": null}}')
     site.ends()
+    site.until(lambda: not site.pods())
+    assert site.job("logs", "a") == "admitted\n"
 
 
 @event
@@ -304,46 +394,99 @@ def unusable_templates(site):
 
 
 @pytest.fixture(scope="module")
-def make_site(kubernetes, tmp_path_factory):
-    if os.geteuid():
-        pytest.skip("needs root")
-    kubernetes.start_scheduler()
-    kubernetes.start_controllers(*CONTROLLERS, more=QUICK | {"leader-elect": "false"})
-    kubelet = Kubelet(kubernetes.api, tmp_path_factory.mktemp("nodes"))
-    kubelet.start()
-    with closing(kubelet), Cluster(ClusterOptions(environment=ENVIRONMENT, size=1)) as cluster:
-        found(cluster.start())
-        with raftkv.Client(cluster.endpoints, user=ROOT[0], password=ROOT[1], timeout=60) as root:
-            yield partial(Site, kubernetes, kubelet, cluster, root)
+def home(tmp_path_factory):
+    """The folder in which the administrator has installed the members."""
+    return tmp_path_factory.mktemp("home")
 
 
 @pytest.fixture(scope="module")
-def outcomes(make_site):
+def root(rig, home):
+    return install_with_users(rig, home)
+
+
+@pytest.fixture(scope="module")
+def make_site(rig, root, tmp_path_factory):
+    sites = tmp_path_factory.mktemp("sites")
+
+    def make(name, nodes=("n0",)):
+        (folder := sites / name).mkdir()
+        return Site(rig, root, folder, name.replace("_", "-"), nodes)
+
+    return make
+
+
+@pytest.fixture(scope="module")
+def outcomes(make_site, request):
+    """The selected events, all of which have finished."""
+
     def run(function):
-        with make_site(function.__name__) as site:
+        with make_site(function.__name__, ("n0", "n1") if function in NODE_EVENTS else ("n0",)) as site:
             function(site)
 
-    with ThreadPoolExecutor(7) as pool:
-        return {function: pool.submit(run, function) for function in EVENTS}
+    items = (item for item in request.session.items if item.module is request.module and hasattr(item, "callspec"))
+    selected = [item.callspec.params["function"] for item in items]
+    with ThreadPoolExecutor(5) as many, ThreadPoolExecutor(1) as one:
+        return {function: (one if function in NODE_EVENTS else many).submit(run, function) for function in selected}
 
 
-@pytest.mark.parametrize("function", EVENTS)
+@pytest.mark.parametrize("function", [*EVENTS, *NODE_EVENTS])
 def test_an_event(outcomes, function):
     outcomes[function].result()
+
+
+def test_the_steps_of_the_manual(rig, root, home):
+    """Only the names of the images are replaced. The dispatcher runs in a pod, with Debian's old kubectl."""
+
+    def page(after):
+        return block("Run jobs in Kubernetes", after=after, page="job-state")
+
+    run_script(rig, home, page("The dispatcher and its pods need a login"))
+    copy = shutil.copytree(DEPLOY, home / "dispatcher")
+    assert page("Copy the folder") == (DEPLOY / "pod.yaml").read_text()
+    (copy / "pod.yaml").write_text(page("Copy the folder").replace("registry.example.com/trainer:1", TRAINER))
+    name, tag = RAFTKV.split(":")
+    images = (copy / "kustomization.yaml").read_text().replace("registry.example.com/raftkv", name)
+    (copy / "kustomization.yaml").write_text(images.replace("newTag: kubectl", f"newTag: {tag}"))
+    with rig.only_on_system_node():
+        run_script(rig, home, page("and start the dispatcher"))
+    for typed in page("Now submit a job").split("$ ")[1:]:
+        command, _, printed = typed.partition("\n")
+        assert rig.run("sh", "-c", command, variables=root) == printed
+
+    # Neither the output nor a running pod goes with the dispatcher's pod, or with its other objects.
+    rig.run("raftkv", "job", "submit", "--queue=train", "--id=long", "sleep 999", variables=root)
+    with rig.only_on_system_node():
+        rig.run("kubectl", "delete", "--namespace=train", "pods", "--selector=app.kubernetes.io/name=raftkv-dispatcher")
+        run_script(rig, home, page("and start the dispatcher"))
+    logs = ("raftkv", "job", "logs", "--queue=train")
+    wait_until(lambda: rig.ask(*logs, "hello", variables=root).stdout == printed, "the output", deadline_s=60)
+    wait_until(lambda: rig.ask(*logs, "long", variables=root).returncode == 0, "the second job", deadline_s=60)
+    rig.run("kubectl", "delete", "--namespace=train", "-k", copy)
+    leaving = ("get", "pods", "--namespace=train", "-o=jsonpath={.items[*].metadata.deletionTimestamp}/{..phase}")
+    holds_for(lambda: rig.run("kubectl", *leaving) == "/Running", "the pod of the job", seconds=5)
+    rig.run("kubectl", "delete", "namespace", "train")
+
+
+def test_the_story_of_a_job(make_site):
+    with make_site(runners.QUEUE, ("n0", "n1")) as site:
+        site.mount(site.folder / "bin", emptyDir={})  # It has the wrappers of the user's shell.
+        login = runners.Login(site.folder, site, site.write_template(), site.rig.prefix)
+        site.callback(site.rig.run, "kubectl", "uncordon", "n0", "n1")
+        tell_story(login, runners.Pods(login, site.rig.state / "kubeconfig"))
 
 
 def test_work_continues_through_outages(make_site):
     with make_site("outages") as site:
         dispatcher = site.dispatch()
         site.train()
-        site.cluster.nodes[0].kill()
-        site.until(lambda: "trying again" in dispatcher.log_text())
-        site.cluster.start()
-        site.kubernetes.restart()
-        site.submit(job_id="b")
+        with site.rig.only_on_system_node():
+            members = ("kubectl", "--namespace=raftkv")
+            site.rig.run(*members, "scale", "statefulset/raftkv", "--replicas=0")
+            wait_until(lambda: "trying again" in dispatcher.log_text(), "the outage", deadline_s=120)
+            site.rig.run(*members, "scale", "statefulset/raftkv", "--replicas=3")
+            site.rig.run(*members, "rollout", "status", "statefulset/raftkv")
+        site.rig.cause("restart-api")
+        site.submit("echo later", job_id="b")
         site.ends(job_id="b")
-        assert (site.jobs.show("a").state, site.steps()) == ("running", ["began"])
-
-
-def test_the_page_shows_the_template():
-    assert (DEPLOY / "pod.yaml").read_text() in (PROJECT / "docs/job-state.md").read_text()
+        assert (site.show()["state"], site.steps()) == ("running", ["began"])
+        assert (site.job("logs", "a"), site.job("logs", "b")) == ("training\n", "later\n")

@@ -1,4 +1,4 @@
-"""A user's shell, and the runners that can serve its queue: two workers of `job work`, or a dispatcher of Slurm."""
+"""A user's shell, and the runners that can serve its queue: two workers of `job work`, or a dispatcher."""
 
 import json
 import os
@@ -14,6 +14,7 @@ from tests.support.waiting import wait_until
 
 DEADLINE_S = 60
 QUEUE = "jobs"
+ABSENCE = "is not answering"
 
 
 class Login:
@@ -69,6 +70,9 @@ def start_with_users(cluster, folder):
 class Runner:
     """The processes that serve the queue, on the machines n0 and n1. They have a directory of their own."""
 
+    drained = "drained"
+    """What `job show` says about a job while all machines are drained."""
+
     def __init__(self, login, commands, absence):
         self.absence = absence
         """What `job show` says about a job while they are stopped."""
@@ -93,6 +97,28 @@ class Runner:
         for process in self._processes:
             process.wait_exit(DEADLINE_S)
 
+    def drain(self, machine):
+        self._login.run(f"raftkv job drain {machine} --wait")
+
+    def reinstate(self, machine):
+        self._login.run(f"raftkv job reinstate {machine}")
+
+
+class Pods(Runner):
+    """A dispatcher of Kubernetes with the template pod.yaml. An administrator drains the nodes with kubectl."""
+
+    drained = "unschedulable"
+
+    def __init__(self, login, kubeconfig):
+        super().__init__(login, ["raftkv job dispatch kubernetes ../pod.yaml --all-jobs --interval 1"], ABSENCE)
+        self._kubectl = f"kubectl --kubeconfig {kubeconfig}"
+
+    def drain(self, machine):
+        self._login.run(f"{self._kubectl} drain {machine} --delete-emptydir-data")
+
+    def reinstate(self, machine):
+        self._login.run(f"{self._kubectl} uncordon {machine}")
+
 
 def workers(login):
     command = "raftkv job work --logs job-logs --name {0} --state-dir state-{0} --resources gpu=0"
@@ -100,4 +126,4 @@ def workers(login):
 
 
 def dispatcher(login):
-    return Runner(login, ["raftkv job dispatch slurm header.sh --all-jobs --interval 0.2"], "is not answering")
+    return Runner(login, ["raftkv job dispatch slurm header.sh --all-jobs --interval 0.2"], ABSENCE)

@@ -12,7 +12,7 @@ from raftkv.errors import PermissionDenied
 from raftkv.jobs import tooling
 from raftkv.jobs.model.job import QUEUED, RUNNING, SUBMITTED, Job, State, machine_of
 from raftkv.jobs.model.options import user_resources
-from raftkv.jobs.queries.explain import why_not_queued
+from raftkv.jobs.queries.explain import advice_on_silent, why_not_queued
 from raftkv.jobs.queries.machine_search import machines_by_queue
 from raftkv_cli.call import Call
 from raftkv_cli.jobs import sweep
@@ -190,10 +190,7 @@ def show(call: Call) -> None:
     waits = situation(job) if job.state == "submitted" else ""
     rows = {"waits": waits, "why": why, "progress": "" if job.progress == why else job.progress, "link": job.link}
     if silent:
-        rows["not answering"] = (
-            f"{', '.join(silent)}; unless it is stopping or comes back, the attempt fails after --ttl. "
-            "If the machine is off, `raftkv job declare-gone` frees the job at once"
-        )
+        rows["not answering"] = f"{', '.join(silent)}; {advice_on_silent(silent)}"
     rows |= {"owner": job.owner, "class": job.priority_class, "sigterm": job.sigterm}
     rows |= description_of(job) | {"result": job.result, "error": job.error}
     for name, text in rows.items():

@@ -17,7 +17,7 @@ from raftkv.errors import PermissionDenied
 from raftkv.jobs.model.job import NAME_BYTES_MAX, machine_of, shortened
 from raftkv.jobs.model.options import user_resources
 from raftkv.jobs.placement.amounts import numbers_of, without
-from raftkv.jobs.placement.dispatchers import read_dispatchers
+from raftkv.jobs.placement.dispatchers import lost_launches, read_dispatchers
 from raftkv.jobs.placement.records import MachineRecord, is_silent, read_machines
 from raftkv.jobs.queries.machine_search import QueueMachines, machines_by_queue, machines_of
 from raftkv.jobs.storage.table import JobTable
@@ -129,10 +129,11 @@ def declare_gone(call: Call) -> None:
     call.opened.enter_context(warnings_on_stderr(call.verb))
     machine, named, kv = machine_named(call.arguments["MACHINE"]), named_queues(call), blocking(call.client)
     queues = {prefix: run(machines_of(kv, prefix)) for prefix in named} or run(machines_by_queue(kv))
-    # The executor decides when the jobs of its nodes are lost.
+    # A node can have a launch whose job was cancelled, which no list of workers shows.
+    searched = [prefix for prefix, machines in queues.items() if machine in machines.known or machines.dispatched]
+    freed = run(gone.declare_gone([JobTable(kv, prefix) for prefix in searched], machine))
     queues = {prefix: machines._replace(dispatched=set()) for prefix, machines in queues.items()}
-    own = [prefix for prefix, machines in queues.items() if machine in machines.known]
-    freed = run(gone.declare_gone([JobTable(kv, prefix) for prefix in own], machine))
+    own = [prefix for prefix, machines in queues.items() if machine in machines.known or prefix in freed]
     if not own:  # this is no error, because the machine's leases may have expired just now
         warn("%s, so there was nothing to free", unknown(machine, named, queues))
     if others := {other for prefix in own for other in queues[prefix].other_queues.get(machine, ())} - queues.keys():
@@ -214,9 +215,9 @@ def workers(call: Call) -> None:
     # A drained machine is listed also while it is down, so that nobody forgets to reinstate it.
     # Programs read the rows of a pipe and of JSON, so there a dispatcher needs the option.
     shows_dispatchers = call.flag("--dispatchers") or (call.output != "json" and sys.stdout.isatty())
-    dispatchers = run(read_dispatchers(kv, prefix_of(queue))) if shows_dispatchers else []
-    silent = {one.name for one in dispatchers if one.is_silent}
-    found = [*found, *(as_worker(one, found) for one in dispatchers)]
+    dispatchers = run(read_dispatchers(kv, prefix_of(queue)))
+    silent = {one.name for one in dispatchers if one.is_silent} | lost_launches(dispatchers)
+    found = [*found, *(as_worker(one, found) for one in dispatchers if shows_dispatchers)]
     absent = drained.keys() - {worker.machine for worker in found}
     found = sorted([*found, *(Worker(name, name, {}, [], 0, False) for name in absent)], key=lambda one: one.name)
     # Only machines of `job work` report the resources in use. These include the jobs of their other queues.
@@ -246,8 +247,7 @@ def workers(call: Call) -> None:
         headings.append("note")
     call.show([each.document() for each in statuses], table=(headings, [each.row(headings) for each in statuses]))
     if not found and is_terminal():
-        has_dispatcher = run(read_dispatchers(kv, prefix_of(queue)))
-        write_message("job", "--dispatchers lists its dispatcher" if has_dispatcher else why_queue_is_doubtful(call))
+        write_message("job", "--dispatchers lists its dispatcher" if dispatchers else why_queue_is_doubtful(call))
 
 
 def used_of(record: MachineRecord) -> dict[str, float]:
@@ -266,7 +266,7 @@ WORKERS = Action(
 DRAIN = Action(
     drain,
     "let a machine finish its jobs and start no more",
-    (Argument("MACHINE", "name of the machine, of a node of Slurm, or of a dispatcher"),),
+    (Argument("MACHINE", "name of the machine, of a node of Slurm or Kubernetes, or of a dispatcher"),),
     (
         QUEUES,
         Option("--reason", "why; `workers` and the console show it", "TEXT"),
@@ -282,7 +282,7 @@ DRAIN = Action(
 DECLARE_GONE = Action(
     declare_gone,
     "free the jobs and the quota of a failed machine at once",
-    (Argument("MACHINE", "name of the machine"),),
+    (Argument("MACHINE", "name of the machine, or of a node of Kubernetes"),),
     (QUEUES,),
     "Make sure first that the machine is off. If it is only cut off from the cluster, its jobs keep running beside "
     "their next attempts, and both may write the same files. The attempts count as lost. Exit code 1: the machine "

@@ -15,7 +15,7 @@ import json
 import os
 import zlib
 from contextlib import suppress
-from typing import Any, Container, Final, Mapping
+from typing import Any, Awaitable, Callable, Container, Final, Mapping
 
 from raftkv.client.recipes.base.adapter import runtime_of
 from raftkv.client.recipes.base.operations import ClientOperations
@@ -42,6 +42,9 @@ REQUESTS_MAX: Final = 64
 """The most requests that a worker has in progress for one queue. Further ones get no answer."""
 READS_MAX: Final = 2
 """The most files that a worker reads at once. A disk that hangs must not take all threads from its jobs."""
+
+Read = Callable[[str, Wanted], Awaitable[Piece]]
+"""Reads a piece of the log with a path. Raises OSError."""
 
 
 class LogUnavailable(Exception):
@@ -115,7 +118,8 @@ def _unpack_answer(machine: str, value: bytes) -> Piece:
 class LogServer:
     """Answers the readers of one machine. `written` has the paths of the logs of its running jobs."""
 
-    def __init__(self, kv: ClientOperations, machine: str, written: Container[str]) -> None:
+    def __init__(self, kv: ClientOperations, machine: str, written: Container[str], read: Read | None = None) -> None:
+        self._read_piece = read or self._read_file
         self._kv = kv
         self._machine = machine
         self._written = written
@@ -169,8 +173,7 @@ class LogServer:
         while True:
             is_written = path in self._written
             try:
-                async with self._reading:
-                    piece = await asyncio.to_thread(read_piece, path, wanted)
+                piece = await self._read_piece(path, wanted)
             except FileNotFoundError:
                 if not is_written:
                     raise
@@ -179,6 +182,10 @@ class LogServer:
                 return piece
             wanted = wanted._replace(offset=piece.end, lines=None)
             await asyncio.sleep(POLL_S_MAX)
+
+    async def _read_file(self, path: str, wanted: Wanted) -> Piece:
+        async with self._reading:
+            return await asyncio.to_thread(read_piece, path, wanted)
 
 
 def _unpack_request(value: bytes) -> tuple[str, Wanted, bool]:

@@ -31,11 +31,13 @@ async def store_log(
     leftovers: str = "",
     devices: Sequence[str] = (),
     directory: str = "",
+    pod: str = "",
 ) -> None:
     """Add the log entry of a claim to its job, or replace the entry.
 
     `problem` says why output is missing from the file, and `leftovers` which processes were stopped after the
     command's exit. `devices` are the GPUs of the attempt, and `directory` is where it runs if the job names none.
+    `pod` is the NAME/UID from which a dispatcher copies the output.
     The write is retried through an outage while the claim is valid.
     Raises FencingTokenStale, JobNotFound, NoSpace, and InvalidRequest if the job would become too large.
     """
@@ -55,6 +57,8 @@ async def store_log(
         entry["devices"] = list(devices)
     if directory:
         entry["directory"] = shortened(directory, TEXT_BYTES_MAX)
+    if pod:
+        entry["pod"] = pod
     table = claim._reporter.table
 
     refusals: list[NoSpace] = []
@@ -83,20 +87,21 @@ async def store_late_lines(claim: AsyncJobClaim, machine: str, path: str, last_l
     The entry replaces the check of the claim: its path contains the token, so no other job with this id has that entry.
     Returns the job. Raises RaftKVError.
     """
+    return await claim._reporter.table.change(claim.id, lambda job: with_late_lines(job, machine, path, last_lines))
+
+
+def with_late_lines(job: Job, machine: str, path: str, last_lines: str) -> Job:
+    """Return the job with the last lines in the log entry of this path, or the same object if it has no such entry."""
     own = shortened(machine, NAME_BYTES_MAX), shortened(path, TEXT_BYTES_MAX)
-
-    def add(job: Job) -> Job:
-        logs = [dict(each) for each in job.logs]
-        entry = next((each for each in logs if (each["machine"], each["path"]) == own), None)
-        if entry is None or not last_lines:
-            return job
-        # When one rank fails, the others are stopped. Their lines must not push out those that show the cause.
-        if job.workers > 1 and any("last_lines" in each and each["attempt"] == entry["attempt"] for each in logs):
-            return job
-        entry["last_lines"] = _tail(last_lines)
-        return _with_logs(job, logs)
-
-    return await claim._reporter.table.change(claim.id, add)
+    logs = [dict(each) for each in job.logs]
+    entry = next((each for each in logs if (each["machine"], each["path"]) == own), None)
+    if entry is None or not last_lines:
+        return job
+    # When one rank fails, the others are stopped. Their lines must not push out those that show the cause.
+    if job.workers > 1 and any("last_lines" in each and each["attempt"] == entry["attempt"] for each in logs):
+        return job
+    entry["last_lines"] = _tail(last_lines)
+    return _with_logs(job, logs)
 
 
 def _tail(lines: str) -> str:

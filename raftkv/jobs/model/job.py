@@ -9,7 +9,7 @@ import re
 from collections import Counter
 from dataclasses import asdict, dataclass, field, fields
 from functools import partial
-from itertools import dropwhile, pairwise
+from itertools import dropwhile
 from operator import itemgetter
 from typing import Any, Callable, Final, Literal, Mapping, Sequence, TypeAlias, TypeVar, cast
 
@@ -42,7 +42,7 @@ RETRYABLE: Final = frozenset({FAILED, CANCELLED, TIMED_OUT})
 NO_WORKER: Final = "-"
 """The `who` of a history entry for a change that no client has asked for."""
 UNSAVED: Final = "unsaved"
-"""This marks the history entry that ends a run which was stopped without a save, and for no known outside cause."""
+"""This marks the history entry that ends a run whose stop counts for the bound on free returns (run_ends.py)."""
 NEEDS_MAX: Final = 1_000
 PAUSE_MAX_S: Final = 3600.0
 RETURNS_AT_ONCE: Final = 3
@@ -602,24 +602,6 @@ def with_waiting_text(job: Job, who: str, text: str, link: str) -> Job:
     if job.history:  # the time of the newest entry says how long the job has waited
         line["when"] = job.history[-1]["when"]
     return replaced(job, progress=text, link=link, history=cut_history([*history, line], HISTORY_MAX))
-
-
-def with_cause(job: Job, worker_suffix: str, cause: str, *, is_outside: bool = False) -> Job:
-    """The job with `cause` in the note on the end of a worker's attempt, or the same object if that adds nothing.
-
-    `is_outside` says that somebody outside the job has stopped it, so that the end loses its mark UNSAVED.
-    """
-    cause = shortened(cause, NOTE_BYTES_MAX - len(": ..."))
-    for index, (start, end) in enumerate(pairwise(job.history), 1):
-        note = end.get("note", "")
-        if start["state"] == RUNNING and start["who"].endswith(worker_suffix) and note and cause not in note:
-            history = job.history.copy()
-            history[index] = {**end, "note": shortened(f"{cause}: {note}", NOTE_BYTES_MAX)}
-            if is_outside:
-                history[index].pop(UNSAVED, None)
-            is_last_error = job.error and all(later["state"] != RUNNING for later in history[index:])
-            return replaced(job, history=history, error=f"{cause}: {job.error}" if is_last_error else job.error)
-    return job
 
 
 def lost_machines(job: Job) -> set[str]:

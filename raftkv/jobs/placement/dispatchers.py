@@ -39,6 +39,8 @@ class DispatcherRecord(NamedTuple):
     gpu_models: Sequence[str] = ()
     cluster: str = ""
     """The name of Slurm's cluster."""
+    lost: Sequence[str] = ()
+    """The launches, as workers, that have a claim and whose nodes the executor cannot reach."""
     is_silent: bool = False
     """No process of it answers. This is not stored."""
 
@@ -91,6 +93,11 @@ def has_launched(dispatcher: str, worker: str) -> bool:
     return bool(slash) and dispatcher.partition("-")[2] == scope
 
 
+def lost_launches(dispatchers: Sequence[DispatcherRecord]) -> set[str]:
+    """The names of the workers that are launches on a node which does not answer."""
+    return {worker for one in dispatchers for worker in one.lost}
+
+
 def cannot_run(refusal: object) -> str:
     return f"the dispatcher cannot run it: {refusal}"
 
@@ -122,8 +129,10 @@ def _unpack(entry: KeyValue) -> DispatcherRecord | None:
                 "takes_all": bool(takes_all),
                 "gpu_models": list(models),
                 "cluster": str(cluster),
+                **more,
             } if f"{executor}{scope}".isalnum():
-                return DispatcherRecord(executor, scope, host, takes_all, [*map(str, models)], cluster)
+                lost = [*map(str, named)] if isinstance(named := more.get("lost"), list) else []
+                return DispatcherRecord(executor, scope, host, takes_all, [*map(str, models)], cluster, lost or ())
     return None
 
 

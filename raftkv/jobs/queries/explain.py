@@ -29,7 +29,7 @@ from raftkv.jobs.model.label_entries import LABEL, is_label_entry
 from raftkv.jobs.model.options import user_resources
 from raftkv.jobs.model.resources import GPU_MODEL, has_all
 from raftkv.jobs.placement.avoidance import NAMES_LISTED, Failures, failed_attempts, listed_machines
-from raftkv.jobs.placement.dispatchers import DispatcherRecord, read_dispatchers, why_not_dispatched
+from raftkv.jobs.placement.dispatchers import DispatcherRecord, lost_launches, read_dispatchers, why_not_dispatched
 from raftkv.jobs.placement.reason import why_not_placed
 from raftkv.jobs.placement.records import (
     Kind,
@@ -77,7 +77,7 @@ class _QueueState(NamedTuple):
     pools: Mapping[str, str]
     """The pool of each of these machines, by the name of its worker."""
     silent: set[str]
-    """The names of the workers of `job work` that do not answer. They stay registered for their whole TTL."""
+    """The names of the workers of `job work` and of the launches that do not answer. Their claims stay for a TTL."""
     drains: Mapping[str, object]
     refusals: Mapping[bytes, str]
     asking: set[bytes]
@@ -116,10 +116,25 @@ async def short_reasons(table: JobTable, jobs: Sequence[Job]) -> dict[str, str]:
 
 
 async def silent_workers(table: JobTable, jobs: Sequence[Job]) -> dict[str, list[str]]:
-    """The workers that do not answer, by the id of each job among these that runs under `job work` and has some."""
-    running = [job for job in jobs if job.state == RUNNING and job.history and "amounts" in job.history[-1]]
-    present = {one.name for one in (await read_machines(table.kv, table.prefix)).values()} if running else set()
-    return {job.id: names for job in running if (names := sorted(set(job.owners) - present))}
+    """The workers that do not answer, by the id of each running job among these that has some.
+
+    That is known for `job work`, and for the launches of a dispatcher.
+    """
+    running = [job for job in jobs if job.state == RUNNING and job.history]
+    placed = [job for job in running if "amounts" in job.history[-1]]
+    present = {one.name for one in (await read_machines(table.kv, table.prefix)).values()} if placed else set()
+    silent = {worker for job in placed for worker in job.owners} - present
+    if any("/" in worker for job in running for worker in job.owners):  # The name of each launch has one.
+        silent |= lost_launches(await read_dispatchers(table.kv, table.prefix))
+    return {job.id: names for job in running if (names := sorted(silent.intersection(job.owners)))}
+
+
+def advice_on_silent(workers: Sequence[str]) -> str:
+    """What happens to a running job whose workers do not answer, and what an operator can do."""
+    return (
+        "unless it is stopping or comes back, the attempt fails after --ttl. "
+        f"If the machine is off, `raftkv job declare-gone {machine_of(workers[0])}` frees the job at once"
+    )
 
 
 def why_not_queued(job: Job, clock: Callable[[float], str], shortened: Callable[[str], str]) -> str:
@@ -172,6 +187,7 @@ async def _read_state(table: JobTable) -> _QueueState:
     refusals = {entry.key: entry.value.decode(errors="replace") for entry in await kv.get_prefix(keys.refusals)}
     asking = {entry.key.rpartition(b"/")[0] + b"/" for entry in await kv.get_prefix(keys.requests) if not entry.value}
     dispatchers = await read_dispatchers(kv, table.prefix)
+    silent |= lost_launches(dispatchers)
     return _QueueState(is_paused, workers, usable, machines, pools, silent, drains, refusals, asking, dispatchers)
 
 

@@ -1,6 +1,9 @@
 """Frees what a machine holds when an operator declares that it is gone, as the expiry of its leases would do later.
 
 Nothing is stored about the machine, so one that comes back finds its leases revoked, and registers again.
+
+A launch of a dispatcher renews its lease only every hour or so. It is freed if two witnesses agree: the dispatcher
+reports that the executor cannot reach its node, and the launch itself does not answer a request.
 """
 
 from contextlib import suppress
@@ -12,14 +15,24 @@ from raftkv.client.recipes.base.waiting import Deadline, wait_keys
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.lease_schedule import AT_RISK_BEFORE_END
 from raftkv.client.sansio.outcome import CallOutcome
-from raftkv.errors import JobState, LeaseNotFound, NoSpace, PermissionDenied, TooManyLeases
-from raftkv.jobs.model.job import as_id
+from raftkv.errors import (
+    JobNotFound,
+    JobState,
+    LeaseNotFound,
+    NoSpace,
+    PermissionDenied,
+    PreconditionFailed,
+    TooManyLeases,
+)
+from raftkv.jobs.model.job import NO_WORKER, as_id, machine_of
+from raftkv.jobs.placement.dispatchers import SLURM, DispatcherRecord, has_launched, lost_launches, read_dispatchers
 from raftkv.jobs.placement.records import is_silent, read_machines, unpack_rank
 from raftkv.jobs.placement.request_leases import revoke, withdraw_unused_requests
 from raftkv.jobs.storage.keys import AT_WORK_TABLE, CLAIM_TABLE, FleetKeys, LogKeys
 from raftkv.jobs.storage.leases import revoke_all
 from raftkv.jobs.storage.table import JobTable
 from raftkv.jobs.upkeep.settling import Upkeep
+from raftkv.jobs.worker.executor_reports import fail_attempt
 from raftkv.jobs.worker.registry import WorkerTable
 
 ANSWER_S: Final = 2.0
@@ -29,16 +42,70 @@ ANSWER_S: Final = 2.0
 async def declare_gone(tables: Sequence[JobTable], machine: str) -> dict[bytes, list[str]]:
     """Implements `AsyncJobs.declare_gone`. Returns the ids of the freed jobs by the prefix of their queue.
 
-    The queues in which the machine has no worker are left out.
+    The queues in which the machine has neither a worker nor a launch are left out.
     """
     own = [table for table in tables if await _leases_if_silent(table, machine)]
     if own and await _answers_request(own[0], machine):
         raise JobState(f"{machine} still answers, so nothing was freed: wait until its worker has stopped its jobs")
+    launches = [(table, await _lost_launches(table, machine, is_worker=bool(own))) for table in tables]
+    for table, found in launches:
+        if found and await _answers_request(table, *found.values()):
+            raise JobState(
+                f"a pod on {machine} still answers, so nothing was freed: Kubernetes has lost contact with the node, "
+                "but its jobs are running"
+            )
     # Check all queues again before the first change, because the machine may have come back during the request.
     leases = [await _leases_if_silent(table, machine) for table in own]
     with CallOutcome() as outcome:
         on_freed = partial(outcome.on_changed, f"a part of what {machine} held was freed")
-        return {table.prefix: await _free(table, each, on_freed) for table, each in zip(own, leases, strict=True)}
+        freed = {table.prefix: await _free(table, each, on_freed) for table, each in zip(own, leases, strict=True)}
+        for table, found in launches:
+            for job_id, worker in found.items():
+                await _free_launch(table, job_id, worker)
+                on_freed()
+                freed.setdefault(table.prefix, []).append(job_id)
+        return freed
+
+
+async def _lost_launches(table: JobTable, machine: str, *, is_worker: bool) -> dict[str, str]:
+    """The names of the launches on a node, by the id of their job. Raises JobState unless all are reported as lost.
+
+    If the machine is also a worker, the others are only left out, so that they do not keep its jobs from being freed.
+    """
+    if not (dispatchers := await read_dispatchers(table.kv, table.prefix)):
+        return {}
+    at_work = [entry async for entries in pages(table.kv, table.prefix + AT_WORK_TABLE) for entry in entries]
+    holders = {_job_in(table, entry.key): entry.value.decode(errors="replace") for entry in at_work if entry.lease}
+    own = {job_id: worker for job_id, worker in holders.items() if job_id and machine_of(worker) == machine}
+    for dispatcher in dispatchers:
+        launched = {worker for worker in own.values() if has_launched(dispatcher.name, worker)}
+        if launched.difference(dispatcher.lost) and not is_worker:
+            raise JobState(f"nothing was freed, because {_why_not_lost(dispatcher, machine)}")
+    lost = lost_launches(dispatchers)
+    return {job_id: worker for job_id, worker in own.items() if worker in lost}
+
+
+def _why_not_lost(dispatcher: DispatcherRecord, node: str) -> str:
+    if dispatcher.executor == SLURM:
+        return f"Slurm decides about its nodes: once {node} is DOWN there, the dispatcher frees its jobs"
+    if dispatcher.is_silent:
+        return f"{dispatcher.absence}, and only it can see whether Kubernetes reaches {node}: start it again"
+    return f"Kubernetes does not report {node} as unreachable: if it has just failed, try again in a minute"
+
+
+async def _free_launch(table: JobTable, job_id: str, worker: str) -> None:
+    """Fail the attempt of a launch, unless that has ended meanwhile."""
+    error = f"lost its node: {machine_of(worker)} was declared gone"
+    while True:
+        try:
+            job = await table.get(job_id)  # It is read before the claim, so that no later attempt can fail.
+            if any(entry.value == worker.encode() for entry in await table.at_work(job_id)):
+                await fail_attempt(table, job_id, job.revision, NO_WORKER, error)
+            return
+        except JobNotFound:
+            return
+        except PreconditionFailed:
+            continue
 
 
 async def _leases_if_silent(table: JobTable, machine: str) -> list[int]:
@@ -63,8 +130,8 @@ async def _leases_if_silent(table: JobTable, machine: str) -> list[int]:
     return [*workers]
 
 
-async def _answers_request(table: JobTable, machine: str) -> bool:
-    """Whether the machine answers an empty request for a log (fleet/log_transfer.py).
+async def _answers_request(table: JobTable, *machines: str) -> bool:
+    """Whether one of these machines or launches answers an empty request for a log (fleet/log_transfer.py).
 
     A worker that is stopping has given up its presence, but answers while its jobs save their state. Raises
     JobState if the request cannot be written.
@@ -73,15 +140,16 @@ async def _answers_request(table: JobTable, machine: str) -> bool:
     try:
         lease = (await kv.lease_grant(10 * ANSWER_S)).id
         try:
-            await kv.put(keys.request(machine, lease), "", lease=lease)
+            for machine in machines:
+                await kv.put(keys.request(machine, lease), "", lease=lease)
             await wait_keys(kv, [keys.answer(lease)], until="exists", deadline=Deadline(ANSWER_S))
             return await kv.get_kv(keys.answer(lease)) is not None
         finally:
             await revoke_all(kv, [lease])
     except (NoSpace, TooManyLeases) as error:
         raise JobState(
-            f"the cluster is too full to ask whether {machine} still answers, so nothing was freed: make room, or wait "
-            f"for the ttl of its worker ({error.message})"
+            f"the cluster is too full to ask whether {machine_of(machines[0])} still answers, so nothing was freed: "
+            f"make room, or wait for the ttl of its worker ({error.message})"
         ) from error
 
 

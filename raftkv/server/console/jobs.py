@@ -39,7 +39,7 @@ from raftkv.jobs.older_clients.indexes import Snapshot
 from raftkv.jobs.placement.pool_of_queue import pool_of_queue
 from raftkv.jobs.placement.pool_order import demand_of
 from raftkv.jobs.placement.records import kind_of
-from raftkv.jobs.queries.explain import reason, short_reasons, why_not_queued
+from raftkv.jobs.queries.explain import advice_on_silent, reason, short_reasons, silent_workers, why_not_queued
 from raftkv.jobs.storage.entries import INDEXED_STATES
 from raftkv.jobs.storage.keys import (
     CLAIM_TABLE,
@@ -437,7 +437,9 @@ def _actions(job: Job) -> Sequence[str]:
 
 
 async def _why(call: RouteCall, prefix: bytes, job: Job) -> str | None:
-    """Why a job does not run, as a sentence; None if it runs or has succeeded."""
+    """Why a job does not run, as a sentence; None if it runs on machines that answer, or has succeeded."""
+    if silent := (await silent_workers(JobTable(call.kv, prefix), [job])).get(job.id):
+        return f"{', '.join(silent)} is not answering; {advice_on_silent(silent)}."
     why = await reason(call.kv, prefix, job)
     return f"{why} {RUN_AGAIN}" if why and "retry" in _actions(job) else why or None
 

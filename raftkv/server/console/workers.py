@@ -13,7 +13,7 @@ from raftkv.client.recipes.base.names import prefix_of
 from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.errors import InvalidRequest, KeyNotFound
 from raftkv.jobs.placement.amounts import Amounts, numbers_of, without
-from raftkv.jobs.placement.dispatchers import DispatcherRecord, read_dispatchers
+from raftkv.jobs.placement.dispatchers import DispatcherRecord, lost_launches, read_dispatchers
 from raftkv.jobs.placement.records import MachineRecord, is_silent, read_machines
 from raftkv.jobs.storage.table import JobTable
 from raftkv.jobs.worker.drain import DrainedMachine, drain, end_drain, read_drained
@@ -42,6 +42,8 @@ class _Machine:
     """
     dispatcher: DispatcherRecord | None = None
     """The record if this is no machine, but a `raftkv job dispatch`."""
+    has_lost_launch: bool = False
+    """A dispatcher has reported that its executor cannot reach this node."""
 
     @property
     def queues(self) -> list[bytes]:
@@ -73,7 +75,7 @@ class _Machine:
         workers = [worker for queue in queues for worker in self.workers.get(queue, ())]
         if workers and all(is_silent(worker.name, worker.resources, self.records) for worker in workers):
             return "not_answering"
-        if self.dispatcher and self.dispatcher.is_silent:
+        if self.has_lost_launch or (self.dispatcher and self.dispatcher.is_silent):
             return "not_answering"
         if all(queue in self.drains for queue in queues):
             return "draining" if self.is_busy else "drained"
@@ -92,13 +94,16 @@ async def _read_all(call: RouteCall, *, with_dispatchers: bool = True) -> tuple[
             continue
         table = JobTable(call.kv, queue.prefix)
         workers = await WorkerTable(table, None).list()
-        for dispatcher in await read_dispatchers(call.kv, queue.prefix) if with_dispatchers else ():
+        dispatchers = await read_dispatchers(call.kv, queue.prefix)
+        lost = lost_launches(dispatchers)
+        for dispatcher in dispatchers if with_dispatchers else ():
             machines[dispatcher.name] = _Machine(dispatcher.name, dispatcher=dispatcher)
             workers.append(as_worker(dispatcher, workers))
         for worker in workers:
             machine = machines.setdefault(worker.machine, _Machine(worker.machine))
             machine.workers.setdefault(queue.name, []).append(worker)
             machine.resources |= worker.resources
+            machine.has_lost_launch |= worker.name in lost
         for counted in (await read_machines(call.kv, queue.prefix)).values():
             if counted.machine in machines:
                 machines[counted.machine].records[counted.name] = counted

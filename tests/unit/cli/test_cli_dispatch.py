@@ -8,13 +8,15 @@ from unittest.mock import AsyncMock
 import pytest
 
 import raftkv
+from raftkv.jobs import tooling
 from raftkv.jobs.model.job import Job, machine_of
+from raftkv.jobs.model.run_ends import unsaved_in_a_row
 from raftkv.jobs.placement.dispatchers import DispatcherRecord
 from raftkv.jobs.storage.table import JobTable
 from raftkv_cli.jobs.dispatch import directives, executor, squeue
 from raftkv_cli.jobs.dispatch.executor import Avoided, Demand, ExecutorError, Unusable, output_of
 from raftkv_cli.jobs.dispatch.loop import BEHIND, DRAINED, LEFT_OVER, Dispatcher, Limits
-from raftkv_cli.jobs.dispatch.rule import Launch, Situation, decide
+from raftkv_cli.jobs.dispatch.rule import NOT_STOPPED, Launch, Situation, decide
 from tests.support.waiting import wait_until
 
 QUEUED = Job("a", "", state="queued", order=1, history=[{"state": "running", "who": "node:used"}])
@@ -46,6 +48,10 @@ def launch(state, age_s=0, name="x", order=1, **more):
         (Situation(QUEUED, [launch("ended", 240)], failures=10**6), "remove x, start"),
         (Situation(QUEUED, [launch("ended", name="used", has_failure_log=True)]), "start"),
         (Situation(QUEUED, [launch("ended", name="used")], "used"), "fail used"),
+        (Situation(QUEUED, [launch("running", 14, "used", may_get_cause=True)]), f"report {NOT_STOPPED}"),
+        (Situation(QUEUED, [launch("ended", 14, "used", may_get_cause=True)]), f"report {NOT_STOPPED}"),
+        (Situation(QUEUED, [launch("ended", 15, "used", may_get_cause=True)]), "remove used, start"),
+        (Situation(QUEUED, [launch("pending", order=0, may_get_cause=True)]), "remove x, start"),
         (Situation(QUEUED, [], "elsewhere"), "report its last attempt has not stopped yet"),
         (Situation(RUNNING, [launch("running", 10**6)], "x"), ""),
         (Situation(RUNNING, [launch("starting")], "x"), ""),
@@ -395,3 +401,53 @@ def test_a_job_that_0_9_has_refused_waits_for_a_retry(site):
 def test_what_a_dispatcher_refuses(site, changes, options, refusal):
     found = RECORD._replace(**changes).refusal(site.jobs.submit("true", **options))
     assert refusal in found and bool(found) == bool(refusal)
+
+
+@pytest.fixture
+def pods(site):
+    """The site with an executor that knows as little as Kubernetes."""
+    site.site = executor.Site(["n0"], has_all_nodes=False, cause_of_absence="its pod was deleted")
+    site.jobs.submit("true", job_id="a", attempts=2)
+    return site
+
+
+@pytest.mark.parametrize("delay", [0, 60])
+def test_a_stop_that_the_job_has_caused_uses_an_attempt_after_its_return(pods, raftkv_cluster, delay):
+    for attempt, state in ((1, "queued"), (2, "failed")):
+        pods.claim("a").nack(delay=delay)
+        pods.end("a", cause="over its disk limit", blame="the job")
+        pods.until(lambda attempt=attempt: pods.jobs.show("a").attempt == attempt)
+        pods.listed.clear()
+        assert pods.jobs.show("a").state == state
+    raftkv_cluster.advance(120)
+    job = pods.jobs.show("a")
+    assert (job.state, job.error, job.failed_on) == ("failed", "over its disk limit (attempt 2 of 2)", [])
+
+
+@pytest.mark.parametrize(("is_deleted_by_others", "count"), [(True, 0), (False, 1)])
+def test_a_pod_that_is_gone_was_stopped_from_outside_unless_a_dispatcher_has_removed_it(
+    pods, is_deleted_by_others, count
+):
+    tooling.give_back(pods.claim("a"), "stopped by SIGTERM; see pod/a", is_unsaved=True)
+    pods.listed["a"] = pods.listed["a"]._replace(state="ended", link="pod/a")
+    pods.refusal = "no room"
+    if is_deleted_by_others:
+        pods.listed.clear()
+    pods.until(lambda: not pods.listed)
+    Dispatcher(pods.jobs, pods, RECORD, Limits(2, 0, 5), print).run_pass()
+    job = pods.jobs.show("a")
+    assert (unsaved_in_a_row(job), "see pod/a" in str(job.history)) == (count, is_deleted_by_others)
+
+
+def test_the_only_known_node_can_be_avoided_and_any_name_drained(pods):
+    pods.jobs.drain("n7")
+    pods.fail_on_n0("a")
+    pods.until(lambda: pods.avoided["a"] == Avoided(["n7"], ["n0"]))
+
+
+def test_a_launch_on_an_unreachable_node_keeps_its_claim_and_is_reported_until_the_node_is_back(pods):
+    worker = pods.claim("a").job.owners[0]
+    for pods.now, is_unreachable in ((0, True), (10**6, True), (10**7, False)):
+        pods.listed["a"] = pods.listed["a"]._replace(state="leaving", is_unreachable=is_unreachable)
+        pods.dispatcher.run_pass()
+        assert (pods.jobs.show("a").state, pods.dispatcher.lost) == ("running", (worker,) * is_unreachable)

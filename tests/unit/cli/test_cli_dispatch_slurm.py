@@ -14,7 +14,7 @@ from raftkv.jobs.model.job import Job
 from raftkv_cli.connection.command_endpoints import CommandEndpoints
 from raftkv_cli.jobs.dispatch import slurm, squeue
 from raftkv_cli.jobs.dispatch.directives import given_line
-from raftkv_cli.jobs.dispatch.executor import Avoided, ExecutorError, digest
+from raftkv_cli.jobs.dispatch.executor import Avoided, ExecutorError, Site, digest
 from raftkv_cli.jobs.dispatch.slurm import Slurm
 from tests.support.moves import endpoints_of, move
 
@@ -246,7 +246,7 @@ def test_a_launch_is_known_although_a_plugin_changes_its_comment(fake_slurm: Fak
 
 def test_a_gpu_model_has_the_spelling_of_slurm(fake_slurm: FakeSlurm) -> None:
     (connected := executor()).connect()
-    assert connected.site == (["n0", "n1"], ["A100", "t4"], "hpc")
+    assert connected.site == Site(["n0", "n1"], ["A100", "t4"], "hpc")
     connected.start(Job("fit", "#SBATCH -M hpc", resources={"gpu": 2, "gpu_model": "a100"}), SCOPE, Avoided())
     assert "#SBATCH --gpus=A100:2" in fake_slurm.last_input and "-M" not in fake_slurm.last_input
 

@@ -6,8 +6,8 @@ import signal
 import pytest
 
 from raftkv.common.exit_codes import SAVE_DONE, SAVE_SKIPPED
-from raftkv.jobs.model.job import Job, with_cause
-from raftkv.jobs.model.run_ends import as_unsaved, unsaved_in_a_row
+from raftkv.jobs.model.job import Job
+from raftkv.jobs.model.run_ends import as_unsaved, unsaved_in_a_row, with_cause
 from raftkv_cli.jobs.dispatch.surroundings import Run, event_of
 from raftkv_cli.supervision.exit_cause import KilledByWarning, Outcome
 from raftkv_cli.supervision.verdict import event_of_claim, verdict_of
@@ -103,10 +103,10 @@ def test_the_history_says_why_an_interruption_counts_and_a_retry_starts_anew():
     assert life_of(cancels, job.retried("ann"))[1] == 3
 
 
-@pytest.mark.parametrize(("is_outside", "count"), [(True, 0), (False, 9)])
-def test_only_an_outside_cause_that_the_dispatcher_adds_ends_the_row_of_a_pod(is_outside, count):
+@pytest.mark.parametrize(("blame", "count"), [("outside", 0), ("unknown", 9)])
+def test_only_an_outside_cause_that_the_dispatcher_adds_ends_the_row_of_a_pod(blame, count):
     job = life_of([Run(Outcome(143, TERM))] * 8, is_in_slurm=False)[0].moved("queued", "-").begun(["n0:x"], "n0:x")
-    job = with_cause(as_unsaved(job.given_back("n0:x", why="stopped")), ":x", "evicted", is_outside=is_outside)
+    job = with_cause(as_unsaved(job.given_back("n0:x", why="stopped")), ":x", "evicted", blame)
     assert unsaved_in_a_row(job) == count
 
 
@@ -131,7 +131,7 @@ EXAMPLES = {
     "exits with another code": Run(Outcome(1)),
     "is stopped by a signal to its runner or launch": Run(Outcome(143, TERM)),
     "is stopped, and saves": Run(Outcome(75, TERM)),
-    "is preempted": Run(Outcome(143, TERM), "preempted"),
+    "is preempted, or its pod is drained or deleted": Run(Outcome(143, TERM), "preempted"),
     "reaches the executor's time limit": Run(Outcome(143, TERM), "out of time"),
     "gets `scancel`, or is requeued": Run(Outcome(143, TERM), "cancelled in Slurm"),
 }
@@ -148,3 +148,24 @@ def test_the_table_of_the_reference(event):
         job, starts = life_of([run] * 20, Job("a", "true", state="queued", attempts_max=1), is_in_slurm=is_in_slurm)
         found = {1: "attempt", 20: "free"}.get(starts, f"{starts - 1} free")
         assert cell in (NEVER, "succeeds" if job.state == "succeeded" else found)
+
+
+@pytest.mark.parametrize("code", [75, 143], ids=["saved", "unsaved"])
+@pytest.mark.parametrize(
+    ("event", "blame"),
+    [
+        ("is over a disk limit of its pod", "the job"),
+        ("fails a probe, or is evicted because its node is short of memory or disk", "perhaps the job"),
+        ("is preempted, or its pod is drained or deleted", "outside"),
+    ],
+)
+def test_the_rows_that_the_dispatcher_decides_for_a_pod(event, blame, code):
+    job, starts = Job("a", "true", state="queued", attempts_max=1), 0
+    while starts < 20 and not job.has_ended:
+        job, starts = life_of([Run(Outcome(code, TERM))], job, is_in_slurm=False)[0], starts + 1
+        job.history[-2]["who"] = f"n0:{starts}"
+        job = with_cause(job, f":{starts}", "the cause", blame, "dispatcher")
+        assert with_cause(job, f":{starts}", "the cause", blame, "another dispatcher") is job
+    found = {1: "attempt", 20: "free"}.get(starts, f"{starts - 1} free")
+    assert re.search(rf"^\| {event} \|.* {found} \|$", (PROJECT / "docs/reference/jobs.md").read_text(), re.M)
+    assert not job.has_ended or "the cause" in job.error

@@ -30,7 +30,7 @@ DISPATCH = Action(
             "--all-jobs",
             "also launch jobs with --here, --directory, --env or a gpu_model (default: leave them to `job work`)",
         ),
-        Option("--logs", "directory for the output of jobs, which Slurm's nodes share (default raftkv-logs)", "DIR"),
+        Option("--logs", "directory for the output of jobs; Slurm's nodes must share it (default raftkv-logs)", "DIR"),
         ttl_option("")._replace(help="TTL of the claims; jobs survive an outage of half of it (default 4h)"),
         duration_option("--interval", "time between two polls of the executor (default 5)"),
         Option(
@@ -39,7 +39,7 @@ DISPATCH = Action(
             "NUMBER",
             convert=integer_at_least(1),
         ),
-        duration_option("--keep-failed", "how long a failed pod is kept for its log (default 24h)"),
+        duration_option("--keep-failed", "how long a failed pod is kept for `kubectl describe` (default 24h)"),
         Option("--gpu-resource", "what Kubernetes calls a job's gpu (default nvidia.com/gpu)", "NAME"),
     ),
     description=(

@@ -3,7 +3,7 @@
 import threading
 from collections import deque
 from contextlib import suppress
-from typing import Iterator
+from typing import Callable, Iterator
 
 from raftkv.api.blocking.jobs import Jobs
 from raftkv.errors import JobNotFound
@@ -11,9 +11,10 @@ from raftkv.jobs.model.job import QUEUED, RUNNING, Job
 
 
 class ActiveJobs:
-    def __init__(self, jobs: Jobs) -> None:
-        """Raises RaftKVError."""
+    def __init__(self, jobs: Jobs, on_change: Callable[[Job], None]) -> None:
+        """Another thread calls `on_change` with each change of a job, at once. Raises RaftKVError."""
         self._jobs = jobs
+        self._on_change = on_change
         self._by_id: dict[str, Job] = {}
         self._changes: deque[Job | Exception] = deque()
         changes = jobs.watch()  # It starts before the reads, so that there is no gap.
@@ -25,6 +26,7 @@ class ActiveJobs:
         try:
             for job in changes:
                 self._changes.append(job)
+                self._on_change(job)
         except Exception as error:  # The next pass raises it. An outage does not stop the watch.
             self._changes.append(error)
 

@@ -4,13 +4,16 @@ raftkv/jobs/placement/avoidance.py has the rule for failures.
 """
 
 from collections import Counter
-from typing import Iterable, Sequence
+from typing import Final, Iterable
 
 from raftkv.api.blocking.jobs import Jobs
 from raftkv.jobs import tooling
 from raftkv.jobs.model.job import Job, replaced
 from raftkv.jobs.placement.avoidance import Failures, is_late, listed_machines
-from raftkv_cli.jobs.dispatch.executor import Avoided
+from raftkv_cli.jobs.dispatch.executor import Avoided, Site
+
+ANOTHER_NODE: Final = ""
+"""It stands for the nodes that an executor does not know, so that its only known node can be avoided too."""
 
 
 class Avoidance:
@@ -22,9 +25,10 @@ class Avoidance:
         self._usable_nodes: list[str] = []
         self._failures = Failures()
 
-    def read_drains(self, nodes: Sequence[str]) -> bool:
+    def read_drains(self, site: Site) -> bool:
         """Returns whether other nodes are drained than before. Raises RaftKVError."""
         self.drained = {one.machine for one in self._jobs.drained()}
+        nodes = site.nodes if site.has_all_nodes else sorted({*site.nodes, *self.drained, ANOTHER_NODE})
         before = self._drained_nodes
         self._drained_nodes = [node for node in nodes if node in self.drained]
         self._usable_nodes = [node for node in nodes if node not in self.drained]

@@ -22,6 +22,7 @@ from raftkv_cli.holds.cluster_variables import FILES, given_options, variable_of
 from raftkv_cli.jobs.dispatch.executor import Executor, ExecutorError, Unusable, digest
 from raftkv_cli.jobs.dispatch.kubernetes import Kubernetes
 from raftkv_cli.jobs.dispatch.loop import Dispatcher, Limits
+from raftkv_cli.jobs.dispatch.pod_logs import PodLogs
 from raftkv_cli.jobs.dispatch.presence import Presence
 from raftkv_cli.jobs.dispatch.slurm import Slurm
 from raftkv_cli.jobs.options import queue_of
@@ -37,7 +38,7 @@ KEEP_FAILED_S: Final = 24 * 3600
 REPEAT_S: Final = 60
 """How often the same message is repeated, and how often the queue gets its upkeep."""
 SURVEY_S: Final = 600
-"""How often the nodes and GPU models of the executor are read."""
+"""How often the nodes and GPU models of the executor are read, and the dispatcher's rights."""
 TEMPLATE_BYTES_MAX: Final = 1024 * 1024
 
 
@@ -76,16 +77,18 @@ def run(call: Call, name: str) -> None:
             jobs.is_paused()  # The answer tells the client the id of its cluster.
             scope = digest(call.client._kv_engine.cluster_view.cluster_id, queue, place)
             record = DispatcherRecord(name, scope, socket.gethostname(), call.flag("--all-jobs"))
-            dispatcher = Dispatcher(jobs, executor, _at_site(record, executor), limits, log.say)
+            pod_logs = PodLogs(jobs, executor, scope, log.say) if isinstance(executor, Kubernetes) else None
+            dispatcher = Dispatcher(jobs, executor, _at_site(record, executor), limits, log.say, pod_logs=pod_logs)
             break
     presence = Presence(
         client_arguments(call.settings),
         prefix_of(queue_of(call)),
-        lambda: (dispatcher.record, executor.site.nodes),
+        lambda: (dispatcher.record._replace(lost=dispatcher.lost), executor.site.nodes),
         digest(executor.version, record.takes_all),
-        _logs(call) if name == SLURM else "",
+        _logs(call),
         dispatcher.written,
         log.say,
+        pod_logs.read if pod_logs else None,
     )
     try:
         with warnings_on_stderr("job dispatch"), presence:
@@ -143,8 +146,6 @@ def _executor(call: Call, name: str, log: _Log) -> Executor:
     for option in ("--gpu-resource", "--keep-failed"):
         if name == SLURM and option in call.options:
             raise UsageError(f"{option} is only for kubernetes")
-    if name != SLURM and "--logs" in call.options:
-        raise UsageError("--logs is only for slurm")
     template = _read(call.arguments["TEMPLATE"])
     for program in ("sbatch", "squeue", "scancel", "scontrol") if name == SLURM else ("kubectl",):
         if not shutil.which(program):
@@ -152,7 +153,7 @@ def _executor(call: Call, name: str, log: _Log) -> Executor:
     queue = os.fsdecode(queue_of(call))
     ttl_s = call.seconds("--ttl", TTL_S)
     if name == "kubernetes":
-        return Kubernetes(template, queue, ttl_s, call.text("--gpu-resource", "nvidia.com/gpu"))
+        return Kubernetes(template, queue, ttl_s, call.text("--gpu-resource", "nvidia.com/gpu"), _logs(call), log.say)
     # The paths are absolute, because a job may have a directory of its own.
     variables = {name: os.path.abspath(os.environ[name]) for name in map(variable_of, FILES) if os.environ.get(name)}
     variables |= {variable_of(option): value for option, value in given_options(call).items()}
@@ -165,7 +166,9 @@ def _executor(call: Call, name: str, log: _Log) -> Executor:
 
 
 def _logs(call: Call) -> str:
-    return log_directory(os.path.abspath(call.text("--logs", "raftkv-logs")), os.fsdecode(queue_of(call)))
+    folder = log_directory(os.path.abspath(call.text("--logs", "raftkv-logs")), os.fsdecode(queue_of(call)))
+    # Old copies of pods are deleted, so they lie apart from the logs of other runners.
+    return folder if call.arguments["EXECUTOR"] == SLURM else os.path.join(folder, "pods")
 
 
 def _read(path: str) -> str:

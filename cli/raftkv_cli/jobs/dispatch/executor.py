@@ -33,9 +33,12 @@ class Site(NamedTuple):
     """What an executor knows about its cluster."""
 
     nodes: Sequence[str] = ()
-    """Only these can be avoided."""
     gpu_models: Sequence[str] = ()
     cluster: str = ""
+    has_all_nodes: bool = True
+    """Without this, `nodes` has only those on which launches were seen, and any other name can be avoided too."""
+    cause_of_absence: str = ""
+    """What has happened to a launch that is not listed any more. It is "" if the executor forgets them by itself."""
 
 
 class Demand(NamedTuple):
@@ -97,7 +100,7 @@ class Assignment(NamedTuple):
     limit_s: float = 0.0
     """A time limit that the launch has to enforce by itself."""
     logs: str = ""
-    """The folder for the logs of this queue, which the dispatcher shares with the launch."""
+    """The folder for the logs of this queue. A batch job writes into it, whereas a pod's output is copied there."""
     remark: str = ""
     """Which of the job's wishes the executor has refused."""
     step_signal: int = 0

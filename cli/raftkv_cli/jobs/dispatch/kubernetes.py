@@ -1,19 +1,18 @@
-"""Launches as bare pods, because a Job would add retries of its own.
-
-kubectl brings YAML and every kind of login. Apart from the template, it only carries the API's own JSON, so its version
-does not matter. Its option --request-timeout would disable the login inside a cluster.
-"""
+"""Launches as plain pods, because a Job would add retries of its own."""
 
 import copy
 import itertools
 import json
 import math
+import os
 import re
-from typing import Any, Final, Mapping
+import tempfile
+import time
+from typing import Callable, Final, Mapping, NamedTuple
 
-from raftkv.common.exit_codes import SAVED
 from raftkv.jobs.model.job import Job
 from raftkv.jobs.model.options import user_resources
+from raftkv_cli.jobs.dispatch import pod_status
 from raftkv_cli.jobs.dispatch.executor import (
     Assignment,
     Avoided,
@@ -24,9 +23,10 @@ from raftkv_cli.jobs.dispatch.executor import (
     check_script,
     claim_words,
     digest,
-    output_of,
 )
-from raftkv_cli.jobs.dispatch.rule import Launch, State
+from raftkv_cli.jobs.dispatch.kubectl import Json, kubectl, request
+from raftkv_cli.jobs.dispatch.pod_events import PodEvents
+from raftkv_cli.jobs.dispatch.rule import Launch
 
 LABEL: Final = "raftkv/dispatcher"
 ANNOTATION: Final = "raftkv/job"
@@ -37,30 +37,36 @@ FIELDS: Final = {
 }
 STEM_CHARACTERS_MAX: Final = 36
 """Leaves room for two digests and a number in a host name of 63 characters."""
-MESSAGE_CHARACTERS_MAX: Final = 600
-LAST_LINE_CHARACTERS_MAX: Final = 120
 START_S_MAX: Final = 3600
 """What a pod's deadline allows for its images and init containers. The launch itself enforces the template's limit."""
-CAUSES: Final = {
-    "OOMKilled": "out of memory",
-    "DeadlineExceeded": "out of time",
-    "PreemptionByScheduler": "preempted",
-    "Preempting": "preempted",
-    "DeletionByTaintManager": "lost its node",
-    "DeletionByPodGC": "lost its node",
-    "NodeLost": "lost its node",
-    "Evicted": "evicted",
-    "EvictionByEvictionAPI": "evicted",
-    "TerminationByKubelet": "evicted",
-}
-OUTSIDE_CAUSES: Final = ("(PreemptionByScheduler)", "(Preempting)", "(EvictionByEvictionAPI)")
-"""The job itself can cause the others, as with a full disk."""
-_STARTING: Final = ("ContainerCreating", "PodInitializing", "")
+NODES_MAX: Final = 1000
+"""So many nodes are remembered. An autoscaler makes new names without end."""
+NO_RIGHT_TO_LOGS: Final = "its Role lacks `get` on pods/log, so `raftkv job logs` does not have the output of pods"
+NO_RIGHT_TO_EVENTS: Final = "its Role lacks `list` on events, so jobs do not show a failed mount or a failed probe"
 _PASSING: Final = re.compile(
     r"connection|Unable to connect|timed out|timeout|ServiceUnavailable|InternalError|TooManyRequests", re.IGNORECASE
 )
+_NODE_NAME: Final = re.compile(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*")
 
-Json = dict[str, Any]
+
+class Mark(NamedTuple):
+    """The value of ANNOTATION, as a list in JSON. Pods outlast an upgrade of the dispatcher, so fields stay."""
+
+    name: str = ""
+    job_id: str = ""
+    order: int = 0
+    container: str = ""
+    version: str = ""
+    drained: str = ""
+    """A digest of the drained nodes that the pod stays away from, or "" for none."""
+
+
+def mark_of(pod: Json) -> Mark:
+    """Its `name` is not that of the pod if somebody has copied the pod to debug it, or has changed the annotation."""
+    try:
+        return Mark(*json.loads(pod["metadata"]["annotations"][ANNOTATION])[: len(Mark._fields)])
+    except (LookupError, ValueError, TypeError):
+        return Mark()
 
 
 def launch_id_for(scope: str, pod_uid: str) -> str:
@@ -68,56 +74,62 @@ def launch_id_for(scope: str, pod_uid: str) -> str:
     return f"{scope}/{pod_uid[:18]}"
 
 
-def _kubectl(*words: str, given: str = "") -> Json:
-    try:
-        output = output_of("kubectl", *words, given=given)
-    except ExecutorError as error:
-        # The time in a log line would make each repetition of an error a new reason.
-        raise ExecutorError(re.sub(r"[EWI]\d{4} [\d:.]+ \d+ \S+\] ", "", str(error))) from None
-    try:
-        return dict(json.loads(output))
-    except (ValueError, TypeError):
-        raise ExecutorError(f"there must be exactly one object, but kubectl has printed {output[:100]!r}") from None
+def link_to(pod_name: str) -> str:
+    return f"pod/{pod_name}"
 
 
 class Kubernetes:
-    def __init__(self, template: str, queue: str, ttl_s: float, gpu_resource: str) -> None:
+    def __init__(
+        self, template: str, queue: str, ttl_s: float, gpu_resource: str, logs: str, say: Callable[[str], None]
+    ) -> None:
+        """`logs` is the folder for the copies of the pods' output."""
         self.grace_s = 0.0
-        self.site = Site()
+        self.site = Site(has_all_nodes=False, cause_of_absence=pod_status.DELETED)
+        self.logs = logs
+        self.why_no_logs = ""
+        self.namespace = ""
+        """The path of the namespace in the API."""
+        self._say = say
+        self._lacks: set[str] = set()
         self._text = template
         self._queue = queue
         self._ttl_s = ttl_s
         self._units = {"gpu": (gpu_resource, 1, ""), "cpu": ("cpu", 1000, "m"), "mem_gb": ("memory", 1024, "Mi")}
         self.version = digest(template, gpu_resource)
         self._template: Json = {}
-        self._namespace = ""
         self._namespace_uid = ""
         self._names: set[str] = set()
         self._kept: list[str] = []
         """The handles of the failed pods, oldest first."""
+        self._unwanted: set[str] = set()
+        """The handles of the failed pods that have to make room for others."""
+        self._marks: dict[str, Mark] = {}
+        """The mark of each listed pod, by its handle."""
+        self._events = PodEvents()
 
     def connect(self) -> str:
         try:
             self._read_template()
             self._namespace_uid = self._read_namespace_uid()
             self.launches("none", {})
-            self._create(self._pod_for(Job("check", ""), "none", f"{self._stem}-check"), "&dryRun=All")
+            self._create(self._pod_for(Job("check", ""), "none", f"{self._stem}-check", Avoided()), "&dryRun=All")
         except ExecutorError as error:
             if _PASSING.search(str(error)):
                 raise
             if not (self._namespace_uid and "quota" in str(error)):  # A job's resources may satisfy it.
                 raise Unusable(str(error)) from None
+        self.survey()
         return self._namespace_uid
 
     def _read_template(self) -> None:
-        pod = _kubectl("create", "--dry-run=client", "--validate=false", "-o=json", "-f", "-", given=self._text)
+        pod = kubectl("create", "--dry-run=client", "--validate=false", "-o=json", "-f", "-", given=self._text)
         try:
             if pod["kind"] != "Pod":
                 raise Unusable(f"it must be one Pod, and is a {pod['kind']}")
             self._template = pod
-            self._namespace = f"/api/v1/namespaces/{pod['metadata']['namespace']}"
+            self.namespace = f"/api/v1/namespaces/{pod['metadata']['namespace']}"
             self.grace_s = float(pod["spec"].get("terminationGracePeriodSeconds", 30))
-            self._pod_for(Job("check", ""), "none", self._stem)
+            self._pod_for(Job("check", ""), "none", self._stem, Avoided(["a"], ["b"]))
         except (LookupError, TypeError, ValueError, AttributeError):
             raise Unusable("it must be one valid Pod, with a name and a named container") from None
         if pod["spec"].get("restartPolicy", "Never") != "Never":
@@ -141,10 +153,33 @@ class Kubernetes:
         return str(meta.get("name") or meta["generateName"])[:STEM_CHARACTERS_MAX].rstrip("-.")
 
     def _read_namespace_uid(self) -> str:
-        return str(_kubectl("get", "--raw", self._namespace)["metadata"]["uid"])
+        return str(request("get", self.namespace)["metadata"]["uid"])
 
     def survey(self) -> None:
-        """The dispatcher's Role cannot read nodes."""
+        """Finds out what the dispatcher has to do without, and says each such thing once. Jobs run anyway."""
+        why_no_logs = NO_RIGHT_TO_LOGS if self._is_forbidden(f"pods/{self._stem}-check/log") else ""
+        why_no_events = NO_RIGHT_TO_EVENTS if self._is_forbidden("events?limit=1") else ""
+        why_no_folder = ""
+        try:
+            os.makedirs(self.logs, exist_ok=True)
+            tempfile.TemporaryFile(dir=self.logs).close()
+        except OSError as error:
+            why_no_folder = f"it cannot keep the output of pods in {self.logs}, so choose --logs: {error.strerror}"
+        lacks = {why_no_logs, why_no_events, why_no_folder} - {""}
+        for lack in sorted(lacks - self._lacks):
+            self._say(f"the dispatcher runs jobs, but {lack}")
+        self._lacks = lacks
+        self.why_no_logs = why_no_logs or why_no_folder
+
+    def _is_forbidden(self, path: str) -> bool:
+        try:
+            request("get", f"{self.namespace}/{path}")
+        except ExecutorError as error:
+            if "(Forbidden)" in str(error):
+                return True
+            if "(NotFound)" not in str(error):
+                raise
+        return False
 
     def demand(self, job: Job) -> Demand:
         if not self._container.get("command"):
@@ -152,80 +187,97 @@ class Kubernetes:
         return Demand()
 
     def launches(self, scope: str, holders: Mapping[str, str]) -> list[Launch]:
-        pods = _kubectl("get", "--raw", f"{self._namespace}/pods?labelSelector={LABEL}={scope}")["items"]
-        if not pods and self._read_namespace_uid() != self._namespace_uid:  # as after `kubectl config use-context`
+        listed = request("get", f"{self.namespace}/pods?labelSelector={LABEL}={scope}")["items"]
+        if not listed and self._read_namespace_uid() != self._namespace_uid:  # as after `kubectl config use-context`
             raise ExecutorError("kubectl now reaches another cluster or namespace: restore it, or start again")
-        found = []
-        for pod in sorted(pods, key=lambda pod: (pod["metadata"]["creationTimestamp"], pod["metadata"]["name"])):
-            meta = pod["metadata"]
-            try:
-                name, job_id, order, container, version, *_ = json.loads(meta["annotations"][ANNOTATION])
-            except (LookupError, ValueError, TypeError):
-                continue
-            if name != meta["name"]:  # Somebody has copied a pod to debug it.
-                continue
-            state, text, cause = state_of(pod, container)
-            if state in ("pending", "starting") and version != self.version:
-                state = "stuck"
-                text = f"has an older template, and {text}"
-            has_failure_log, last_words = _log_of(pod, container)
-            found.append(
-                Launch(
-                    launch_id_for(scope, meta["uid"]),
-                    job_id,
-                    order,
-                    state,
-                    ": ".join(filter(None, (cause, f"pod {name} {text}"))),
-                    cause or last_words,
-                    handle="" if "deletionTimestamp" in meta else f"{name}/{meta['uid']}",
-                    has_failure_log=has_failure_log,
-                    is_cause_outside=cause.endswith(OUTSIDE_CAUSES),
-                )
-            )
-        self._names = {pod["metadata"]["name"] for pod in pods}
+        pods = [pod for pod in listed if mark_of(pod).name == pod["metadata"]["name"]]
+        pods.sort(key=lambda pod: (pod["metadata"]["creationTimestamp"], pod["metadata"]["name"]))
+        if NO_RIGHT_TO_EVENTS not in self._lacks:
+            self._events.read(self.namespace, {pod["metadata"]["uid"]: (pod, mark_of(pod).container) for pod in pods})
+        found = [self._launch_of(pod, scope) for pod in pods]
+        self._names = {pod["metadata"]["name"] for pod in listed}
+        self._marks = {launch.handle: mark_of(pod) for launch, pod in zip(found, pods, strict=True)}
         self._kept = [launch.handle for launch in found if launch.has_failure_log and launch.handle]
+        self._unwanted &= self._marks.keys()
+        if new := {pod["spec"].get("nodeName") for pod in pods}.difference(self.site.nodes, [None, ""]):
+            self.site = self.site._replace(nodes=[*self.site.nodes, *sorted(new)][-NODES_MAX:])
         return found
+
+    def _launch_of(self, pod: Json, scope: str) -> Launch:
+        meta, mark = pod["metadata"], mark_of(pod)
+        state, text = pod_status.state_of(pod, mark.container)
+        is_stuck, event = self._events.why_starting(meta["uid"])
+        state, text = ("stuck", f"cannot start{event}") if is_stuck else (state, text + event)
+        if state in ("pending", "starting") and mark.version != self.version:
+            state, text = "stuck", f"has an older template, and {text}"
+        cause = pod_status.cause_of(pod, mark.container)
+        cause = cause if cause.text else self._events.cause_of(meta["uid"])
+        has_failure_log, last_words = pod_status.log_of(pod, mark.container)
+        is_unreachable = state != "ended" and pod_status.is_unreachable(pod, time.time())
+        handle = "" if "deletionTimestamp" in meta else f"{mark.name}/{meta['uid']}"
+        return Launch(
+            launch_id_for(scope, meta["uid"]),
+            mark.job_id,
+            mark.order,
+            state,
+            ": ".join(filter(None, (cause.text, f"pod {mark.name} {text}"))),
+            cause.text or last_words,
+            handle=handle,
+            has_failure_log=has_failure_log and handle not in self._unwanted,
+            blame=cause.blame,
+            may_get_cause=not is_unreachable and pod_status.may_get_cause(pod, mark.container),
+            is_unreachable=is_unreachable,
+            link=link_to(mark.name),
+        )
 
     def start(self, job: Job, scope: str, avoided: Avoided) -> None:
         # Two dispatchers choose the same name, so only one pod is made.
         stem = f"{self._stem}-{scope}-{digest(job.id, job.order, job.attempt, job.returns)}"
         name = next(name for number in itertools.count() if (name := f"{stem}-{number}") not in self._names)
         try:
-            self._create(self._pod_for(job, scope, name))
+            self._create(self._pod_for(job, scope, name, avoided))
         except ExecutorError as error:
             if "count/pods" in str(error) and self._kept:  # This quota counts failed pods, and work goes before logs.
-                self.remove(self._kept.pop(0))
+                self._unwanted.add(self._kept.pop(0))
             raise
 
     def adjust(self, launch: Launch, job: Job, avoided: Avoided) -> bool:
-        return False
+        """The affinity of a pod cannot be changed, so the next pass creates another one."""
+        if is_outdated := bool(launch.handle) and self._marks[launch.handle].drained != _digest_of_drains(avoided):
+            self.remove(launch.handle)
+        return is_outdated
 
     def _create(self, pod: Json, options: str = "") -> None:
-        url = f"{self._namespace}/pods?fieldValidation=Strict{options}"
         try:
-            _kubectl("create", "--raw", url, "-f", "-", given=json.dumps(pod))
+            request("create", f"{self.namespace}/pods?fieldValidation=Strict{options}", pod)
         except ExecutorError as error:
             if "(AlreadyExists)" not in str(error):
                 raise
 
     def remove(self, handle: str) -> None:
         name, uid = handle.split("/")
-        options = json.dumps({"preconditions": {"uid": uid}})
         try:
-            _kubectl("delete", "--raw", f"{self._namespace}/pods/{name}", "-f", "-", given=options)
+            request("delete", f"{self.namespace}/pods/{name}", {"preconditions": {"uid": uid}})
         except ExecutorError as error:
             if "(NotFound)" not in str(error):
                 raise
 
-    def _pod_for(self, job: Job, scope: str, name: str) -> Json:
+    def _pod_for(self, job: Job, scope: str, name: str, avoided: Avoided) -> Json:
         pod = copy.deepcopy(self._template)
         meta = pod["metadata"]
         spec = pod["spec"]
         container = spec["containers"][0]
         meta["name"] = name
         meta.setdefault("labels", {})[LABEL] = scope
-        mark = [name, job.id, job.order, container["name"], self.version]
+        mark = Mark(name, job.id, job.order, container["name"], self.version, _digest_of_drains(avoided))
         meta.setdefault("annotations", {})[ANNOTATION] = json.dumps(mark)
+        # `kubectl drain` refuses pods without a controller, and the garbage collector deletes the pods of an owner that
+        # is gone. Only the namespace cannot be deleted without them. The cluster autoscaler does not know this kind of
+        # controller, so by default it does not stop a job to save a node.
+        if not any(owner.get("controller") for owner in meta.setdefault("ownerReferences", [])):
+            namespace = {"apiVersion": "v1", "kind": "Namespace", "name": meta["namespace"], "uid": self._namespace_uid}
+            meta["ownerReferences"].append(namespace | {"controller": True})
+        _keep_away(spec, avoided)
         spec["restartPolicy"] = "Never"
         if "serviceAccountName" not in spec:
             spec.setdefault("automountServiceAccountToken", False)
@@ -241,7 +293,8 @@ class Kubernetes:
         ):
             key, factor, unit = self._units[resource]
             container.setdefault("resources", {}).setdefault(side, {})[key] = f"{math.ceil(amount * factor)}{unit}"
-        assignment = Assignment("kubernetes", scope, job.order, self.grace_s, limit_s)
+        logs = "" if self.why_no_logs else self.logs
+        assignment = Assignment("kubernetes", scope, job.order, self.grace_s, limit_s, logs)
         work = container.get("command", []) + container.pop("args", [])
         container["command"] = [
             *("env", "--block-signal=TERM"),  # Process 1 would lose a signal that arrives while Python starts.
@@ -252,48 +305,27 @@ class Kubernetes:
         return pod
 
 
-def state_of(pod: Json, container: str) -> tuple[State, str, str]:
-    """The state, text and cause of a launch. The job's container decides, because a sidecar keeps a pod running."""
-    status = pod["status"]
-    containers = status.get("initContainerStatuses", []) + status.get("containerStatuses", [])
-    states = {each["name"]: each.get("state", {}) for each in containers}
-    own = states.get(container, {})
-    end = own.get("terminated", {})
-    notable = {("PodScheduled", "False"), ("DisruptionTarget", "True")}
-    parts = [status, *(each for each in status.get("conditions", []) if (each["type"], each["status"]) in notable)]
-    why = _details(*parts)
-    cause = next((f"{CAUSES[r]} ({r})" for part in (end, *parts) if (r := part.get("reason")) in CAUSES), "")
-    is_deleted = "deletionTimestamp" in pod["metadata"]
-    if end:
-        return "ended", f"has exited with {end['exitCode']}{why}{_details(end)}", cause
-    if status.get("phase") == "Failed":
-        if is_deleted or "running" in own:  # A controller says so, and not the node, where the pod may still run.
-            return "missing", f"was given up{why}", cause
-        ends = {name: each["terminated"] for name, each in states.items() if each.get("terminated", {}).get("exitCode")}
-        return "ended", f"has failed{why}" + "".join(f" in {name}{_details(end)}" for name, end in ends.items()), cause
-    if is_deleted:
-        return "leaving", f"is being deleted{why}", cause
-    if "running" in own:
-        return "running", "has started", ""
-    waits = [each["waiting"] for each in states.values() if "waiting" in each]
-    if stuck := [wait for wait in waits if wait.get("reason", "") not in _STARTING]:
-        return "stuck", f"cannot start{_details(*stuck)}", ""
-    state: State = "starting" if pod["spec"].get("nodeName") else "pending"
-    return state, f"is {state}{why}{_details(own.get('waiting', {}))}", ""
+def _digest_of_drains(avoided: Avoided) -> str:
+    return digest(sorted(avoided.drained)) if avoided.drained else ""
 
 
-def _log_of(pod: Json, container: str) -> tuple[bool, str]:
-    """Whether a pod is worth keeping for its log. If a sidecar prevents that, also the last line of that log."""
-    states = {each["name"]: each.get("state", {}) for each in pod["status"].get("containerStatuses", [])}
-    end = states.get(container, {}).get("terminated", {})
-    if end.get("exitCode", 0) in (0, SAVED):
-        return False, ""
-    if any("running" in state for state in states.values()):
-        return False, end.get("message", "").strip().rpartition("\n")[2][:LAST_LINE_CHARACTERS_MAX]
-    return True, ""
-
-
-def _details(*parts: Json) -> str:
-    """The reasons and messages of these parts of a status. Of a log, the end matters."""
-    texts = (part[key] for part in parts for key in ("reason", "message") if part.get(key))
-    return "".join(f": {' '.join(text.split())[-MESSAGE_CHARACTERS_MAX:]}" for text in texts)
+def _keep_away(spec: Json, avoided: Avoided) -> None:
+    """Adds to a pod's node affinity. The API refuses a text that is no node's name, and several names in one rule."""
+    drained, failing = (
+        [
+            {"key": "metadata.name", "operator": "NotIn", "values": [name]}
+            for name in names
+            if _NODE_NAME.fullmatch(name)
+        ]
+        for names in avoided
+    )
+    if not (drained or failing):
+        return
+    affinity = spec.setdefault("affinity", {}).setdefault("nodeAffinity", {})
+    if drained:
+        required = affinity.setdefault("requiredDuringSchedulingIgnoredDuringExecution", {"nodeSelectorTerms": [{}]})
+        for alternative in required["nodeSelectorTerms"]:
+            alternative.setdefault("matchFields", []).extend(drained)
+    if failing:
+        preference = {"weight": 100, "preference": {"matchFields": failing}}
+        affinity.setdefault("preferredDuringSchedulingIgnoredDuringExecution", []).append(preference)

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final, Iterator, Mapping
 
 from raftkv.api.blocking.job_claim import JobClaim
+from raftkv.client.recipes.base.names import prefix_of
 from raftkv.common.exit_codes import SAVE_FILE_VARIABLE, SAVED
 from raftkv.errors import FencingTokenStale, InvalidRequest, NoSpace, NotAcquired, RaftKVError
 from raftkv.jobs import tooling
@@ -18,6 +19,7 @@ from raftkv.jobs.fleet.logs import store_log
 from raftkv.jobs.model.job import NAME_BYTES_MAX, Job
 from raftkv.jobs.model.options import RUNS_COMMANDS
 from raftkv.jobs.placement.dispatchers import SLURM, dispatcher_name
+from raftkv.jobs.storage.keys import LogKeys
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.holds.holding import TTL_SECONDS, rules_of
@@ -98,6 +100,8 @@ def run(call: Call) -> int:
         if held.job.order != assignment.order:
             held.nack()
             raise NotAcquired(f"this launch was made for a removed job with the id {job_id!r}")
+        if isinstance(launch, OwnPod):
+            threading.Thread(target=_answer_requests, args=[call, worker], daemon=True).start()
         try:
             code = _run_and_report(call, launch, assignment, held, signals)
         except FencingTokenStale:
@@ -110,10 +114,20 @@ def run(call: Call) -> int:
         return code
 
 
+def _answer_requests(call: Call, worker: str) -> None:
+    """Shows `job declare-gone` that this pod still runs, although Kubernetes may have lost contact with its node."""
+    keys = LogKeys(prefix_of(queue_of(call)))
+    with suppress(RaftKVError), call.client.watch(prefix=keys.requests_to(worker), only="put") as requests:
+        for request in requests:
+            with suppress(RaftKVError):
+                if lease := request.kv.lease:
+                    call.client.put(keys.answer(lease), "", lease=lease)
+
+
 def _run_and_report(
     call: Call, launch: OwnPod | OwnBatchJob, assignment: Assignment, held: JobClaim, signals: StopSignals
 ) -> int:
-    log = _Log(assignment, held)
+    log = _Log(assignment, held, launch.handle if isinstance(launch, OwnPod) else "")
     held.heartbeat(link=launch.link)
     if assignment.remark:
         write_message(call.verb, assignment.remark)
@@ -126,16 +140,22 @@ def _run_and_report(
     event = event_of(run, held.job, is_in_slurm=assignment.executor == SLURM)
     verdict = verdict_of(event)
     lines = log.finish(has_failed=verdict.kind in ("fail", "fail finally"))
+    # The dispatcher deletes a pod at once unless it has failed, and its own copy of the output lasts longer anyway.
+    is_deleted_soon = isinstance(launch, OwnPod) and verdict.kind in ("complete", "give back")
+    pointer = "" if is_deleted_soon or (isinstance(launch, OwnPod) and assignment.logs) else f"; see {launch.link}"
+    if is_deleted_soon:
+        with suppress(NoSpace, FencingTokenStale):
+            tooling.drop_link(held)
     if verdict.kind == "complete":
         held.complete(result)
         return exit_codes.OK
     if verdict.kind == "give back":
-        tooling.give_back(held, f"{verdict.why}; see {launch.link}", is_unsaved=verdict.is_unsaved)
+        tooling.give_back(held, verdict.why + pointer, is_unsaved=verdict.is_unsaved)
         write_message(call.verb, f"job {held.id} was given back: {verdict.why}")
         return SAVED
     remark = f"; {assignment.remark}" if assignment.remark and event.stop is Stop.TIME_LIMIT else ""
     line = lines.rpartition("\n")[2][-LAST_LINE_BYTES_MAX:]
-    text = f"{verdict.why}{result and ': '}{result}{remark}; see {launch.link}{line and ', which ends with: '}{line}"
+    text = f"{verdict.why}{result and ': '}{result}{remark}{pointer}{line and ', which ends with: '}{line}"
     tooling.fail(held, text, retry=verdict.kind == "fail", is_unsaved=verdict.is_unsaved)
     return run.outcome.code or exit_codes.FAILED
 
@@ -175,18 +195,23 @@ def _run(
 class _Log:
     """The copy of an attempt's output, and its entry in `Job.logs`. The job also runs without them.
 
-    The entry names the dispatcher as its machine, because that sends the file, also after the batch job's end.
+    The entry names the dispatcher as its machine, because that sends the file, also after the launch's end. A batch
+    job makes the copy itself. For a pod, which `pod` names, the dispatcher makes it.
     """
 
-    def __init__(self, assignment: Assignment, held: JobClaim) -> None:
+    def __init__(self, assignment: Assignment, held: JobClaim, pod: str) -> None:
         self._held = held
+        self._pod = pod
+        # A dispatcher of 0.9 names no folder.
+        self._path = assignment.logs and os.path.join(assignment.logs, log_name(held.job, 0, held.token))
         self._sender = dispatcher_name(assignment.executor, assignment.scope)
         self._directory = "" if held.job.directory else os.getcwd()
         self._copy: OutputCopy | None = None
-        if assignment.executor == SLURM:
-            with suppress(OSError):  # `job logs` then names the job's link.
-                path = assignment.logs and os.path.join(assignment.logs, log_name(held.job, 0, held.token))
-                self._copy = OutputCopy(path)  # A dispatcher of 0.9 names no folder.
+        if not pod:
+            try:
+                self._copy = OutputCopy(self._path)
+            except OSError:  # `job logs` then names the job's link.
+                self._path = ""
         self._store("")
 
     def finish(self, *, has_failed: bool) -> str:
@@ -200,12 +225,13 @@ class _Log:
         return lines
 
     def _store(self, lines: str) -> None:
-        if (copy := self._copy) is None or not copy.path:
+        if not self._path:
             return
-        store = partial(store_log, machine=self._sender, path=copy.path, directory=self._directory)
+        problem = self._copy.problem if self._copy else ""
+        store = partial(store_log, machine=self._sender, path=self._path, directory=self._directory, pod=self._pod)
         # The next report matters more, and also shows a lost claim.
         with suppress(NoSpace, InvalidRequest, FencingTokenStale):
-            tooling.run_with(self._held, lambda claim: store(claim, last_lines=lines, problem=copy.problem))
+            tooling.run_with(self._held, lambda claim: store(claim, last_lines=lines, problem=problem))
 
 
 def _command(job: Job, script: str) -> list[str]:

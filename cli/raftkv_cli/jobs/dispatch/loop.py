@@ -8,20 +8,26 @@ import time
 from collections import Counter, defaultdict
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Callable, Final, Hashable, Iterator, Mapping, NamedTuple
+from typing import Callable, Final, Hashable, Iterator, Mapping, NamedTuple, Sequence
 
 from raftkv.api.blocking.jobs import Jobs
 from raftkv.errors import InvalidRequest, JobNotFound, JobState, NoSpace, PreconditionFailed
 from raftkv.jobs import tooling
-from raftkv.jobs.model.job import QUEUED, RUNNING, TEXT_BYTES_MAX, Job, shortened, waiting_text
+from raftkv.jobs.model.job import QUEUED, RUNNING, TEXT_BYTES_MAX, Job, machine_of, shortened, waiting_text
 from raftkv.jobs.model.options import user_resources
-from raftkv.jobs.model.run_ends import was_last_run_killed
+from raftkv.jobs.model.run_ends import Blame, unexplained_worker, was_last_run_killed, with_cause, without_launch
 from raftkv.jobs.placement.dispatchers import DispatcherRecord, cannot_run
+from raftkv.jobs.queries.explain import advice_on_silent
 from raftkv_cli.jobs.dispatch.active_jobs import ActiveJobs
 from raftkv_cli.jobs.dispatch.avoidance import Avoidance, described
 from raftkv_cli.jobs.dispatch.executor import Demand, Executor, ExecutorError, Unusable, last_line
+from raftkv_cli.jobs.dispatch.pod_logs import PodLogs
 from raftkv_cli.jobs.dispatch.rule import Launch, Situation, Step, decide, launch_id_of, unused_launches
 
+COPY_S: Final = 120.0
+"""How long a launch that has ended is kept for an unfinished copy of its output. Its sidecars may occupy a node."""
+LOST_MAX: Final = 2000
+"""The names of more launches might not fit into the dispatcher's record."""
 BEHIND: Final = "it waits behind other jobs with the same resources"
 PAUSED: Final = "the queue is paused"
 DRAINED: Final = "the dispatcher is drained"
@@ -65,6 +71,7 @@ class Dispatcher:
         limits: Limits,
         say: Callable[[str], None],
         clock: Callable[[], float] = time.monotonic,
+        pod_logs: PodLogs | None = None,
     ) -> None:
         """Raises RaftKVError."""
         self._jobs = jobs
@@ -73,14 +80,19 @@ class Dispatcher:
         self.record = record
         self.written: set[str] = set()
         """The paths of the logs that may still grow."""
+        self.lost: Sequence[str] = ()
+        """The workers whose nodes the executor cannot reach."""
+        self._pod_logs = pod_logs
+        self._copied: set[str] = set()
+        """The ids of the launches that have ended, and need no copy of their output any more."""
         self._avoidance = Avoidance(jobs)
         self._limits = limits
         self._say = say
         self._clock = clock
-        self._active = ActiveJobs(jobs)
+        self._active = ActiveJobs(jobs, pod_logs.on_change if pod_logs else lambda _: None)
         self._waits: dict[str, _Wait] = {}
-        self._since: dict[tuple[str, str], float] = {}
-        """When each launch was first seen in its state."""
+        self._since: dict[tuple[str, str, bool], float] = {}
+        """When each launch was first seen in its state, and with or without the claim."""
         self._listed: dict[str, Launch] = {}
         """The last listing of each launch that exists or holds a claim."""
         self._unrecorded: dict[str, Launch] = {}
@@ -105,7 +117,7 @@ class Dispatcher:
                 with self._tolerating(job.id):
                     self._report(job, self._waits[job.id].unusable or str(error))
             raise
-        if self._avoidance.read_drains(self._executor.site.nodes):
+        if self._avoidance.read_drains(self._executor.site):
             for wait in self._waits.values():  # The cause of a refusal may be gone.
                 wait.refusals = []
         situations = dict(self._of_queued(queued, launches, holders, is_paused))
@@ -113,7 +125,9 @@ class Dispatcher:
         self._avoidance.read_failures(due, active.values())
         for job_id in launches.keys() - situations.keys():
             situations[job_id] = Situation(active.get(job_id), launches[job_id], holders.get(job_id, ""))
-        self._record_causes(holders)
+        self._note_lost(workers, launches)
+        self._copy_logs(active)
+        self._record_causes(holders, queued)
         self._take_steps(situations)
 
     def stand_by(self) -> None:
@@ -150,17 +164,47 @@ class Dispatcher:
         found = [*listed, *(refusal for wait in self._waits.values() for refusal in wait.refusals)]
         for job_id, holder in holders.items():
             if holder not in self._listed and holder.startswith(f"{self._scope}/"):
-                text = "its launch has disappeared without a report"
-                if holder in before:
-                    self._listed[holder] = before[holder]
-                    text += f"; the last state was: {before[holder].text}"
-                found.append(Launch(holder, job_id, 0, "missing", text))
+                missing = Launch(holder, job_id, 0, "missing", "its launch has disappeared without a report")
+                if (last := before.get(holder)) is not None:
+                    self._listed[holder] = last
+                    text = f"{missing.text}; the last state was: {last.text}"
+                    missing = missing._replace(text=text, is_unreachable=last.is_unreachable)
+                found.append(missing)
         now = self._clock()
-        self._since = {(each.id, each.state): self._since.get((each.id, each.state), now) for each in found}
+        phases = [(each.id, each.state, holders.get(each.job_id) == each.id) for each in found]
+        self._since = {phase: self._since.get(phase, now) for phase in phases}
         by_job = defaultdict(list)
-        for launch in found:
-            by_job[launch.job_id].append(launch._replace(age_s=now - self._since[launch.id, launch.state]))
+        for launch, phase in zip(found, phases, strict=True):
+            by_job[launch.job_id].append(launch._replace(age_s=now - self._since[phase]))
         return by_job
+
+    def _note_lost(self, workers: Mapping[str, str], launches: Mapping[str, list[Launch]]) -> None:
+        """Such a launch keeps its claim, because its node may only be cut off."""
+        lost = {
+            worker: job_id
+            for job_id, worker in workers.items()
+            if any(each.is_unreachable and each.id == launch_id_of(worker) for each in launches.get(job_id, ()))
+        }
+        for worker in sorted(lost)[:LOST_MAX]:
+            if worker not in self.lost:
+                self._say(
+                    f"job {lost[worker]}: its node {machine_of(worker)} is unreachable; {advice_on_silent([worker])}"
+                )
+        self.lost = tuple(sorted(lost)[:LOST_MAX])
+
+    def _copy_logs(self, active: Mapping[str, Job]) -> None:
+        """Most copies have begun at the claim. This finds those that were claimed before the start of this process."""
+        if self._pod_logs is None:
+            return
+        self._copied &= self._listed.keys()
+        for launch in self._listed.values():
+            if launch.state != "ended":
+                if (job := active.get(launch.job_id)) is not None and launch.state == "running":
+                    self._pod_logs.follow(job, launch.id)
+            elif launch.id not in self._copied:
+                job = self._active.read_again(launch.job_id)
+                if job is None or not self._pod_logs.follow(job, launch.id, has_ended=True):
+                    self._copied.add(launch.id)
 
     def _of_queued(
         self, queued: list[Job], launches: Mapping[str, list[Launch]], holders: Mapping[str, str], is_paused: bool
@@ -182,14 +226,24 @@ class Dispatcher:
             obstacle = wait.unusable or (BEHIND if is_behind else stopped)
             yield job.id, Situation(job, own, holders.get(job.id, ""), obstacle, wait.failures)
 
-    def _record_causes(self, holders: Mapping[str, str]) -> None:
+    def _record_causes(self, holders: Mapping[str, str], queued: list[Job]) -> None:
         for launch in list(self._unrecorded.values()):
             if holders.get(launch.job_id) != launch.id:
-                with self._tolerating(launch.job_id):
-                    tooling.add_cause(
-                        self._jobs, launch.job_id, f":{launch.id}", launch.cause, is_outside=launch.is_cause_outside
-                    )
+                self._record_cause(launch.job_id, launch.id, launch.cause, launch.blame)
                 del self._unrecorded[launch.id]
+        # A pod that is deleted and exits at once can be gone before a pass has seen why.
+        for job in queued if self._executor.site.cause_of_absence else ():
+            launch_id = launch_id_of(unexplained_worker(job))
+            is_deleted = launch_id not in self._listed or not self._listed[launch_id].handle
+            if is_deleted and launch_id.startswith(f"{self._scope}/"):
+                self._record_cause(job.id, launch_id, self._executor.site.cause_of_absence, "outside")
+
+    def _record_cause(self, job_id: str, launch_id: str, cause: str, blame: Blame) -> None:
+        self._change(job_id, lambda job: with_cause(job, f":{launch_id}", cause, blame, self.record.name))
+
+    def _change(self, job_id: str, changed: Callable[[Job], Job]) -> None:
+        with self._tolerating(job_id):
+            self._active.note(tooling.change(self._jobs, job_id, changed))
 
     def _take_steps(self, situations: Mapping[str, Situation]) -> None:
         by_kind = defaultdict(list)
@@ -217,11 +271,15 @@ class Dispatcher:
         if step.kind == "report":
             assert job is not None
             return self._report_and_adjust(job, step)
+        if self._waits_for_copy(step.launch):
+            return False
         now = self._active.read_again(job_id)
         if _progress_of(now) != _progress_of(job):
             return True  # The watch lags, and the launch or another dispatcher may be ahead.
-        if step.launch is not None:
-            self._executor.remove(step.launch.handle)
+        if (launch := step.launch) is not None:
+            if now is not None and launch.link and launch.state == "ended":
+                self._change(job_id, lambda job: without_launch(job, f":{launch.id}", launch.link))
+            self._executor.remove(launch.handle)
             self._say(f"job {job_id}: removed its launch: {step.text}")
             return True
         assert now is not None
@@ -239,6 +297,11 @@ class Dispatcher:
             wait.refusals = [Launch(f"refusal {wait.failures} of {job_id}", job_id, now.order, "ended", str(error))]
             self._report(now, str(error) + described(avoided))
         return True
+
+    def _waits_for_copy(self, launch: Launch | None) -> bool:
+        if self._pod_logs is None or launch is None or launch.state != "ended":
+            return False
+        return launch.id not in self._copied and launch.age_s < COPY_S
 
     def _report_and_adjust(self, job: Job, step: Step) -> bool:
         """Returns whether that has needed a request."""
@@ -260,14 +323,19 @@ class Dispatcher:
         return True
 
     def _fail(self, job_id: str, step: Step) -> None:
-        assert step.launch is not None
+        launch = step.launch
+        assert launch is not None
         # The claim is read after the job. If the launch had reported meanwhile, the next attempt would fail instead.
         job = self._jobs.show(job_id)
-        if launch_id_of(tooling.holders(self._jobs, job_id).get(job_id, "")) == step.launch.id:
-            text = f"{step.text}; see {job.link}" if step.launch.state == "missing" and job.link else step.text
+        if launch_id_of(tooling.holders(self._jobs, job_id).get(job_id, "")) == launch.id:
+            # The link of a batch job is its output, but that of a pod is the pod.
+            has_link = launch.state == "missing" and job.link and not self._executor.site.cause_of_absence
+            text = f"{step.text}; see {job.link}" if has_link else step.text
             with suppress(Unusable):  # Another template may have launched it.
                 text = _with_output(step._replace(text=text), self._executor.demand(job))
             self._active.note(self._jobs.fail_attempt(job_id, text, if_revision=job.revision))
+            if launch.state == "missing" and not has_link:
+                self._change(job_id, lambda failed: without_launch(failed, f":{launch.id}", job.link))
             self._say(f"job {job_id}: {'the attempt has failed' if job.state == RUNNING else 'freed'}: {text}")
 
     @contextmanager

@@ -15,7 +15,7 @@ from raftkv.client.recipes.base.holding import enter_lease
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.sansio.txn import Put
 from raftkv.errors import LockLost, RaftKVError
-from raftkv.jobs.fleet.log_transfer import LogServer
+from raftkv.jobs.fleet.log_transfer import LogServer, Read
 from raftkv.jobs.fleet.loops import keep_trying, side_by_side
 from raftkv.jobs.fleet.machine import PRESENCE_S
 from raftkv.jobs.placement.dispatchers import DispatcherRecord
@@ -45,10 +45,11 @@ class Presence:
         logs: str,
         written: Container[str],
         say: Callable[[str], None],
+        read: Read | None = None,
     ) -> None:
         """`about` returns the record and the nodes. `settings` is a digest of the template and of --all-jobs.
 
-        `logs` is the only folder from which files are sent, or "".
+        `logs` is the only folder from which files are sent, or "". `read` replaces the plain reading of such a file.
         """
         self.is_superseded = False
         """A later process of this dispatcher has other settings. The two would replace each other's launches."""
@@ -58,6 +59,7 @@ class Presence:
         self._about = about
         self._logs = logs
         self._written = written
+        self._read = read
         self._say = say
         self._registered = threading.Event()
         self._stopping = threading.Event()
@@ -76,7 +78,8 @@ class Presence:
             async with raftkv.AsyncClient(**self._client_arguments, lease_process=False) as kv:
                 loops = [keep_trying(kv, "register the dispatcher", lambda: self._stay(kv)), self._until_stopped()]
                 if self._logs:
-                    loops.append(LogServer(kv, self._about()[0].name, self._written).serve(self._prefix, self._logs))
+                    server = LogServer(kv, self._about()[0].name, self._written, self._read)
+                    loops.append(server.serve(self._prefix, self._logs))
                 await side_by_side(*loops)
         except RaftKVError as error:
             self._say(f"the dispatcher is not registered any more: {error}")

@@ -8,6 +8,7 @@
 from typing import Final, Literal, NamedTuple, Sequence
 
 from raftkv.jobs.model.job import QUEUED, RUNNING, Job
+from raftkv.jobs.model.run_ends import Blame
 
 State = Literal["pending", "starting", "stuck", "running", "leaving", "missing", "ended"]
 """A pending launch has no node yet. A stuck one will probably never start. A leaving one is being stopped."""
@@ -18,6 +19,8 @@ PAUSE_S_MAX: Final = 240.0
 STUCK_S: Final = 300.0
 REPORT_S: Final = 30.0
 """The time that a missing launch has for its report, after its grace period."""
+CAUSE_S: Final = 15.0
+"""How long the cause of a launch that has reported is awaited. That cause can still use the job's last attempt."""
 NOT_STOPPED: Final = "its last attempt has not stopped yet"
 
 
@@ -38,10 +41,16 @@ class Launch(NamedTuple):
     """What the executor needs to remove it. Empty if it cannot be removed."""
     has_failure_log: bool = False
     """It has failed and occupies no resources, and its removal would delete its log."""
-    is_cause_outside: bool = False
-    """The `cause` shows that somebody outside the job has stopped it."""
+    blame: Blame = "unknown"
+    """Who is behind the `cause`."""
+    may_get_cause: bool = False
+    """The executor may be stopping it, and has not said why yet."""
+    is_unreachable: bool = False
+    """The executor has lost contact with its node. It may still run there."""
+    link: str = ""
+    """How its job refers to it, if that leads nowhere after its removal."""
     age_s: float = 0.0
-    """For how long this process has seen it in this state."""
+    """For how long this process has seen it in this state, and with or without the claim."""
 
 
 class Situation(NamedTuple):
@@ -75,6 +84,13 @@ def unused_launches(job: Job | None, launches: Sequence[Launch]) -> list[Launch]
     return [launch for launch in launches if launch.order == job.order and launch.id not in used]
 
 
+def has_run(job: Job | None, launch: Launch) -> bool:
+    """Whether the launch has claimed its job. For a job that is neither queued nor running, that is a guess."""
+    if job is None:
+        return launch.state == "ended"
+    return any(entry["state"] == RUNNING and launch_id_of(entry["who"]) == launch.id for entry in job.history)
+
+
 def pause_s(failures: int) -> float:
     """The pause doubles with each failure. The exponent is limited, because a float could overflow."""
     return min(FIRST_PAUSE_S * 2.0 ** min(max(failures - 1, 0), 30), PAUSE_S_MAX)
@@ -86,10 +102,13 @@ def decide(situation: Situation, *, grace_s: float, keep_s: float) -> list[Step]
     unused = unused_launches(job, launches)
     awaited = _awaited(unused, situation)
     steps = []
+    is_stopping = False
     for launch in launches:
         if launch.id == holder:
             if launch.state == "ended" or (launch.state == "missing" and launch.age_s >= grace_s + REPORT_S):
                 return [Step("fail", launch.text, launch)]
+        elif launch.may_get_cause and launch.age_s < CAUSE_S and has_run(job, launch):
+            is_stopping = True
         elif launch is not awaited and launch.handle and launch.state in ("pending", "starting", "stuck", "ended"):
             is_kept = launch.has_failure_log and launch not in unused and launch.age_s < keep_s
             if not is_kept:
@@ -101,6 +120,7 @@ def decide(situation: Situation, *, grace_s: float, keep_s: float) -> list[Step]
         return [*steps, Step("report", ": ".join([NOT_STOPPED, *texts]))]
     if awaited:
         return [*steps, Step("report", awaited.text, awaited)]
+    obstacle = obstacle or (NOT_STOPPED if is_stopping else "")
     return [*steps, Step("report", obstacle) if obstacle else Step("start")]
 
 

@@ -14,10 +14,10 @@ from raftkv.common.exit_codes import SAVE_DONE, SAVE_SKIPPED, SAVED
 from raftkv.jobs.model.job import Job
 from raftkv.jobs.model.options import RUNS_COMMANDS
 from raftkv.jobs.model.resources import has_all
-from raftkv.jobs.model.run_ends import unsaved_in_a_row
+from raftkv.jobs.model.run_ends import UNSAVED_IN_PODS_MAX, UNSAVED_IN_SLURM_MAX, unsaved_in_a_row
 from raftkv_cli.jobs.dispatch import directives, squeue
 from raftkv_cli.jobs.dispatch.executor import ExecutorError
-from raftkv_cli.jobs.dispatch.kubernetes import launch_id_for
+from raftkv_cli.jobs.dispatch.kubernetes import launch_id_for, link_to
 from raftkv_cli.jobs.work.launch import torch_variables
 from raftkv_cli.output import write_message
 from raftkv_cli.stop_signals import StopSignals
@@ -27,9 +27,6 @@ from raftkv_cli.supervision.verdict import Event, Stop, failure_of
 ASK_AGAIN_S: Final = 5.0
 FIRST_READ_S: Final = 900.0
 """The batch job may have waited for days, so a controller that is busy or restarts must not cost its allocation."""
-UNSAVED_IN_SLURM_MAX: Final = 2
-UNSAVED_IN_PODS_MAX: Final = 9
-"""A pod does not learn why it is stopped, and the dispatcher can miss the cause of a quick eviction."""
 _STOP_OF: Final = {squeue.LOST_NODE: Stop.FATAL, squeue.OUT_OF_TIME: Stop.TIME_LIMIT, squeue.PREEMPTED: Stop.OUTSIDE}
 
 
@@ -86,14 +83,15 @@ class OwnPod:
     def __init__(self, scope: str) -> None:
         self.node = os.environ["RAFTKV_POD_NODE"]
         self.id = launch_id_for(scope, os.environ["RAFTKV_POD_UID"])
-        self.link = f"pod/{os.environ['RAFTKV_POD_NAME']}"
+        self.link = link_to(os.environ["RAFTKV_POD_NAME"])
+        self.handle = f"{os.environ['RAFTKV_POD_NAME']}/{os.environ['RAFTKV_POD_UID']}"
 
     def enter(self, job: Job) -> dict[str, str]:
         """Changes to the job's directory, and returns the variables that its options give its command.
 
         Raises OSError.
         """
-        return _enter(job.directory) | job.env
+        return _enter(job.directory) | _variables_of(job)
 
     def stop(self) -> None:
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
@@ -135,11 +133,7 @@ class OwnBatchJob:
             variables = {"SLURM_SUBMIT_DIR": os.path.expanduser(job.directory)} | _enter(
                 "" if has_own else job.directory
             )
-        variables |= _torch_defaults(job) | job.env
-        if "PATH" in job.env:  # The programs of the template's `module load` stay within reach.
-            variables["PATH"] += os.pathsep + os.environ.get("PATH", os.defpath)
-        if "CUDA_VISIBLE_DEVICES" in os.environ:  # As under a worker, --env cannot choose other devices.
-            variables.pop("CUDA_VISIBLE_DEVICES", None)
+        variables |= _variables_of(job)
         exported = os.environ.get("SLURM_EXPORT_ENV", "ALL")
         if job.env and "ALL" not in exported.upper().split(","):  # srun would pass only these names on.
             variables["SLURM_EXPORT_ENV"] = ",".join([exported, *job.env])
@@ -167,6 +161,15 @@ class OwnBatchJob:
         if squeue.is_any_down(os.environ.get("SLURM_JOB_NODELIST", self.node)):
             return squeue.LOST_NODE
         return "cancelled in Slurm" if batch.run == self._run else "requeued by Slurm"
+
+
+def _variables_of(job: Job) -> dict[str, str]:
+    variables = _torch_defaults(job) | job.env
+    if "PATH" in job.env:  # The programs of the image, or of the template's `module load`, stay within reach.
+        variables["PATH"] += os.pathsep + os.environ.get("PATH", os.defpath)
+    if "CUDA_VISIBLE_DEVICES" in os.environ:  # As under a worker, --env cannot choose other devices.
+        variables.pop("CUDA_VISIBLE_DEVICES", None)
+    return variables
 
 
 def _torch_defaults(job: Job) -> dict[str, str]:
