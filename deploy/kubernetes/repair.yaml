@@ -7,6 +7,7 @@ metadata:
   name: raftkv-repair
 spec:
   restartPolicy: Never
+  terminationGracePeriodSeconds: 1  # as process 1, sleep ignores SIGTERM, and the cluster is down until this pod is deleted
   automountServiceAccountToken: false
   enableServiceLinks: false
   securityContext:
