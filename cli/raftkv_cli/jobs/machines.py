@@ -17,7 +17,7 @@ from raftkv.errors import PermissionDenied
 from raftkv.jobs.model.job import NAME_BYTES_MAX, machine_of, shortened
 from raftkv.jobs.model.options import user_resources
 from raftkv.jobs.placement.amounts import numbers_of, without
-from raftkv.jobs.placement.dispatchers import lost_launches, read_dispatchers
+from raftkv.jobs.placement.dispatchers import is_launch, lost_launches, read_dispatchers
 from raftkv.jobs.placement.records import MachineRecord, is_silent, read_machines
 from raftkv.jobs.queries.machine_search import QueueMachines, machines_by_queue, machines_of
 from raftkv.jobs.storage.table import JobTable
@@ -215,7 +215,8 @@ def workers(call: Call) -> None:
     # A drained machine is listed also while it is down, so that nobody forgets to reinstate it.
     # Programs read the rows of a pipe and of JSON, so there a dispatcher needs the option.
     shows_dispatchers = call.flag("--dispatchers") or (call.output != "json" and sys.stdout.isatty())
-    dispatchers = run(read_dispatchers(kv, prefix_of(queue)))
+    has_launch = any(is_launch(worker.name) for worker in found)
+    dispatchers = run(read_dispatchers(kv, prefix_of(queue))) if shows_dispatchers or has_launch else []
     silent = {one.name for one in dispatchers if one.is_silent} | lost_launches(dispatchers)
     found = [*found, *(as_worker(one, found) for one in dispatchers if shows_dispatchers)]
     absent = drained.keys() - {worker.machine for worker in found}
@@ -247,7 +248,8 @@ def workers(call: Call) -> None:
         headings.append("note")
     call.show([each.document() for each in statuses], table=(headings, [each.row(headings) for each in statuses]))
     if not found and is_terminal():
-        write_message("job", "--dispatchers lists its dispatcher" if dispatchers else why_queue_is_doubtful(call))
+        has_dispatcher = run(read_dispatchers(kv, prefix_of(queue)))
+        write_message("job", "--dispatchers lists its dispatcher" if has_dispatcher else why_queue_is_doubtful(call))
 
 
 def used_of(record: MachineRecord) -> dict[str, float]:

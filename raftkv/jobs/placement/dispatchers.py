@@ -87,6 +87,11 @@ def dispatcher_name(executor: str, scope: str) -> str:
     return f"{executor}-{scope}"
 
 
+def is_launch(worker: str) -> bool:
+    """Whether a worker's name has the form of a launch's, so that the dispatchers may know more about it."""
+    return "/" in worker.rpartition(":")[2]
+
+
 def has_launched(dispatcher: str, worker: str) -> bool:
     """Whether a worker, which a launch names NODE:SCOPE/ID, is a launch of the dispatcher with this name."""
     scope, slash, _ = worker.rpartition(":")[2].partition("/")

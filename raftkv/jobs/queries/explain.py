@@ -29,7 +29,13 @@ from raftkv.jobs.model.label_entries import LABEL, is_label_entry
 from raftkv.jobs.model.options import user_resources
 from raftkv.jobs.model.resources import GPU_MODEL, has_all
 from raftkv.jobs.placement.avoidance import NAMES_LISTED, Failures, failed_attempts, listed_machines
-from raftkv.jobs.placement.dispatchers import DispatcherRecord, lost_launches, read_dispatchers, why_not_dispatched
+from raftkv.jobs.placement.dispatchers import (
+    DispatcherRecord,
+    is_launch,
+    lost_launches,
+    read_dispatchers,
+    why_not_dispatched,
+)
 from raftkv.jobs.placement.reason import why_not_placed
 from raftkv.jobs.placement.records import (
     Kind,
@@ -124,7 +130,7 @@ async def silent_workers(table: JobTable, jobs: Sequence[Job]) -> dict[str, list
     placed = [job for job in running if "amounts" in job.history[-1]]
     present = {one.name for one in (await read_machines(table.kv, table.prefix)).values()} if placed else set()
     silent = {worker for job in placed for worker in job.owners} - present
-    if any("/" in worker for job in running for worker in job.owners):  # The name of each launch has one.
+    if any(is_launch(worker) for job in running for worker in job.owners):
         silent |= lost_launches(await read_dispatchers(table.kv, table.prefix))
     return {job.id: names for job in running if (names := sorted(silent.intersection(job.owners)))}
 
