@@ -19,6 +19,7 @@ from raftkv.jobs.storage.table import is_claim
 from raftkv.jobs.submitting import Unfinished
 from raftkv.jobs.worker import executor_reports
 from raftkv.jobs.worker.claim import AsyncJobClaim
+from raftkv.jobs.worker.gone import answers_request
 from raftkv.jobs.worker.registry import Worker
 
 
@@ -121,6 +122,16 @@ def holders(jobs: BlockingJobs, job_id: str = "") -> dict[str, str]:
             if entry.lease and entry.key.startswith(table.at_work_prefix(held_id)):
                 found[held_id] = entry.value.decode(errors="replace")
     return found
+
+
+def answering_launches(jobs: BlockingJobs, workers: Sequence[str]) -> list[str]:
+    """Those of these launches that answer a request, and so still run. Raises RaftKVError."""
+
+    def answers(*asked: str) -> bool:
+        return run(answers_request(jobs._async._table, *asked))
+
+    # Each silence takes seconds, and usually all are silent.
+    return [worker for worker in workers if answers(worker)] if workers and answers(*workers) else []
 
 
 def finish_notifications(jobs: BlockingJobs) -> None:

@@ -74,6 +74,7 @@ def lost_node(site):
     assert "not answering: n1" in site.job("list", "--active") and "not answering" in site.job("workers")
     assert dispatcher.log_text().count("its node n1 is unreachable") == 1
     assert (site.show()["state"], site.job("logs", "a")) == ("running", "training\n")
+    assert "newer output may be missing" in site.ask("logs", "a").stderr
     assert site.job("declare-gone", "n1") == "freed 1 job\n"
     assert site.ends(2, "lost its node")["failed_on"] == ["n1"]
 
@@ -95,6 +96,20 @@ def node_that_is_only_cut_off(site):
 
 
 @node_event
+def forced_deletion_on_a_node_that_is_only_cut_off(site):
+    site.spec["terminationGracePeriodSeconds"] = 1
+    dispatcher = start_on_n1(site)
+    site.until(lambda: site.ask("logs", "a").stdout)
+    site.rig.cause("stop-kubelet", "n1")
+    site.callback(site.rig.cause, "start-kubelet", "n1")
+    site.kubectl("delete", "pods", "--all", "--force", "--grace-period=0")
+    site.until(lambda: "still runs on n1" in dispatcher.log_text())
+    assert (site.show()["state"], site.steps(), site.pods()) == ("running", ["began"], [])
+    site.job("cancel", "a")
+    assert "output may be missing" in str(site.ask("logs", "a"))
+
+
+@node_event
 def node_out_of_service_after_cancel_and_retry(site):
     site.spec["terminationGracePeriodSeconds"] = 1
     start_on_n1(site)
@@ -102,7 +117,7 @@ def node_out_of_service_after_cancel_and_retry(site):
     site.callback(site.rig.cause, "power-on", "n1")
     site.job("cancel", "a")
     site.job("retry", "a")
-    site.waits("Not answering: n1")
+    site.waits("Not answering: n1. If the machine is off, `raftkv job declare-gone n1`")
     site.kubectl("taint", "node", "n1", "node.kubernetes.io/out-of-service=x:NoExecute")
     site.callback(site.kubectl, "taint", "node", "n1", "node.kubernetes.io/out-of-service-")
     site.ends()
@@ -134,6 +149,7 @@ def probe_that_always_fails(site):
     for runs in (4, 8, 10):  # The pauses between the runs grow to a minute.
         site.until(lambda runs=runs: len(marks(site)) >= runs, interval_s=5)
     assert "10 times in a row" in site.ends(1, "Liveness probe failed", state="failed")["error"]
+    site.until(lambda: "Liveness probe failed" in site.show()["error"])
 
 
 @event

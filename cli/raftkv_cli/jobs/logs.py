@@ -15,8 +15,10 @@ from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.common.limits import KIB, MIB
 from raftkv.common.printable import printable
 from raftkv.errors import JobNotFound, KeyNotFound
-from raftkv.jobs.fleet.log_files import Piece, Wanted, read_piece, token_of
-from raftkv.jobs.model.job import RUNNING, Job, run_id
+from raftkv.jobs import tooling
+from raftkv.jobs.fleet.log_files import PARTIAL, Piece, Wanted, read_piece, token_of
+from raftkv.jobs.model.job import RUNNING, Job, machine_of, run_id
+from raftkv.jobs.placement.dispatchers import is_launch, is_link_to_pod
 from raftkv.jobs.storage.table import JobTable
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
@@ -52,6 +54,7 @@ class Reader:
         self.table = JobTable(blocking(call.client), prefix_of(queue_of(call)))
         self.log: Log = {}
         self.is_local = True
+        self._is_partial = False
         self._is_in_line = False
         self._has_skipped = False
         self._no_deadline = Deadline(None)  # shared by all steps, so that an outage is reported once
@@ -104,20 +107,22 @@ class Reader:
                 self._has_skipped = True
             while True:
                 self._print(piece.data)
-                self._wanted = Wanted(piece.end)
+                self._wanted, self._is_partial = Wanted(piece.end), piece.is_partial
                 if not piece.data or piece.end >= first.size_bytes:
                     return ""
                 piece = get(self._wanted, is_first=False)
         except LogUnavailable as error:
             return str(error)
 
-    def finish(self, problem: str) -> None:
+    def finish(self, problem: str, *, is_running: bool = False) -> None:
         """Says what is missing. After a `problem` of `print_new`, prints the lines that the job has kept."""
         if "leftovers" in self.log:
             self.say(self.log["leftovers"])
         if not problem:
             if "problem" in self.log:
                 self.say(f"output is missing in the file: {self.log['problem']}")
+            if self._is_partial and not is_running:
+                self.say(PARTIAL)
             return
         kept = self.log.get("last_lines", "").splitlines(keepends=True)
         if self._wanted.lines is not None:
@@ -212,8 +217,10 @@ def print_once(call: Call, reader: Reader, job: Job) -> int:
     for log in found if "--attempt" in call.options else found[-1:]:
         reader.open(log, call.options.get("--tail"))
         problem = reader.print_new()
-        reader.finish(problem)
+        reader.finish(problem, is_running=job.state == RUNNING and log is job.logs[-1])
         code = exit_codes.FAILED if problem else code
+    if "pod" in reader.log and (silent := tooling.silent_workers(jobs_of(call), job)):
+        reader.say(f"newer output may be missing, because {machine_of(silent[0])} is not answering")
     return code
 
 
@@ -221,6 +228,14 @@ def why_no_log(call: Call, job: Job) -> str:
     if job.logs:
         attempts, ranks = (", ".join(map(str, sorted({log[key] for log in job.logs}))) for key in ("attempt", "rank"))
         return f"job {job.id} lists no such log, but those of attempts {attempts} and ranks {ranks}"
+    runners = [entry["who"] for entry in job.history if entry["state"] == RUNNING]
+    # A batch job keeps its link, but that of a pod is deleted with the pod.
+    if runners and is_launch(runners[-1]) and (is_link_to_pod(job.link) or not job.link):
+        rest = f"; `kubectl logs {job.link}` has its output" if job.link else ""
+        return (
+            f"job {job.id} lists no log: it has only just started, its image has raftkv 0.9.0, or its dispatcher "
+            f"keeps no output and has said why at its start{rest}"
+        )
     if job.has_run and job.link:
         return f"job {job.id} lists no log, but its runner has named a place: see {job.link}"
     if job.has_run:

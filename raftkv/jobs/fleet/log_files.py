@@ -8,6 +8,7 @@ from typing import BinaryIO, Final, NamedTuple
 from raftkv.common.limits import KIB
 
 PIECE_BYTES: Final = 256 * KIB
+PARTIAL: Final = "newer output may be missing, because the dispatcher has not finished its copy"
 
 _NAME: Final = re.compile(r"[^/\0]+\.\d+(?:\.rank\d+)?\.(\d{1,19})\.log")
 
@@ -31,6 +32,8 @@ class Piece(NamedTuple):
     """The size of the whole file."""
     skipped_bytes: int = 0
     """How much `Wanted.span_bytes` has left out before the piece. With `Wanted.lines`, it is an upper bound."""
+    is_partial: bool = False
+    """The file is a copy that has not reached the end of its source."""
 
     @property
     def end(self) -> int:

@@ -110,8 +110,9 @@ def _unpack_answer(machine: str, value: bytes) -> Piece:
         match json.loads(head):
             case {"problem": str(problem)}:
                 raise LogUnavailable(f"{machine} cannot read it: {problem}")
-            case {"offset": int(offset), "size_bytes": int(size_bytes), "skipped_bytes": int(skipped_bytes)}:
-                return Piece(offset, zlib.decompressobj().decompress(packed, PIECE_BYTES), size_bytes, skipped_bytes)
+            case {"offset": int(offset), "size_bytes": int(size_bytes), "skipped_bytes": int(skipped_bytes), **more}:
+                data = zlib.decompressobj().decompress(packed, PIECE_BYTES)
+                return Piece(offset, data, size_bytes, skipped_bytes, more.get("is_partial") is True)
     raise LogUnavailable(f"the answer of {machine} cannot be decoded")
 
 

@@ -98,6 +98,15 @@ def has_launched(dispatcher: str, worker: str) -> bool:
     return bool(slash) and dispatcher.partition("-")[2] == scope
 
 
+def link_to_pod(name: str) -> str:
+    """The link of a job that runs in this pod, as kubectl takes it."""
+    return f"pod/{name}"
+
+
+def is_link_to_pod(link: str) -> bool:
+    return link.startswith(link_to_pod(""))
+
+
 def lost_launches(dispatchers: Sequence[DispatcherRecord]) -> set[str]:
     """The names of the workers that are launches on a node which does not answer."""
     return {worker for one in dispatchers for worker in one.lost}

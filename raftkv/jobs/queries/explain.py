@@ -232,7 +232,8 @@ def _last_attempt(workers: Sequence[str], state: _QueueState) -> _Obstacle:
     sentence = f"Its last attempt was told to stop, but has not ended yet on {', '.join(workers[:NAMES_LISTED])}."
     if lost := [name for name in workers if name in state.silent]:
         words = f"waits for its last attempt; {_not_answering(lost)}"
-        return _Obstacle(words, f"{sentence} Not answering: {_machines_of(lost)}.")
+        advice = f"If the machine is off, `raftkv job declare-gone {machine_of(lost[0])}` lets the job start."
+        return _Obstacle(words, f"{sentence} Not answering: {_machines_of(lost)}. {advice}")
     if not any(one.name in workers for one in state.workers):
         sentence += " If that process no longer exists, `raftkv job fail-attempt` lets the job start."
     return _Obstacle(f"waits for its last attempt to stop on {_machines_of(workers)}", sentence)

@@ -45,11 +45,11 @@ async def declare_gone(tables: Sequence[JobTable], machine: str) -> dict[bytes, 
     The queues in which the machine has neither a worker nor a launch are left out.
     """
     own = [table for table in tables if await _leases_if_silent(table, machine)]
-    if own and await _answers_request(own[0], machine):
+    if own and await answers_request(own[0], machine):
         raise JobState(f"{machine} still answers, so nothing was freed: wait until its worker has stopped its jobs")
     launches = [(table, await _lost_launches(table, machine, is_worker=bool(own))) for table in tables]
     for table, found in launches:
-        if found and await _answers_request(table, *found.values()):
+        if found and await answers_request(table, *found.values()):
             raise JobState(
                 f"a pod on {machine} still answers, so nothing was freed: Kubernetes has lost contact with the node, "
                 "but its jobs are running"
@@ -130,7 +130,7 @@ async def _leases_if_silent(table: JobTable, machine: str) -> list[int]:
     return [*workers]
 
 
-async def _answers_request(table: JobTable, *machines: str) -> bool:
+async def answers_request(table: JobTable, *machines: str) -> bool:
     """Whether one of these machines or launches answers an empty request for a log (fleet/log_transfer.py).
 
     A worker that is stopping has given up its presence, but answers while its jobs save their state. Raises

@@ -18,7 +18,7 @@ from raftkv.client.recipes.pool import AsyncPool
 from raftkv.client.results import KeyValue, RangeResult, range_result
 from raftkv.client.sansio.txn import Range
 from raftkv.errors import InvalidRequest, JobNotFound, KeyNotFound, PermissionDenied, PoolNotFound
-from raftkv.jobs.fleet.log_files import PIECE_BYTES, Wanted
+from raftkv.jobs.fleet.log_files import PARTIAL, PIECE_BYTES, Wanted
 from raftkv.jobs.fleet.log_transfer import LogUnavailable, fetch_piece, is_written
 from raftkv.jobs.jobs import AsyncJobs
 from raftkv.jobs.model.job import (
@@ -463,7 +463,8 @@ async def read_log(call: RouteCall, queue_id: str, job_id: str) -> Json:
     decoder = getincrementaldecoder("utf-8")("backslashreplace")
     text = decoder.decode(piece.data, final=not is_growing)
     end = piece.end - len(decoder.getstate()[0])
-    return {"text": text, "next": end, "skipped_bytes": piece.skipped_bytes, "is_growing": is_growing, "problem": None}
+    read = {"text": text, "next": end, "skipped_bytes": piece.skipped_bytes, "is_growing": is_growing}
+    return read | {"problem": PARTIAL if piece.is_partial and not is_growing else None}
 
 
 async def change(call: RouteCall, queue_id: str, job_id: str) -> Json:

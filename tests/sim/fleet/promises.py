@@ -614,6 +614,8 @@ class Oracle:
             yield not able
         if names := says("Not answering: (.*)"):
             yield not any(hosts[name].is_up for name in names)
+        if names := says("If the machine is off, `raftkv job declare-gone (.*)` lets the job start"):
+            yield not hosts[names[0]].is_up and names[0] in self._still_at_work(job)
         if names := says("Drained: (.*)"):
             yield all(hosts[name].is_drained for name in names)
         if names := says("Its last attempt was told to stop, but has not ended yet on (.*)"):

@@ -451,3 +451,17 @@ def test_a_launch_on_an_unreachable_node_keeps_its_claim_and_is_reported_until_t
         pods.listed["a"] = pods.listed["a"]._replace(state="leaving", is_unreachable=is_unreachable)
         pods.dispatcher.run_pass()
         assert (pods.jobs.show("a").state, pods.dispatcher.lost) == ("running", (worker,) * is_unreachable)
+
+
+def test_a_missing_launch_keeps_its_claim_for_as_long_as_it_answers(pods, monkeypatch):
+    pods.site = pods.site._replace(has_answering_launches=True)
+    worker = pods.claim("a").job.owners[0]
+    answering = {worker}
+    monkeypatch.setattr(tooling, "answering_launches", lambda _, asked: [*answering.intersection(asked)])
+    pods.listed.clear()
+    for pods.now in (0, 10**3, 10**4):
+        pods.dispatcher.run_pass()
+    assert pods.jobs.show("a").state == "running"
+    answering.clear()
+    pods.now = 10**5
+    pods.until(lambda: "disappeared without a report" in pods.jobs.show("a").error)

@@ -180,6 +180,13 @@ def test_a_long_pull_goes_on_after_a_volume_that_came_late(kubectl, seconds_late
     assert launch.state == "starting" and "Pulling" in launch.text
 
 
+@pytest.mark.parametrize("code", [1, 75, 137, 143])
+def test_a_failed_probe_is_the_cause_of_any_exit_with_an_error(kubectl, code):
+    pod = copy.deepcopy(RECORDED["failed probe"])
+    pod["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"] = code
+    assert "Liveness probe failed" in launch_in(kubectl, pod).cause
+
+
 def test_a_probe_that_has_failed_without_stopping_the_job_is_no_cause(kubectl):
     pod = copy.deepcopy(RECORDED["failed probe"])
     pod["events"] = [event for event in pod["events"] if event["reason"] != "Killing"]

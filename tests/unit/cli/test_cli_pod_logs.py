@@ -100,8 +100,11 @@ class Site:
         else:
             yield io.BytesIO(stream_of(self.lines, query.get("sinceTime", [""])[0]))
 
+    def piece(self):
+        return asyncio.run(self.logs.read(f"/elsewhere/{NAME}", Wanted(span_bytes=1000)))
+
     def read(self):
-        return asyncio.run(self.logs.read(f"/elsewhere/{NAME}", Wanted(span_bytes=1000))).data
+        return self.piece().data
 
     def finish(self):
         self.state = {"terminated": {"exitCode": 0}}
@@ -124,8 +127,10 @@ def test_a_copy_gets_its_name_only_when_it_is_complete(site):
     wait_until((site.folder / "unfinished" / NAME).exists, "the copy")
     wait_until(lambda: site.read() == b"began\n", "the first line")
     assert site.logs.follow(site.job, LAUNCH) and not (site.folder / NAME).exists()
+    assert site.piece().is_partial
     site.lines.append(b"ended")
     site.finish()
+    assert not site.piece().is_partial
     assert site.read() == (site.folder / NAME).read_bytes() == b"began\nended"
 
 

@@ -39,6 +39,8 @@ class Site(NamedTuple):
     """Without this, `nodes` has only those on which launches were seen, and any other name can be avoided too."""
     cause_of_absence: str = ""
     """What has happened to a launch that is not listed any more. It is "" if the executor forgets them by itself."""
+    has_answering_launches: bool = False
+    """Whether a launch answers requests, which shows that it still runs although it is not listed."""
 
 
 class Demand(NamedTuple):

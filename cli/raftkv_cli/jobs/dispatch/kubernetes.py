@@ -12,6 +12,7 @@ from typing import Callable, Final, Mapping, NamedTuple
 
 from raftkv.jobs.model.job import Job
 from raftkv.jobs.model.options import user_resources
+from raftkv.jobs.placement.dispatchers import link_to_pod
 from raftkv_cli.jobs.dispatch import pod_status
 from raftkv_cli.jobs.dispatch.executor import (
     Assignment,
@@ -74,17 +75,13 @@ def launch_id_for(scope: str, pod_uid: str) -> str:
     return f"{scope}/{pod_uid[:18]}"
 
 
-def link_to(pod_name: str) -> str:
-    return f"pod/{pod_name}"
-
-
 class Kubernetes:
     def __init__(
         self, template: str, queue: str, ttl_s: float, gpu_resource: str, logs: str, say: Callable[[str], None]
     ) -> None:
         """`logs` is the folder for the copies of the pods' output."""
         self.grace_s = 0.0
-        self.site = Site(has_all_nodes=False, cause_of_absence=pod_status.DELETED)
+        self.site = Site(has_all_nodes=False, cause_of_absence=pod_status.DELETED, has_answering_launches=True)
         self.logs = logs
         self.why_no_logs = ""
         self.namespace = ""
@@ -227,7 +224,7 @@ class Kubernetes:
             blame=cause.blame,
             may_get_cause=not is_unreachable and pod_status.may_get_cause(pod, mark.container),
             is_unreachable=is_unreachable,
-            link=link_to(mark.name),
+            link=link_to_pod(mark.name),
         )
 
     def start(self, job: Job, scope: str, avoided: Avoided) -> None:

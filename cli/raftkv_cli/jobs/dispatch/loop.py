@@ -16,7 +16,7 @@ from raftkv.jobs import tooling
 from raftkv.jobs.model.job import QUEUED, RUNNING, TEXT_BYTES_MAX, Job, machine_of, shortened, waiting_text
 from raftkv.jobs.model.options import user_resources
 from raftkv.jobs.model.run_ends import Blame, unexplained_worker, was_last_run_killed, with_cause, without_launch
-from raftkv.jobs.placement.dispatchers import DispatcherRecord, cannot_run
+from raftkv.jobs.placement.dispatchers import DispatcherRecord, cannot_run, is_link_to_pod
 from raftkv.jobs.queries.explain import advice_on_silent
 from raftkv_cli.jobs.dispatch.active_jobs import ActiveJobs
 from raftkv_cli.jobs.dispatch.avoidance import Avoidance, described
@@ -128,7 +128,7 @@ class Dispatcher:
         self._note_lost(workers, launches)
         self._copy_logs(active)
         self._record_causes(holders, queued)
-        self._take_steps(situations)
+        self._take_steps(situations, workers)
 
     def stand_by(self) -> None:
         """In place of a pass, only follow the jobs, so that their changes do not pile up. Raises RaftKVError."""
@@ -245,14 +245,17 @@ class Dispatcher:
         with self._tolerating(job_id):
             self._active.note(tooling.change(self._jobs, job_id, changed))
 
-    def _take_steps(self, situations: Mapping[str, Situation]) -> None:
+    def _take_steps(self, situations: Mapping[str, Situation], workers: Mapping[str, str]) -> None:
         by_kind = defaultdict(list)
         for job_id, situation in situations.items():
             for step in decide(situation, grace_s=self._executor.grace_s, keep_s=self._limits.keep_s):
                 by_kind[step.kind].append((job_id, step))
+        missing = (job_id for job_id, step in by_kind["fail"] if step.launch and step.launch.state == "missing")
+        spared = self._spare_answering({workers[job_id]: job_id for job_id in missing})
         for job_id, step in by_kind["fail"]:
-            with self._tolerating(job_id):
-                self._fail(job_id, step)
+            if job_id not in spared:
+                with self._tolerating(job_id):
+                    self._fail(job_id, step)
         by_kind["report"].sort(key=lambda each: each[1].text == BEHIND)
         # Each kind has its share of the time, so that none starves. Removals free the quota that starts need.
         kinds = [by_kind["remove"], by_kind["start"], by_kind["report"]]
@@ -264,6 +267,22 @@ class Dispatcher:
                         continue
                 if self._clock() >= began_at + self._limits.pass_s * number / len(kinds):
                     break
+
+    def _spare_answering(self, missing: Mapping[str, str]) -> set[str]:
+        """`missing` has the jobs of missing launches, by worker. Returns the jobs that keep their claims for now.
+
+        A pod that was deleted by force goes on running if its kubelet is cut off.
+        """
+        answering: Sequence[str] = ()
+        if self._executor.site.has_answering_launches:
+            with suppress(JobState):  # The cluster is too full for the request.
+                answering = tooling.answering_launches(self._jobs, [*missing])
+        for worker in answering:
+            self._since[launch_id_of(worker), "missing", True] = self._clock()
+            self._say(
+                f"job {missing[worker]} keeps its claim: its pod was deleted, but still runs on {machine_of(worker)}"
+            )
+        return {missing[worker] for worker in answering}
 
     def _take(self, job_id: str, step: Step, situation: Situation) -> bool:
         """Returns whether the step has needed a request."""
@@ -328,14 +347,14 @@ class Dispatcher:
         # The claim is read after the job. If the launch had reported meanwhile, the next attempt would fail instead.
         job = self._jobs.show(job_id)
         if launch_id_of(tooling.holders(self._jobs, job_id).get(job_id, "")) == launch.id:
-            # The link of a batch job is its output, but that of a pod is the pod.
-            has_link = launch.state == "missing" and job.link and not self._executor.site.cause_of_absence
-            text = f"{step.text}; see {job.link}" if has_link else step.text
+            link = job.link if launch.state == "missing" else ""
+            is_link_gone = is_link_to_pod(link)  # That of a batch job is its output, which stays.
+            text = f"{step.text}; see {link}" if link and not is_link_gone else step.text
             with suppress(Unusable):  # Another template may have launched it.
                 text = _with_output(step._replace(text=text), self._executor.demand(job))
             self._active.note(self._jobs.fail_attempt(job_id, text, if_revision=job.revision))
-            if launch.state == "missing" and not has_link:
-                self._change(job_id, lambda failed: without_launch(failed, f":{launch.id}", job.link))
+            if is_link_gone:
+                self._change(job_id, lambda failed: without_launch(failed, f":{launch.id}", link))
             self._say(f"job {job_id}: {'the attempt has failed' if job.state == RUNNING else 'freed'}: {text}")
 
     @contextmanager

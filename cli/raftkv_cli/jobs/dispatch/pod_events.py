@@ -4,7 +4,6 @@ import time
 from contextlib import suppress
 from typing import Callable, Final, Mapping, Sequence
 
-from raftkv.common.exit_codes import SAVED
 from raftkv_cli.jobs.dispatch import pod_status
 from raftkv_cli.jobs.dispatch.executor import ExecutorError
 from raftkv_cli.jobs.dispatch.kubectl import Json, request
@@ -14,7 +13,6 @@ INTERVAL_S: Final = 15.0
 """The events of a pod are read when it has been starting for so long, and then at this interval."""
 READS_MAX: Final = 5
 """For so many starting pods in one pass."""
-KILLED: Final = 137
 _BLOCKING: Final = ("FailedMount", "FailedAttachVolume", "FailedMapVolume", "FailedCreatePodSandBox")
 
 
@@ -64,7 +62,7 @@ def _is_being_set_up(pod: Json, container: str) -> bool:
 
 
 def _may_have_failed_probe(pod: Json, container: str) -> bool:
-    if "deletionTimestamp" in pod["metadata"] or pod_status.exit_code_of(pod, container) not in (SAVED, KILLED):
+    if "deletionTimestamp" in pod["metadata"] or not pod_status.exit_code_of(pod, container):
         return False
     own = (each for each in pod["spec"]["containers"] if each["name"] == container)
     return any({"livenessProbe", "startupProbe"} & each.keys() for each in own)

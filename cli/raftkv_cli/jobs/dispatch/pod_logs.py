@@ -134,10 +134,11 @@ class PodLogs:
 
     def _read(self, name: str, wanted: Wanted) -> Piece:
         problem = copy.problem if (copy := self._copy_named(name)) else ""
-        for path in self._places_of(name):  # In this order, a copy that is just being moved is found.
+        unfinished, finished = self._places_of(name)
+        for path in (unfinished, finished):  # In this order, a copy that is just being moved is found.
             with suppress(FileNotFoundError, NotADirectoryError):
-                if (piece := read_piece(path, wanted)).size_bytes or not problem:
-                    return piece
+                if (piece := read_piece(path, wanted)).data or not problem:
+                    return piece._replace(is_partial=path == unfinished)
         if len(self._copies) >= RUNNING_MAX:
             problem = problem or f"it follows at most {RUNNING_MAX} running pods, and copies the others at their end"
         raise OSError(problem or self._executor.why_no_logs or NO_COPY)

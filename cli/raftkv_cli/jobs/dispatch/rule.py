@@ -2,6 +2,7 @@
 
 - Nothing that happens before the claim uses an attempt, so no exit code or reason has to be understood.
 - A claim is freed only when its launch has ended, or has been missing for longer than it can take to stop.
+  The dispatcher also asks a missing pod, and waits again if that answers.
 - A launch whose command runs is never removed. It stops by itself when its job is cancelled.
 """
 

@@ -15,9 +15,10 @@ from raftkv.jobs.model.job import Job
 from raftkv.jobs.model.options import RUNS_COMMANDS
 from raftkv.jobs.model.resources import has_all
 from raftkv.jobs.model.run_ends import UNSAVED_IN_PODS_MAX, UNSAVED_IN_SLURM_MAX, unsaved_in_a_row
+from raftkv.jobs.placement.dispatchers import link_to_pod
 from raftkv_cli.jobs.dispatch import directives, squeue
 from raftkv_cli.jobs.dispatch.executor import ExecutorError
-from raftkv_cli.jobs.dispatch.kubernetes import launch_id_for, link_to
+from raftkv_cli.jobs.dispatch.kubernetes import launch_id_for
 from raftkv_cli.jobs.work.launch import torch_variables
 from raftkv_cli.output import write_message
 from raftkv_cli.stop_signals import StopSignals
@@ -83,7 +84,7 @@ class OwnPod:
     def __init__(self, scope: str) -> None:
         self.node = os.environ["RAFTKV_POD_NODE"]
         self.id = launch_id_for(scope, os.environ["RAFTKV_POD_UID"])
-        self.link = link_to(os.environ["RAFTKV_POD_NAME"])
+        self.link = link_to_pod(os.environ["RAFTKV_POD_NAME"])
         self.handle = f"{os.environ['RAFTKV_POD_NAME']}/{os.environ['RAFTKV_POD_UID']}"
 
     def enter(self, job: Job) -> dict[str, str]:

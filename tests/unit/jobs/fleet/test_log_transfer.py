@@ -7,7 +7,7 @@ import os
 import pytest
 
 from raftkv.jobs.fleet import log_files
-from raftkv.jobs.fleet.log_files import Wanted, read_piece
+from raftkv.jobs.fleet.log_files import Piece, Wanted, read_piece
 from raftkv.jobs.fleet.log_transfer import LogServer, LogUnavailable, fetch_piece
 from raftkv.jobs.storage.keys import LogKeys
 from raftkv.testing import Cluster
@@ -31,9 +31,9 @@ def test_the_last_lines_are_those_of_tail(tmp_path, monkeypatch, text):
 def test_a_span_leaves_out_the_beginning_and_a_truncated_file_begins_again(tmp_path):
     (tmp_path / NAME).write_bytes(b"0123456\n89")
     path = str(tmp_path / NAME)
-    assert read_piece(path, Wanted(2, span_bytes=3)) == (7, b"\n89", 10, 5)
-    assert read_piece(path, Wanted(lines=1, span_bytes=4)) == (8, b"89", 10, 0)
-    assert read_piece(path, Wanted(lines=2, span_bytes=4)) == (6, b"6\n89", 10, 6)
+    assert read_piece(path, Wanted(2, span_bytes=3)) == Piece(7, b"\n89", 10, 5)
+    assert read_piece(path, Wanted(lines=1, span_bytes=4)) == Piece(8, b"89", 10, 0)
+    assert read_piece(path, Wanted(lines=2, span_bytes=4)) == Piece(6, b"6\n89", 10, 6)
     assert read_piece(path, Wanted(11)).offset == 0
 
 

@@ -216,7 +216,7 @@ function Output({ log, path, hasRanks }) {
       ${log.devices && ` (devices ${log.devices.join(", ")})`}
       ${log.problem && ` (output is missing: ${log.problem})`}</p>
     <p><button type="button" onClick=${() => setWanted(!isWanted)}>${isWanted ? "Hide output" : "Show output"}</button></p>
-    ${shown?.problem && html`<${Message} title="The output cannot be fetched."><p>${shown.problem}</p><//>`}
+    ${shown?.problem && html`<${Message} title=${shown.text ? "The output is not complete." : "The output cannot be fetched."}><p>${shown.problem}</p><//>`}
     ${text ? html`<pre tabindex="0">${text}</pre>` : shown && !shown.problem && html`<p class="quiet">There is no output.</p>`}`;
 }
 
