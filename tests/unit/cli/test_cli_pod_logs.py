@@ -145,6 +145,17 @@ def test_trouble_is_said_once_and_a_pod_that_is_gone_meanwhile_leaves_a_note(sit
     assert b"output may be missing" in site.read() and len(site.said) == 1
 
 
+@pytest.mark.parametrize("has_reported", [True, False])
+def test_the_copy_of_a_pod_that_is_gone_is_complete_only_if_its_attempt_has_ended(site, has_reported):
+    site.logs.on_change(site.job)
+    wait_until((site.folder / "unfinished" / NAME).exists, "the copy")
+    if has_reported:
+        site.logs.on_change(Job("a", "", state="queued", logs=site.job.logs))
+    site.is_gone = True
+    wait_until((site.folder / NAME).exists, "the copy")
+    assert (site.read() == b"began\n") == has_reported
+
+
 @pytest.mark.parametrize(
     "forged", [{"pod": f"train-0/{uuid.UUID(int=2)}"}, {"pod": f"../x/{UID}"}, {"path": ".bashrc"}]
 )

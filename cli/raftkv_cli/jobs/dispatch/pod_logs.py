@@ -163,8 +163,8 @@ class PodLogs:
         while True:
             try:
                 pod = self._look_up(copy)
-                if pod is None:
-                    self._finish(copy, is_cut=is_cut)
+                if pod is None:  # A stream also ends without an error if its kubelet stops, and the job then runs on.
+                    self._finish(copy, is_cut=is_cut or copy.is_running)
                     return None
                 container = mark_of(pod).container
                 has_ended = pod_status.state_of(pod, container)[0] == "ended"
