@@ -119,7 +119,7 @@ test-slurm: $(DEV) torch
 	$(PYTEST) tests/slurm tests/integration/test_runners.py
 
 # Kubernetes with raftkv as its etcd, and the Helm chart, the runbooks and `job dispatch`, also on real kubelets; needs micromamba
-# and root.
+# and root; 17 minutes.
 test-kubernetes: $(DEV)
 	@tools/install_packages.sh kubernetes
 	$(PYTEST) -rs tests/kubernetes

@@ -308,6 +308,7 @@ def role_and_image_of_0_9(site):
     site.submit("echo no data; exit 4", "--attempts=1", job_id="b")
     site.ends()
     link = site.ends(job_id="b", state="failed")["link"]
+    site.until(lambda: site.kubectl("get", link, "-o=jsonpath={.status.phase}") == "Failed")
     holds_for(lambda: site.kubectl("logs", link) == "no data\n", "the failed pod", seconds=6)
     assert link in site.ask("logs", "b").stderr
     site.until(lambda: not site.pods())

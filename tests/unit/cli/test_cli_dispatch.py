@@ -465,3 +465,13 @@ def test_a_missing_launch_keeps_its_claim_for_as_long_as_it_answers(pods, monkey
     answering.clear()
     pods.now = 10**5
     pods.until(lambda: "disappeared without a report" in pods.jobs.show("a").error)
+
+
+def test_a_launch_whose_job_has_ended_before_its_start_is_listed_stays_until_its_end_is(pods):
+    pods.claim("a").complete()
+    pods.listed["a"] = pods.listed["a"]._replace(state="starting")
+    for _ in range(3):
+        pods.dispatcher.run_pass()
+    assert pods.listed
+    pods.end("a")
+    pods.until(lambda: not pods.listed)

@@ -22,7 +22,7 @@ from raftkv_cli.jobs.dispatch.active_jobs import ActiveJobs
 from raftkv_cli.jobs.dispatch.avoidance import Avoidance, described
 from raftkv_cli.jobs.dispatch.executor import Demand, Executor, ExecutorError, Unusable, last_line
 from raftkv_cli.jobs.dispatch.pod_logs import PodLogs
-from raftkv_cli.jobs.dispatch.rule import Launch, Situation, Step, decide, launch_id_of, unused_launches
+from raftkv_cli.jobs.dispatch.rule import Launch, Situation, Step, decide, has_run, launch_id_of, unused_launches
 
 COPY_S: Final = 120.0
 """How long a launch that has ended is kept for an unfinished copy of its output. Its sidecars may occupy a node."""
@@ -296,6 +296,8 @@ class Dispatcher:
         if _progress_of(now) != _progress_of(job):
             return True  # The watch lags, and the launch or another dispatcher may be ahead.
         if (launch := step.launch) is not None:
+            if now is not None and launch.state != "ended" and launch.age_s < COPY_S and has_run(now, launch):
+                return True  # A short job ends before the kubelet reports its start, and serves its output.
             if now is not None and launch.link and launch.state == "ended":
                 self._change(job_id, lambda job: without_launch(job, f":{launch.id}", launch.link))
             self._executor.remove(launch.handle)
