@@ -49,9 +49,9 @@ def tell_story(login, runner):
     assert outputs == [f"training with rate {rate}\n" for rate in (0.1, 0.01, 0.001)]
 
     # A job has its directory and variables. After a failure it runs again, and each attempt has its log.
-    fails_once = (
-        '#SBATCH --error=flaky.err\necho "$RATE in $PWD"; test -e seen || { touch seen; echo "no data" >&2; exit 3; }'
-    )
+    # A container runtime reads stdout and stderr separately, so only the pause gives the two lines an order.
+    fails_once = """#SBATCH --error=flaky.err
+echo "$RATE in $PWD"; test -e seen || { touch seen; sleep 1; echo "no data" >&2; exit 3; }"""
     submit("flaky", fails_once, "--env RATE=0.5")
     raftkv("wait flaky")
     assert raftkv("logs flaky --attempt 1").stdout == f"0.5 in {login.folder}\nno data\n"

@@ -473,5 +473,5 @@ def test_a_launch_whose_job_has_ended_before_its_start_is_listed_stays_until_its
     for _ in range(3):
         pods.dispatcher.run_pass()
     assert pods.listed
-    pods.end("a")
+    pods.listed["a"] = pods.listed["a"]._replace(state="ended")
     pods.until(lambda: not pods.listed)
