@@ -9,8 +9,11 @@ from contextlib import ExitStack
 import pytest
 
 import raftkv
+from raftkv.jobs import tooling
+from raftkv.jobs.fleet.log_files import PARTIAL, Piece
+from raftkv.jobs.fleet.logs import store_log
 from raftkv_cli.jobs.dispatch import presence, surroundings
-from raftkv_cli.jobs.dispatch.executor import ExecutorError
+from raftkv_cli.jobs.dispatch.executor import Assignment, ExecutorError
 from raftkv_cli.jobs.dispatch.squeue import BatchJob
 from tests.support import instant_slurm, runners
 from tests.support.processes.console import Browser, to_id
@@ -142,9 +145,48 @@ def test_a_deleted_registration_is_written_again_and_an_intact_one_is_not(kv, cl
     assert not kv.jobs("q").workers(dispatchers=True)
 
 
-def registered(cluster, executor, lost=()):
+def registered(cluster, executor, lost=(), read=None):
     about = presence.DispatcherRecord(executor, "0123abcd", "login", lost=lost), []
-    return presence.Presence({"endpoints": cluster.endpoints}, b"jobs/", lambda: about, "", "", (), print)
+    logs = "/copies" if read else ""
+    return presence.Presence({"endpoints": cluster.endpoints}, b"jobs/", lambda: about, "", logs, (), print, read)
+
+
+def test_an_unfinished_copy_of_a_pods_output_is_named_once_its_attempt_has_ended(login, kv, cluster):
+    async def read(path, wanted):
+        return Piece(0, b"began\n", 6, is_partial=is_partial)
+
+    def remarks():
+        printed, shown = login.run("raftkv job logs a"), browser.ask(route, {"path": path})[1]
+        assert printed.stdout == shown["text"] == "began\n"
+        return PARTIAL in printed.stderr, shown["problem"]
+
+    jobs, is_partial = kv.jobs("jobs", worker="n1:0123abcd/01234567-89ab-cdef"), True
+    jobs.submit("true", job_id="a")
+    claim = jobs.claim(job_id="a")
+    path = f"/copies/a.1.{claim.token}.log"
+    tooling.run_with(claim, lambda own: store_log(own, "kubernetes-0123abcd", path, pod="train-0/uid"))
+    browser, route = Browser(cluster.nodes[0]), f"/api/v1/queues/{to_id('jobs:jobs')}/jobs/{to_id('a')}/log"
+    browser.get("session")
+    with registered(cluster, "kubernetes", read=read):
+        assert remarks() == (False, None)
+        claim.complete()
+        assert remarks() == (True, PARTIAL)
+        is_partial = False
+        assert remarks() == (False, None)
+
+
+def test_of_several_missing_pods_only_those_that_run_answer(login, kv):
+    workers = [f"n1:0123abcd/{uid}" for uid in ("running", "dead")]
+    jobs = kv.jobs("jobs")
+    job = jobs.submit("touch began; sleep 999", job_id="a")
+    launch = json.dumps(Assignment("kubernetes", "0123abcd", job.order, 1, 0, "")._asdict())
+    pod = "RAFTKV_POD_NODE=n1 RAFTKV_POD_NAME=train-0 RAFTKV_POD_UID=running"
+    process = login.start(f"{pod} exec raftkv job claim a --launch '{launch}'", "pod.out")
+    wait_until((login.folder / "began").exists, "the job")
+    wait_until(lambda: tooling.answering_launches(jobs, workers) == workers[:1], "the answer")
+    process.send(signal.SIGTERM)
+    process.wait_exit()
+    assert tooling.answering_launches(jobs, workers) == []
 
 
 def test_a_launch_is_declared_gone_only_if_its_executor_has_lost_its_node(login, kv, cluster):
