@@ -121,6 +121,7 @@ def _filter_signals(parent: int, is_parent_alive: Callable[[], bool], inherited:
 @cache
 def _wrap_multiprocessing() -> None:
     """The wrappers stay, because the fork server outlasts the block, and later children have to unblock its signals."""
+    _wrap_terminate()
     util: Any = multiprocessing.util
     spawn: Any = multiprocessing.spawn
     util.spawnv_passfds = partial(_start_interpreter, util.spawnv_passfds)
@@ -162,7 +163,6 @@ class _FirstCalls:
             server = sys.modules["multiprocessing.forkserver"]._forkserver._forkserver_pid
             inherited = numbers if server is None else _helpers.get(server, set())  # A missing server starts next.
             if inherited:
-                _wrap_terminate(popen)
                 # The child may find raftkv only on the program's import path.
                 calls.append(_Call(multiprocessing.spawn.prepare, {"sys_path": self._import_path}))
                 calls.append(_Call(_begin_served_child, os.getpid(), inherited, numbers))
@@ -172,12 +172,14 @@ class _FirstCalls:
         return tuple, (calls,)
 
 
-@cache
-def _wrap_terminate(popen: Any) -> None:
-    """Make `terminate` wait while the child has a SIGTERM pending, as it can have until its filter has started.
+def _wrap_terminate() -> None:
+    """Make `terminate` wait while the child has a SIGTERM pending, because its filter has not started or not run yet.
 
     The kernel would merge the two signals and keep the first sender, so the child would ignore its parent's.
     """
+    from multiprocessing import popen_fork  # imported late, because that fails on Windows
+
+    popen: Any = popen_fork.Popen  # The class of the fork server's children inherits from it.
     terminate = popen.terminate
 
     def terminate_separately(self: Any) -> None:

@@ -116,6 +116,24 @@ def test_the_parent_can_terminate_a_child_that_another_has_signalled_while_it_st
     """) == ([str(-signal.SIGTERM)], "", 0)
 
 
+def test_the_parent_can_terminate_a_forked_child_that_has_not_run_since_another_has_signalled_it(run):
+    assert run("""
+        import threading
+        context = multiprocessing.get_context("fork")
+        with raftkv.stoppable():
+            (child := context.Process(target=sleep, args=[ready := context.Event()])).start()
+            ready.wait()
+            os.kill(child.pid, signal.SIGSTOP)
+            os.waitpid(child.pid, os.WUNTRACED)
+            os.system(f"kill -TERM {child.pid}")
+            threading.Timer(1, os.kill, [child.pid, signal.SIGCONT]).start()
+            child.terminate()
+            child.join(20)
+            print(child.exitcode)
+            child.kill()
+    """) == ([str(-signal.SIGTERM)], "", 0)
+
+
 def test_the_parent_can_terminate_a_child_at_any_time(run):
     assert run("""
         with raftkv.stoppable():
