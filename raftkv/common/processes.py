@@ -1,10 +1,11 @@
-"""Reads what Linux says about a process in /proc/PID/stat.
+"""Reads what Linux says about a process in /proc/PID.
 
 Supervisors and watchdogs import this module without site-packages, so it needs only the standard library.
 """
 
 import os
 import signal
+import stat
 from contextlib import suppress
 from typing import Iterable, Iterator, NamedTuple
 
@@ -65,3 +66,18 @@ def read_processes(pids: Iterable[int]) -> Iterator[Process]:
 def all_pids() -> list[int]:
     """Returns the pids of all processes on the machine, or an empty list without /proc."""
     return [int(name) for name in os.listdir("/proc") if name.isdigit()] if os.path.isdir("/proc/self") else []
+
+
+def paths_open_for_writing(pid: int) -> Iterator[str]:
+    """The real paths that a process can write through a descriptor or a shared mapping, as far as /proc shows them."""
+    with suppress(OSError):  # it has exited, or belongs to another user
+        for descriptor in os.listdir(f"/proc/{pid}/fd"):
+            link = f"/proc/{pid}/fd/{descriptor}"
+            with suppress(OSError):  # it was closed meanwhile
+                if os.lstat(link).st_mode & stat.S_IWUSR:  # The link has the mode in which the file was opened.
+                    yield os.readlink(link)
+        with open(f"/proc/{pid}/maps", "rb") as mappings:
+            for line in mappings:
+                fields = line.rstrip(b"\n").split(maxsplit=5)  # addresses, permissions, offset, device, inode, path
+                if len(fields) == 6 and b"w" in fields[1] and b"s" in fields[1]:
+                    yield os.fsdecode(fields[5])

@@ -44,6 +44,8 @@ class Work(NamedTuple):
     """If the command catches SIGUSR1 or SIGUSR2, it alone gets the signal, as from Slurm's `--signal=B:`."""
     on_warning: Callable[[int], None] = lambda _: None
     """Gets the holder's latest SIGUSR1 or SIGUSR2 after the command's exit, even if the command has survived it."""
+    result: str = ""
+    """The path that a merge writes. The merge has failed if one of its leftovers is stopped while it writes there."""
 
 
 class Facts(NamedTuple):

@@ -22,7 +22,7 @@ from functools import partial
 from types import FrameType
 from typing import Callable, Iterator, Mapping, NamedTuple, Sequence
 
-from raftkv.common.processes import all_pids, read_processes
+from raftkv.common.processes import Process, all_pids, read_processes
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.output import is_interactive, write_message
@@ -43,6 +43,7 @@ from raftkv_cli.supervision.exit_cause import (
 )
 from raftkv_cli.supervision.leftovers import WAIT, Leftovers, Rules, Sent
 from raftkv_cli.supervision.listener import ChildrenListener, Listener
+from raftkv_cli.supervision.stop_report import listed
 from raftkv_cli.supervision.supervisor import (
     MARK_VARIABLE,
     NEVER,
@@ -172,7 +173,9 @@ class HeldCommand:
             # The listener would count as a leftover. Its exit can also reveal a signal, so the cause is decided again.
             self.target.listener.stop()
             cause = self._wait_for_cause(code)
-            self._wait_for_leftovers(cause, code)
+            if stopped_writers := self._wait_for_leftovers(cause, code):
+                say_incomplete(self.rules, stopped_writers)
+                code = exit_codes.FAILED
         facts = self._facts(code)
         if to_pass_on:
             # Pass the terminal's signal on, or a script that waits for this process would continue.
@@ -181,7 +184,7 @@ class HeldCommand:
             say_overdue(self.rules, "was stopped")
         if self.work and facts.warning_signal:
             self.work.on_warning(facts.warning_signal)
-        outcome = outcome_of(cause, facts, awaits_leftovers=self.rules.leftovers == WAIT)
+        outcome = outcome_of(cause, facts, awaits_leftovers=self.rules.choice_after(code) == WAIT)
         return KilledByWarning(*outcome) if was_killed_by_warning else outcome
 
     @contextmanager
@@ -222,8 +225,10 @@ class HeldCommand:
             time.sleep(min(CHECK_SECONDS, patience_seconds(facts) - facts.seconds_since_exit))
         return cause
 
-    def _wait_for_leftovers(self, cause: Cause, code: int) -> None:
-        leftovers = Leftovers(self.supervisor, self.rules, self.target.forwarded, self.lost)
+    def _wait_for_leftovers(self, cause: Cause, code: int) -> list[Process]:
+        """Returns those that were stopped while they were writing the work's result."""
+        result = self.work.result if self.work else ""
+        leftovers = Leftovers(self.supervisor, self.rules, self.target.forwarded, self.lost, result)
         match cause:
             case Cause.LOST:
                 leftovers.wait()
@@ -237,6 +242,7 @@ class HeldCommand:
                 leftovers.after_signal(self.target.warning)
             case Cause.OWN_EXIT:
                 leftovers.after_own_exit(code)
+        return leftovers.stopped_writers
 
     def _facts(self, code: int) -> Facts:
         target, limit = self.target, self.time_limit
@@ -260,6 +266,15 @@ class HeldCommand:
 
 def say_overdue(rules: Rules, what: str) -> None:
     write_message(rules.verb, f"lock_lost: COMMAND {what}, because its lease was not renewed in time (--ttl)")
+
+
+def say_incomplete(rules: Rules, writers: Sequence[Process]) -> None:
+    names = listed([f"{each.pid} ({each.name})" for each in writers])
+    write_message(
+        rules.verb,
+        f"the result may be incomplete, because --leftovers end has stopped processes that were writing it: {names}. "
+        "Let COMMAND wait for them, or leave the option out",
+    )
 
 
 def reap_orphans(spared: set[int], ended: threading.Event, on_exit: Callable[[int], None]) -> None:

@@ -11,9 +11,9 @@ import threading
 import time
 from typing import NamedTuple, Sequence
 
-from raftkv.common.processes import Process, all_pids, read_process
+from raftkv.common.processes import Process, all_pids, paths_open_for_writing, read_process
 from raftkv_cli.output import write_message
-from raftkv_cli.supervision.stop_report import StopReport, listed
+from raftkv_cli.supervision.stop_report import StopReport, does_no_work, listed
 from raftkv_cli.supervision.supervisor import NEVER, Supervisor, lease_clock, runs_under_timeout
 
 KEEP, END, WAIT = "keep", "end", "wait"
@@ -28,13 +28,18 @@ class Rules(NamedTuple):
     is_grace_given: bool = False
     """Whether the user gave --grace. Only then does it also limit leftovers after this process's first stop signal."""
     leftovers: str = ""
-    """What to do after the command exits by itself: KEEP, END or WAIT. Empty means KEEP after success, else END."""
+    """The user's choice of what to do after the command exits by itself: KEEP, END or WAIT. See `choice_after`."""
     ttl_seconds: float = NEVER
     verb: str = ""
     stops_before_expiry: bool = False
     """Whether all processes must have exited before the lease can expire."""
     is_killed_by_executor: bool = False
     """Whether Slurm or Kubernetes decides on SIGKILL. They can repeat SIGTERM, which then starts no grace period."""
+    default_after_success: str = KEEP
+
+    def choice_after(self, code: int) -> str:
+        """KEEP, END or WAIT, for a command that has exited by itself with this code."""
+        return self.leftovers or (END if code else self.default_after_success)
 
     @property
     def orphan_grace_seconds(self) -> float:
@@ -68,25 +73,58 @@ class Leftovers:
     """The leftovers of one command. Each public method handles a way in which the command can have exited.
 
     `forwarded` lists the stop signals that were forwarded to the command, and grows when another one arrives.
+    `result` is the path of the file or folder that the command has to write, if it has one.
     """
 
-    def __init__(self, supervisor: Supervisor, rules: Rules, forwarded: Sequence[Sent], lost: threading.Event) -> None:
+    def __init__(
+        self, supervisor: Supervisor, rules: Rules, forwarded: Sequence[Sent], lost: threading.Event, result: str = ""
+    ) -> None:
         self._supervisor = supervisor
         self._rules = rules
         self._forwarded = forwarded
         self._lost = lost
         self._signalled: set[int] = set()
         self._report = StopReport(supervisor)
+        self._result = result
+        self.stopped_writers: list[Process] = []
+        """The leftovers of a successful command that got SIGTERM or SIGKILL while they were writing its result."""
 
     def after_own_exit(self, code: int) -> None:
         """The command exited without being told to. Keeps, stops or awaits the leftovers, as the rules say."""
-        choice = self._rules.leftovers or (END if code else KEEP)
+        choice, supervisor = self._rules.choice_after(code), self._supervisor
         if choice == END:
             self._report.omit_fork_servers()
-            self._supervisor.stop(self._rules.grace_seconds)
+            guards_result = bool(self._result) and code == 0
+            if guards_result:
+                # Otherwise a process could open the result between the check and its SIGTERM. `stop` resumes them.
+                supervisor.send(signal.SIGSTOP)
+                self.stopped_writers = self._writers()
+            supervisor.stop(self._rules.grace_seconds)
             self._say_stopped("--leftovers wait lets them finish")
+            if guards_result and not self.stopped_writers:
+                self._wait_for_late_writers()
         if choice != KEEP:
             self.wait()
+
+    def _writers(self) -> list[Process]:
+        """The processes that have the result, or a file in it, open for writing."""
+        inside = os.path.join(os.path.realpath(self._result), "")
+        return [
+            each
+            for each in self._supervisor.find()
+            if any(f"{path}/".startswith(inside) for path in paths_open_for_writing(each.pid))
+            and not does_no_work(each)
+        ]
+
+    def _wait_for_late_writers(self) -> None:
+        """Waits through the grace period. A process may write the result at SIGTERM, and SIGKILL would cut it short."""
+        writers: list[Process] = []
+        for _ in self._supervisor.remaining():
+            if self._supervisor.killed_at != NEVER:
+                break
+            writers = self._writers()
+        if self._supervisor.killed_at != NEVER:
+            self.stopped_writers = writers
 
     def after_signal(self, sent: Sent) -> None:
         """The command was forwarded a stop signal. Waits for the leftovers, without a limit unless --grace is given."""

@@ -27,16 +27,8 @@ class StopReport:
         self._is_kill_reported = supervisor.killed_at != NEVER
 
     def omit_fork_servers(self) -> None:
-        """Leaves out the fork server of multiprocessing, which does no work and exits just after its program.
-
-        Its children have the same command line. They do the work, so they are reported. A process that is already
-        exiting has no command line, and is left out whatever it was. So is the resource tracker, which may be too young
-        to ignore SIGTERM yet. Call this before the signal.
-        """
-        for each in self._supervisor.find():
-            is_fork_server = _runs(each.pid, FORK_SERVER_PROGRAM) and not _runs(each.parent, FORK_SERVER_PROGRAM)
-            if is_fork_server or _runs(each.pid, TRACKER_PROGRAM) or _is_exiting(each.pid):
-                self._reported.add(each.identity)
+        """Leaves out the processes that do no work. Call this before the signal."""
+        self._reported.update(each.identity for each in self._supervisor.find() if does_no_work(each))
 
     def take_messages(self, advice: str = "") -> list[str]:
         """Returns the messages about what was sent since the last call. The first of them ends with `advice`."""
@@ -52,6 +44,16 @@ class StopReport:
         if messages and advice:
             messages[0] += f"; {advice}"
         return messages
+
+
+def does_no_work(process: Process) -> bool:
+    """Whether the process is the fork server or the resource tracker of multiprocessing, or is already exiting.
+
+    Those two exit just after their program. The fork server's children have the same command line, but they do the
+    work. The tracker may be too young to ignore SIGTERM yet. An exiting process has no command line to tell what it was.
+    """
+    is_fork_server = _runs(process.pid, FORK_SERVER_PROGRAM) and not _runs(process.parent, FORK_SERVER_PROGRAM)
+    return is_fork_server or _runs(process.pid, TRACKER_PROGRAM) or _is_exiting(process.pid)
 
 
 def _runs(pid: int, program: bytes) -> bool:
