@@ -78,6 +78,7 @@ nav:
       - Behaviour and limits:
           - reference/client.md
           - reference/jobs.md
+          - reference/merges.md
           - reference/sharing.md
           - reference/torch.md
           - reference/adapters.md

@@ -12,7 +12,7 @@ holder, and nobody is refused because of a waiter that is about to leave.
 
 import os
 from functools import partial
-from typing import TYPE_CHECKING, Any, Callable, Final, NamedTuple, Sequence
+from typing import TYPE_CHECKING, Any, Callable, Final, Iterable, NamedTuple, Sequence
 
 from raftkv.client.recipes.base import owners
 from raftkv.client.recipes.base.adapter import LeaseHandle, new_name_on
@@ -262,43 +262,80 @@ class AsyncLock(AsyncAcquirable):
     async def publish(
         self,
         key: Bytes,
-        merge: Callable[[str | None, str], object],
+        merge: Callable[[str | None, str], object] | Callable[[str | None, str, list[Any]], object],
         *,
         folder: str | os.PathLike[str],
         once: Bytes | None = None,
+        inputs: Iterable[Bytes] | None = None,
+        keep: int | None = None,
     ) -> str:
         """Call `merge(old, new)`, and then store the name of its result in `key`, if the lock has lasted.
 
-        Requests are repeated through an outage for as long as the lock is valid. No file is ever deleted.
+        Requests are repeated through an outage for as long as the lock is valid. Only `keep` deletes files.
         A merge that returns counts as complete. So it must not return early at `at_risk`, or at a signal that it
         handles itself outside `raftkv.stoppable`. It must not change or move `old`.
 
         Args:
             key: The pointer. Its value is a name in `folder`: `models/a.pt` gets `a.TOKEN.RANDOM.pt`.
             merge: Reads the path `old`, which is None at first, and creates the file or folder `new`. It returns None
-                when that is complete, and otherwise raises. With asyncio, a plain function runs in a thread.
-            folder: The folder that all machines share. Results under a URL are neither checked nor synced.
+                when that is complete, and otherwise raises. With asyncio, a plain function runs in a thread. If the
+                call is cancelled, the lock's release and the next `publish` wait for that thread.
+            folder: The folder that all machines share. Results under a URL are neither checked nor synced, but files
+                that the merge leaves in a local path of the same spelling are refused.
             once: A key that records this merge, in the same transaction. If it does already, `merge` is not called.
-                If you delete the pointer or set it back, delete the records of the undone merges too.
+                If you delete the pointer or set it back by hand, delete the records of the undone merges too.
+            inputs: Several such keys, instead of `once`. The call is then `merge(old, new, todo)`, and has to add
+                exactly the inputs in the list `todo`, which are those without a record. More than 100 are merged and
+                published 100 at a time, so after an error, the earlier hundreds stay published.
+            keep: Before the merge, delete the drafts of failed merges and all but this many results, and list the merge
+                for `undo`. The folder needs room for one more. Only files that were written with `keep` for this
+                pointer are deleted, also if another key names them. A symbolic link in `folder` spares its target.
+                The list is in the key `raftkv.results/KEY`.
 
         Returns:
             The path of the current result.
 
         Raises:
-            LockLost: The lock was lost, and nothing was published.
+            LockLost: The lock was lost, and the merge was not published.
             PreconditionFailed: Another merge has moved the pointer meanwhile.
-            InvalidRequest: The lock is shared, the folder or a result is missing, or `once` belongs to another pointer.
-            TypeError: `merge` has returned something other than None, and nothing was published.
+            InvalidRequest: The lock is shared, or the folder or a result is missing. Or an input's record belongs to
+                another pointer, or to a merge that was rolled back. Or `keep` is used with a URL or with etcd.
+            TypeError: `merge` has returned something other than None, and was not published.
             RaftKVError: An outage has outlasted the lock. `may_have_happened` says whether the pointer may have moved.
         """
         from raftkv.locks.publishing import publish
 
+        return await publish(self._exclusive("publish"), as_bytes(key), merge, os.fspath(folder), once, inputs, keep)
+
+    async def undo(self, key: Bytes, bad: Bytes, *, folder: str | os.PathLike[str]) -> list[str]:
+        """Set the pointer back to before a merge, and delete the records of that merge and of all later ones.
+
+        These merges must have been published with `keep`, and the result before them must still be kept. No file is
+        deleted. After an error, repeat the call. Correct or remove a bad input first, or it may be merged again.
+
+        Args:
+            key: The pointer.
+            bad: The first merge to undo: the key of one of its inputs, or the name of its result.
+            folder: The folder that all machines share.
+
+        Returns:
+            The keys of the inputs that were taken out, including the bad one, in the order of their merges. Pass those
+            that you still want to `publish` again.
+
+        Raises:
+            InvalidRequest: The result before that merge is not kept, or the pointer has moved without `keep` since.
+            LockLost: The lock was lost. Some or all of the merges may have been undone.
+            PreconditionFailed: Another merge has moved the pointer meanwhile.
+            RaftKVError: An outage has outlasted the lock.
+        """
+        from raftkv.locks.undoing import undo
+
+        return await undo(self._exclusive("undo"), as_bytes(key), as_bytes(bad), os.fspath(folder))
+
+    def _exclusive(self, action: str) -> OwnerPlace:
         if self._is_shared:
-            raise InvalidRequest("a shared lock cannot publish: acquire it without shared=True")
-        record = None if once is None else as_bytes(once)
-        if record in (b"", as_bytes(key)):
-            raise InvalidRequest("`once` must be a key of its own for each input, such as merged/total/shard-7")
-        return await publish(self._owned(), as_bytes(key), merge, os.fspath(folder), record)
+            raise InvalidRequest(f"a shared lock cannot {action}: acquire it without shared=True")
+        return self._owned()
 
     async def locked(self) -> bool:
         """Ask the cluster whether any client holds the lock. In contrast, `held` is only about this object.
@@ -346,8 +383,12 @@ class AsyncLock(AsyncAcquirable):
         return await super()._try(owner, timeout)
 
     async def _release(self, owner: object, place: OwnerPlace, *, waits: bool = True) -> None:
-        if place.depth == 1:
-            await super()._release(owner, place, waits=waits)
-        else:
+        if place.depth > 1:
             place.lease.check_owner()
             place.depth -= 1
+        elif place.cancelled_merges:
+            from raftkv.locks.merge_calls import release_after_cancelled_merges
+
+            await release_after_cancelled_merges(place, partial(super()._release, owner, place, waits=waits))
+        else:
+            await super()._release(owner, place, waits=waits)

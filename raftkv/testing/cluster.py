@@ -349,6 +349,7 @@ class Cluster:
             return [OK, [{**MEMBER, "version": raftkv.__version__}]]
         if operation == STATUS:
             status = {**MEMBER, "role": "leader", "term": 1, "leader": "n1", "revision": self.store.revision}
+            status["cluster_id"] = "1"
             return [OK, {**status, "exposures": [], "exposures_with_users": []}]  # It has no ports.
         if operation not in READS and operation not in CLIENT_WRITES:
             return failure(Unsupported("a cluster in memory has no such request"))

@@ -100,7 +100,8 @@ class Leftovers:
                 supervisor.send(signal.SIGSTOP)
                 self.stopped_writers = self._writers()
             supervisor.stop(self._rules.grace_seconds)
-            self._say_stopped("--leftovers wait lets them finish")
+            # The leftovers of a failed merge have nothing to finish, and waiting for them could keep the lock for ever.
+            self._say_stopped("" if self._result and code else "--leftovers wait lets them finish")
             if guards_result and not self.stopped_writers:
                 self._wait_for_late_writers()
         if choice != KEEP:

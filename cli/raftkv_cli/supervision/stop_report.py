@@ -50,7 +50,7 @@ def does_no_work(process: Process) -> bool:
     """Whether the process is the fork server or the resource tracker of multiprocessing, or is already exiting.
 
     Those two exit just after their program. The fork server's children have the same command line, but they do the
-    work. The tracker may be too young to ignore SIGTERM yet. An exiting process has no command line to tell what it was.
+    work. The tracker may be too young to ignore SIGTERM yet. An exiting process has lost its command line.
     """
     is_fork_server = _runs(process.pid, FORK_SERVER_PROGRAM) and not _runs(process.parent, FORK_SERVER_PROGRAM)
     return is_fork_server or _runs(process.pid, TRACKER_PROGRAM) or _is_exiting(process.pid)

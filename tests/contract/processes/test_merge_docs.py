@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -22,16 +22,17 @@ pytestmark = pytest.mark.integration
 PAGE = (PROJECT / "docs/merges.md").read_text()
 FILES = Path(__file__).with_name("merge_0_8_sh.txt").read_text()
 PYTHON = Path(__file__).with_name("merge_0_8_python.txt").read_text()
-PUBLISH, GIT = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
+PUBLISH, HUNDRED, FOLD, PROMOTE, GIT = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
 (LOCKED,) = re.findall(r"\$ (raftkv lock .* merge.sh)", PAGE)
 HOLD = LOCKED.removesuffix(" sh merge.sh")
-(PUBLISH_IN_PYTHON,) = snippets("docs/merges.md")
+((LIST, LISTED), (UNDO, UNDONE)) = re.findall(r"```console\n\$ (\w+ [^\n]*)\n([^`]+)```", PAGE)
+PUBLISH_IN_PYTHON, READER, UNDO_IN_PYTHON, CLEAN_UP = snippets("docs/merges.md")
 OUTAGE_S = 12  # more than twice the default timeout
 
 
 @pytest.fixture(autouse=True)
 def nothing_published(kv):
-    for prefix in ("models/", "merged/"):
+    for prefix in ("models/", "merged/", "raftkv.results/"):
         kv.delete_prefix(prefix)
 
 
@@ -52,9 +53,58 @@ def test_publishing_adds_once_alternating_with_the_script_of_0_8(sh, kv, tmp_pat
     (tmp_path / "merge.sh").write_text(FILES)
     (tmp_path / "add.py").write_text(PUBLISH_IN_PYTHON)
     old_way = "echo bob > b; (cd ranking; raftkv lock locks/ranking -- sh ../merge.sh ../b)\n"
-    assert sh(PUBLISH + old_way + PUBLISH + PUBLISH.replace("shard-7", "c").replace("alice", "cy")) == 0
+    assert sh(PUBLISH + old_way + PUBLISH + PUBLISH.replace("shard-1", "c").replace("alice", "cy")) == 0
     assert (tmp_path / "ranking" / kv.get_text("models/ranking")).read_text() == "alice\nbob\ncy\n"
     assert sh('python add.py; [ "$(python add.py)" = 5 ]') == 0
+
+
+def test_the_story_of_the_page(sh, kv, tmp_path):
+    def shape(names):
+        return [re.sub(r"\.\d+\.[0-9a-f]{12}-[0-9a-f]{8}", ".TOKEN.RANDOM", name) for name in names.split()]
+
+    def lines(key):
+        return sorted((tmp_path / "ranking" / kv.get_text(key)).read_text().split())
+
+    story = [PUBLISH, HUNDRED.replace("seq 2 ", "seq 95 "), f"{LIST} > listed", f"{UNDO} > undone", FOLD, PROMOTE]
+    assert sh("\n".join([*story, HUNDRED.replace("seq 2 100", "seq 101 105")])) == 0
+    assert shape((tmp_path / "listed").read_text()) == shape(LISTED)
+    assert (tmp_path / "undone").read_text() == UNDONE
+    assert lines("models/prod") == sorted(["alice", *(f"user-{number}" for number in range(95, 101))])
+    assert lines("models/ranking") == sorted(["alice", *(f"user-{number}" for number in range(95, 106))])
+    assert len(os.listdir(tmp_path / "ranking")) == 1 + 4 + 1, "the first result, the kept ones, and the promoted one"
+
+
+async def test_the_story_in_python(healthy, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", healthy.endpoints)
+    await run("\n".join([PUBLISH_IN_PYTHON, READER, UNDO_IN_PYTHON]), {})
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("folder", ["totals", "memory://bucket/totals"])
+def test_the_clean_up_of_the_page_frees_drafts_and_the_results_of_one_hold(kv, tmp_path, monkeypatch, folder):
+    fsspec = pytest.importorskip("fsspec")
+    monkeypatch.chdir(tmp_path)
+    store, path = fsspec.core.url_to_fs(folder)
+    store.makedirs(path, exist_ok=True)
+    names = {}
+    exec(CLEAN_UP.partition("with raftkv.Client")[0], names)
+
+    def merge(old, new):
+        store.pipe(new, b"weights")
+        if number % 3:
+            raise ValueError
+
+    with kv.lock("locks/total") as lock:
+        spared = ["notes", f"total.{lock.token + 1}.0123456789ab"]
+        store.pipe({f"{path}/{name}": b"" for name in spared})
+        for number in range(8):  # noqa: B007 (the merge reads it)
+            with suppress(ValueError):
+                lock.publish("models/total", merge, folder=folder)
+        names["clean_up"](kv, lock, "models/misspelled", folder)
+        assert len(store.ls(path)) == 10
+        names["clean_up"](kv, lock, "models/total", folder)
+    assert {Path(each).name for each in store.ls(path, detail=False)} == {*spared, kv.get_text("models/total")}
 
 
 @pytest.mark.parametrize(("name", "code"), [("TERM", 143), ("USR1", 128 + signal.SIGUSR1)])

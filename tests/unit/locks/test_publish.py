@@ -5,7 +5,10 @@ import errno
 import fcntl
 import os
 import random
+import shutil
 import stat
+import tempfile
+import threading
 from contextlib import nullcontext, suppress
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,7 +17,7 @@ import pytest
 
 import raftkv
 from raftkv.errors import InvalidRequest, LockLost, OutcomeUnknown, PreconditionFailed
-from raftkv.locks import publishing
+from raftkv.locks import pointer, result_files
 
 
 class Killed(BaseException):
@@ -27,7 +30,7 @@ def test_each_input_counts_once_after_a_fault_at_each_step(raftkv_cluster, tmp_p
     faults = [(step, kind) for step in steps for kind in ("kill", "break")] + [("after publish", "no answer")]
     random.Random(seed).shuffle(faults)
     pending = {}
-    while_valid = publishing.while_valid
+    while_valid = pointer.while_valid
 
     def reach(step):
         match pending.pop(step, None):
@@ -52,7 +55,7 @@ def test_each_input_counts_once_after_a_fault_at_each_step(raftkv_cluster, tmp_p
         reach("merge")
         Path(new).write_text(f"{Path(old).read_text() if old else ''} {number}")
 
-    monkeypatch.setattr(publishing, "while_valid", interrupted)
+    monkeypatch.setattr(pointer, "while_valid", interrupted)
     monkeypatch.setattr(os, "fsync", lambda _: reach("sync"))
     with raftkv.Client() as kv:
         for number, (step, kind) in enumerate(faults):
@@ -110,7 +113,7 @@ def test_a_file_system_that_cannot_sync_folders(raftkv_cluster, tmp_path, monkey
 
 def test_on_macos_the_result_leaves_the_cache_of_the_drive(raftkv_cluster, tmp_path, monkeypatch):
     commands = []
-    monkeypatch.setattr(publishing, "sys", SimpleNamespace(platform="darwin"))
+    monkeypatch.setattr(result_files, "sys", SimpleNamespace(platform="darwin"))
     monkeypatch.setattr(fcntl, "fcntl", lambda _, command: commands.append(command))
     with raftkv.Client() as kv, kv.lock("a") as lock:
         lock.publish("model", lambda old, new: Path(new).touch(), folder=tmp_path)
@@ -176,3 +179,133 @@ async def test_a_merge_that_swallows_its_cancellation_is_not_published(raftkv_cl
             async with asyncio.timeout(None) as limit:
                 await lock.publish("model", upload, folder="s3://bucket")
         assert await kv.get("model") is None
+
+
+@pytest.mark.parametrize("is_folder", [False, True])
+def test_local_files_in_place_of_a_url_are_refused_until_the_merge_removes_them(
+    raftkv_cluster, tmp_path, monkeypatch, is_folder
+):
+    def stage(old, new):
+        path = Path(new, "shards/0") if is_folder else Path(new)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text("weights")
+
+    def stage_and_remove(old, new):
+        stage(old, new)
+        shutil.rmtree(new) if is_folder else os.remove(new)
+
+    monkeypatch.chdir(tmp_path)
+    with raftkv.Client() as kv, kv.lock("a") as lock:
+        with pytest.raises(InvalidRequest, match="delete the local files after the upload"):
+            lock.publish("model", stage, folder="s3://bucket/models", once="merged/1")
+        assert (kv.get("model"), kv.get("merged/1")) == (None, None)
+        for merge in (stage_and_remove, lambda old, new: os.makedirs(f"{new}/shards")):
+            assert lock.publish("model", merge, folder="s3://bucket/models").endswith(kv.get_text("model"))
+
+
+@pytest.mark.parametrize(
+    ("folder", "path"),
+    [
+        ("s3://bucket/a?region=eu&scheme=http", "s3://bucket/a/{}?region=eu&scheme=http"),
+        ("s3://bucket/a/?region=eu", "s3://bucket/a/{}?region=eu"),
+        ("s3://bucket/why?", "s3://bucket/why?/{}"),
+        ("https://store.invalid/put?path=a", "https://store.invalid/put?path=a/{}"),
+    ],
+)
+def test_the_name_goes_before_the_options_of_a_url(raftkv_cluster, folder, path):
+    seen = []
+    with raftkv.Client() as kv, kv.lock("a") as lock:
+        first = lock.publish("model", lambda old, new: None, folder=folder)
+        assert first == path.format(kv.get_text("model"))
+        lock.publish("model", lambda old, new: seen.append(old), folder=folder)
+    assert seen == [first]
+
+
+@pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT, errno.EACCES])
+def test_an_empty_result_is_refused_only_on_a_full_disk(raftkv_cluster, tmp_path, monkeypatch, number):
+    def refuse(**_):
+        raise OSError(number, "no probe")
+
+    monkeypatch.setattr(tempfile, "TemporaryFile", refuse)
+    is_full = number != errno.EACCES
+    with raftkv.Client() as kv, kv.lock("a") as lock:
+        with pytest.raises(OSError, match="its disk is full") if is_full else nullcontext():
+            lock.publish("model", lambda old, new: Path(new).touch(), folder=tmp_path)
+        assert (kv.get("model") is None) == is_full
+        lock.publish("model", lambda old, new: Path(new).write_text("just fits") and None, folder=tmp_path)
+
+
+class BlockedMerge:
+    """A plain function that returns only when the test says so."""
+
+    def __init__(self):
+        self.may_return = threading.Event()
+        self.has_begun = asyncio.Event()
+        self.has_returned = False
+        self._loop = asyncio.get_running_loop()
+
+    def __call__(self, old, new):
+        self._loop.call_soon_threadsafe(self.has_begun.set)
+        self.may_return.wait(60)
+        self.has_returned = True
+        raise ValueError("nobody sees this")
+
+
+async def let_others_run():
+    for _ in range(200):
+        await asyncio.sleep(0)
+
+
+@pytest.mark.parametrize("cancellations", [1, 3])
+async def test_the_lock_is_released_only_after_the_thread_of_a_cancelled_merge(raftkv_cluster, tmp_path, cancellations):
+    merge = BlockedMerge()
+
+    async def hold():
+        async with kv.lock("a", ttl=600) as lock:
+            await lock.publish("model", merge, folder=tmp_path)
+
+    async with raftkv.AsyncClient() as kv:
+        holding = asyncio.create_task(hold())
+        await merge.has_begun.wait()
+        for _ in range(cancellations):
+            holding.cancel()
+            await let_others_run()
+        is_locked = await kv.lock("a").locked()
+        merge.may_return.set()
+        with pytest.raises(asyncio.CancelledError):
+            await holding
+        assert (is_locked, await kv.lock("a").locked(), await kv.get("model")) == (True, False, None)
+
+
+async def test_the_caller_can_stop_its_cancelled_merge_and_the_next_one_waits_for_that(raftkv_cluster, tmp_path):
+    merge = BlockedMerge()
+
+    async def second(old, new):
+        assert merge.has_returned
+        os.close(os.open(new, os.O_CREAT))
+
+    async with raftkv.AsyncClient() as kv, kv.lock("a", ttl=600) as lock:
+        first = asyncio.create_task(lock.publish("model", merge, folder=tmp_path))
+        await merge.has_begun.wait()
+        first.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await first
+        assert not merge.has_returned
+        next_one = asyncio.create_task(lock.publish("model", second, folder=tmp_path))
+        await asyncio.wait([next_one], timeout=0.2)
+        merge.may_return.set()
+        assert Path(await next_one).name == await kv.get_text("model")
+
+
+async def test_a_break_ends_the_wait_for_a_cancelled_merge_that_hangs(raftkv_cluster, tmp_path):
+    merge = BlockedMerge()
+    async with raftkv.AsyncClient() as kv:
+        with pytest.raises(LockLost):  # noqa: PT012
+            async with kv.lock("a", ttl=600) as lock:
+                merging = asyncio.create_task(lock.publish("model", merge, folder=tmp_path))
+                await merge.has_begun.wait()
+                merging.cancel()
+                await asyncio.wait([merging])
+                await lock.break_hold(lock.token)
+    assert not merge.has_returned
+    merge.may_return.set()

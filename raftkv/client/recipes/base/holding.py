@@ -166,6 +166,9 @@ async def revoke(lease: LeaseHandle, timeout: float | None = None) -> None:
 class OwnerPlace:
     """One owner's place in a recipe: its key and the lease of that key, both while it waits and while it holds."""
 
+    cancelled_merges: "frozenset[asyncio.Future[object]]" = frozenset()
+    """The threads of `Lock.publish` that still run although their call was cancelled (locks/merge_calls.py)."""
+
     def __init__(self, lease: LeaseHandle, owner: object = None) -> None:
         self.lease = lease
         self.owner = owner

@@ -1,0 +1,100 @@
+"""Checks the folder and the results of a merge, and syncs a new result. Every function blocks, and none deletes."""
+
+import errno
+import os
+import sys
+from typing import Iterator
+
+from raftkv.common.full_fsync import full_fsync
+from raftkv.errors import InvalidRequest
+from raftkv.locks.result_names import is_url, path_of
+
+
+def existing_folder(folder: str) -> str:
+    """Return the folder as an absolute path, or as the URL that it is."""
+    if folder.startswith("file://"):
+        raise InvalidRequest(f"give the folder {folder!r} as a path, so that its results are checked and synced")
+    if is_url(folder):
+        return folder
+    if not os.path.isdir(folder):
+        raise InvalidRequest(f"there is no folder {folder!r}: create or mount the one that all machines share")
+    return os.path.join(os.getcwd(), folder) if ".." in folder else os.path.abspath(folder)  # ".." may follow a link
+
+
+def existing_result(folder: str, key: bytes, name: str) -> str:
+    """Return the path of the result that the pointer `key` names."""
+    path = name if is_url(name) else path_of(folder, name)
+    if not name or not (is_url(folder) or os.path.exists(path)):
+        raise InvalidRequest(
+            f"{os.fsdecode(key)!r} names {name!r}, which is not in {folder!r}: is that the shared folder? "
+            "If the cluster was restored from a backup, that result may have been deleted since. Then copy it back, or "
+            "delete the pointer and its records and merge all inputs again. To go on from a newer result instead, "
+            "first run `raftkv put INPUT RESULT` for each input that was merged after the backup, or it would count "
+            "twice, and then `raftkv put POINTER RESULT`"
+        )
+    return path
+
+
+def is_older(folder: str, name: str, other_name: str) -> bool:
+    """Whether both results exist, and the first one was not modified later than the other."""
+    try:
+        return os.stat(path_of(folder, name)).st_mtime_ns <= os.stat(path_of(folder, other_name)).st_mtime_ns
+    except (OSError, ValueError):
+        return False
+
+
+def finish_result(result: str) -> None:
+    """Refuse a result that is known to be wrong, and make any other one durable."""
+    if is_url(result):
+        # `open` and `os.makedirs` take a URL for a relative path. An empty folder there proves nothing: a merge may
+        # create it before it passes the URL to a library that knows object stores.
+        if any(not os.path.isdir(path) for path in _tree(result)):
+            raise InvalidRequest(
+                f"the merge has left files in the local path {os.path.abspath(result)!r} instead of {result!r}, so "
+                "nothing was published: save to a temporary folder and upload that, or delete the local files after "
+                "the upload"
+            )
+        return
+    if not (os.path.isfile(result) or (os.path.isdir(result) and os.listdir(result))):
+        raise InvalidRequest(f"the merge has written nothing to {result!r}, so nothing was published")
+    paths = list(_tree(result))
+    if not any(os.path.isfile(path) and os.path.getsize(path) for path in paths):
+        _refuse_if_full(result)
+    for path in [*paths, os.path.dirname(result)]:
+        _sync(path)
+
+
+def _tree(path: str) -> Iterator[str]:
+    """The files and folders of a result, each folder after its content. Links inside the result are left out."""
+    for entry in list(os.scandir(path)) if os.path.isdir(path) else ():
+        if entry.is_dir(follow_symlinks=False) or entry.is_file(follow_symlinks=False):
+            yield from _tree(entry.path)
+    if os.path.exists(path):
+        yield path
+
+
+def _refuse_if_full(result: str) -> None:
+    """An empty result can be right. But Python ignores the error of a full disk when it closes a forgotten file."""
+    import tempfile
+
+    try:
+        with tempfile.TemporaryFile(dir=os.path.dirname(result), buffering=0) as probe:  # Only a write sees a quota.
+            probe.write(b"x")
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            raise OSError(error.errno, "the result is empty, and its disk is full", result) from None
+
+
+def _sync(path: str) -> None:
+    is_windows = sys.platform == "win32"  # It syncs only files, and only those that are open for writing.
+    if is_windows and os.path.isdir(path):
+        return
+    descriptor = os.open(path, os.O_RDWR if is_windows else os.O_RDONLY)
+    try:
+        (full_fsync if sys.platform == "darwin" else os.fsync)(descriptor)
+    except OSError as error:
+        # Old CIFS and some FUSE file systems cannot sync a folder. A refusal would make `publish` unusable there.
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP) or not os.path.isdir(path):
+            raise
+    finally:
+        os.close(descriptor)

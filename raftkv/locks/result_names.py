@@ -1,0 +1,63 @@
+"""The names of a pointer's results, NAME.TOKEN.RANDOM-LINEAGE[.suffix], and their paths in a folder or below a URL.
+
+The pointer's value is a bare name, so that machines can mount the folder at different places.
+
+The lineage is drawn for a pointer's first result, and inherited by each later one. So a record can be told from those
+of a deleted pointer with the same key. A name from another script has no lineage, and neither have its successors.
+"""
+
+import os
+import re
+from typing import Final
+
+_RANDOM_BYTES: Final = 6
+"""Tells apart the merges that have one token: those of one hold, and those before and after a restore."""
+_LINEAGE_BYTES: Final = 4
+_INSERTED: Final = re.compile(r"\.(?P<token>\d+)\.[0-9a-f]{12}(?P<lineage>-[0-9a-f]{8})?(?=\.|$)")
+"""What `fresh_name` inserts into the last part of the pointer's key."""
+_URL_WITH_OPTIONS: Final = re.compile(r"(?!https?://)([^?]*)(\?[\w.-]+=.*)")
+"""Such as s3://bucket/models?region=eu. The query of an HTTP URL is left alone, because it may end with the folder."""
+
+
+def fresh_name(key: bytes, token: int, previous: str | None) -> str:
+    """A name for the result that follows `previous`. The suffix stays last, because libraries choose formats by it."""
+    lineage = f"-{os.urandom(_LINEAGE_BYTES).hex()}" if previous is None else lineage_of(previous)
+    inserted = f".{token}.{os.urandom(_RANDOM_BYTES).hex()}{lineage}"
+    return re.sub(r"(?=(\.[A-Za-z]\w*)*$)", inserted, _plain_name(key), count=1)
+
+
+def is_name_for(key: bytes, name: str) -> bool:
+    """Whether `fresh_name` can have made the name for this pointer. Such a name is never a path."""
+    found = _inserted_in(name)
+    return found is not None and name[: found.start()] + name[found.end() :] == _plain_name(key)
+
+
+def lineage_of(name: str) -> str:
+    return found["lineage"] or "" if (found := _inserted_in(name)) else ""
+
+
+def token_of(name: str) -> int:
+    """The fencing token of the hold that has written the result, or 0 if `publish` has not made the name."""
+    return int(found["token"]) if (found := _inserted_in(name)) else 0
+
+
+def is_url(path: str) -> bool:
+    return "://" in path
+
+
+def path_of(folder: str, name: str) -> str:
+    if not is_url(folder):
+        return os.path.join(folder, name)
+    location, options = found.groups() if (found := _URL_WITH_OPTIONS.fullmatch(folder)) else (folder, "")
+    return f"{location.removesuffix('/')}/{name}{options}"
+
+
+def _plain_name(key: bytes) -> str:
+    last_part = key.decode(errors="replace").rstrip("/").rpartition("/")[2]
+    return re.sub(r"[^\w.=+-]", "_", last_part)
+
+
+def _inserted_in(name: str) -> re.Match[str] | None:
+    """The last match, because the pointer's key may look like the name of a result, too."""
+    matches = list(_INSERTED.finditer(name))
+    return matches[-1] if matches else None
