@@ -61,11 +61,15 @@ FLIPS ?= 1000
 test-damage: $(DEV)
 	FLIPS=$(FLIPS) $(PYTEST) -raP -n 2 --tier long tests/integration/test_flipped_bits.py
 
+MERGE_MINUTES ?= 10
 # The examples of docs/merges.md and the merge platform, while schedulers, machines and members fail; ten minutes.
+# Then merges with `keep` and undos run for MERGE_MINUTES: on a small disk, which needs root, and beside those of 0.9.
 test-merges: $(DEV)
-	$(BIN)/pip install $(PIP_OPTIONS) pyarrow==27.0.0
+	$(BIN)/pip install $(PIP_OPTIONS) pyarrow==27.0.0 fsspec==2026.9.0
+	SEEDS=30 $(PYTEST) -n 2 tests/unit/locks/test_interrupted_merges.py
 	$(PYTEST) --tier long tests/contract/processes/test_adding_merges.py
 	$(PYTEST) --tier long tests/contract/processes/test_merge_platform.py tests/contract/processes/test_merge_docs.py
+	MERGE_MINUTES=$(MERGE_MINUTES) $(PYTEST) -raP -n 2 --tier long tests/integration/test_lasting_merges.py
 
 SEED ?= 1
 # The most expensive legal requests to members with 512 MiB (SEED=1); needs root; eight minutes.
