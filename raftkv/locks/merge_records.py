@@ -1,4 +1,4 @@
-"""Decides which inputs of a merge are still to be merged, and refuses records that do not prove what they say.
+"""Reads the records of a merge's inputs, and refuses those that are known not to describe the pointer's result.
 
 A record's key names an input. Its value is the name of the result that first had the input, a line break, and the
 pointer's key. One that a program or an operator has written may have only the name.
@@ -16,6 +16,7 @@ from raftkv.errors import Compacted, InvalidRequest
 from raftkv.locks.merge_calls import call_blocking
 from raftkv.locks.pointer import RECORDS_MAX, Pointer
 from raftkv.locks.result_files import is_older
+from raftkv.locks.result_history import as_key
 from raftkv.locks.result_names import is_url, lineage_of, token_of
 
 _NAME_OF_A_SCRIPT: Final = re.compile(r"[^/]*\.\d+\.\w{8}[^/]*")
@@ -36,6 +37,10 @@ async def check_records(pointer: Pointer, records: Sequence[KeyValue], folder: s
     """Raise InvalidRequest if one of the records is known not to describe the pointer's result."""
     for record in records:
         _check_origin(pointer, record, is_once=is_once)
+    # A merge of other inputs would erase the proof of a rollback. With a history, the last merge's record is known.
+    for last in pointer.history.live[-1:]:
+        if last.inputs and pointer.name not in (None, last.name):
+            records = [*records, *filter(None, await pointer.get(Range(as_key(last.inputs[0]))))]
     if records and (record_of_undone := await _first_rolled_back(pointer, records, folder)) is not None:
         raise InvalidRequest(
             f"{os.fsdecode(record_of_undone.key)!r} records a merge that was rolled back, because {pointer.shown} was "

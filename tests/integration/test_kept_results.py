@@ -17,8 +17,8 @@ def add(old, new, todo):
 
 def publish(kv, folder, numbers, keep=2):
     with kv.lock("a/lock") as lock:
-        path = lock.publish("a/model", add, folder=folder, inputs=[f"a/{each}" for each in numbers], keep=keep)
-    return [int(each.removeprefix("a/")) for each in Path(path).read_text().split()]
+        path = lock.publish("a/model", add, folder=folder, inputs=[f"a/merged/{each}" for each in numbers], keep=keep)
+    return [int(each.removeprefix("a/merged/")) for each in Path(path).read_text().split()]
 
 
 def test_only_keep_and_undo_need_the_right_to_the_history(make_cluster, tmp_path_factory):
@@ -38,7 +38,7 @@ def test_only_keep_and_undo_need_the_right_to_the_history(make_cluster, tmp_path
             assert len(os.listdir(folder)) == 1
             assert publish(kv, folder, [2]) == [1, 2]
             with kv.lock("a/lock") as lock:
-                assert lock.undo("a/model", "a/2", folder=folder) == ["a/2"]
+                assert lock.undo("a/model", "a/merged/2", folder=folder) == ["a/merged/2"]
 
 
 @pytest.mark.parametrize("how", ["restore", "import"])

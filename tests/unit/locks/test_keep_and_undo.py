@@ -205,6 +205,34 @@ def test_a_pointer_that_was_set_back_is_refused_until_it_is_undone_or_put_back(t
     assert content(team.publish(inputs)) == inputs
 
 
+def test_a_long_undo_does_not_show_readers_the_results_from_which_the_pointer_was_set_back(team):
+    team.keep = 9
+    good, bad, *_ = (team.publish(team.fresh(100)) for _ in range(4))
+    first = team.kv.put(team.key, good.name).revision
+    assert len(team.undo(bad.name)) == 300
+    revisions = range(first, team.kv.get_kv(team.key).mod_revision + 1)
+    assert {team.kv.range(team.key, revision=each).kvs[0].text for each in revisions} == {good.name}
+
+
+def test_the_stored_form_of_a_history_stays_readable(team):
+    names = [f"latest.{token}.0123456789ab-01234567" for token in range(1, 6)]
+    for name in names:
+        team.add(None, team.folder / name, [])
+    team.kv.put(team.key, names[2])
+    team.kv.put(
+        team.history_key,
+        '{"format":1,"written_as":["1","raftkv.results/a/latest",1],"results":['
+        f'{{"name":"{names[1]}","inputs":null,"is_own":false,"undone_by":""}},'
+        f'{{"name":"{names[2]}","inputs":["m/3"],"is_own":true,"undone_by":""}},'
+        f'{{"name":"{names[3]}","inputs":["m/4"],"is_own":true,"undone_by":"m/4"}}],'
+        f'"draft":"{names[4]}","trash":["{names[0]}"]}}',
+    )
+    assert team.undo("m/4") == ["m/4"]
+    assert team.files & set(names) == set(names)
+    team.publish(keep=1)
+    assert team.files & set(names) == set(names[1:3])
+
+
 def test_undo_returns_the_missing_inputs_in_the_order_of_their_merges(team):
     team.keep = 9
     first, *others = reversed(team.fresh(5))

@@ -56,6 +56,20 @@ def test_a_pointer_that_was_set_back_and_forth_skips_all_inputs(team, is_compact
     assert team.publish(inputs, merge=fail) == last
 
 
+def test_with_keep_any_merge_is_refused_after_a_rollback_to_a_result_that_has_left_the_history(team):
+    team.keep, inputs = 1, team.fresh(4)
+    first = team.publish(inputs[:1])
+    (team.folder / "release").symlink_to(first.name)
+    for each in inputs[1:]:
+        team.publish([each])
+    team.kv.put(team.key, first.name)
+    with pytest.raises(InvalidRequest, match="rolled back"):
+        team.publish()
+    for each in inputs[1:]:
+        team.kv.delete(each)
+    assert content(team.publish(inputs)) == inputs
+
+
 def test_a_later_merge_with_a_lower_token_is_no_rollback(team):
     inputs = team.fresh()
     with team.kv.lock("held since long ago") as lock:
@@ -99,3 +113,15 @@ def test_a_value_of_the_user_is_refused_as_an_input_and_still_skips_once(team, c
     with team.kv.lock("lock") as lock:
         assert lock.publish(team.key, fail, folder=team.folder, once="shards/7") == str(path)
     assert ("no record of a merge" in caplog.text) != is_record
+
+
+def test_a_second_import_with_higher_revisions_is_no_rollback(team):
+    """The first import has lowered the tokens, so the pointer's is below that of an older record."""
+    kv, inputs = team.kv, team.fresh()
+    for _ in range(9):
+        kv.put("other", "")
+    team.add(None, team.folder / "latest.2.0123456789ab-01234567", inputs)
+    kv.put(inputs[0], f"latest.5.0123456789ab-01234567\n{team.key}")
+    kv.put(team.key, "latest.2.0123456789ab-01234567")
+    compact(kv)
+    assert content(team.publish(inputs, merge=fail)) == inputs
