@@ -48,6 +48,8 @@ class Option(NamedTuple):
     "merge lists" joins list values; for other values the last one wins. "last counts" always takes the last value.
     "refuse" raises UsageError unless all values are the same.
     """
+    advice_if_repeated: str = ""
+    """If it is given, a repetition of which only the last value counts gets a warning that ends with this text."""
 
     @property
     def separator(self) -> str:

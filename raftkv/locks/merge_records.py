@@ -45,7 +45,8 @@ async def check_records(pointer: Pointer, records: Sequence[KeyValue], folder: s
         raise InvalidRequest(
             f"{os.fsdecode(record_of_undone.key)!r} records a merge that was rolled back, because {pointer.shown} was "
             f"set back to {pointer.name}. Before any other merge, delete the records of all merges that came after "
-            "that result, and then merge their inputs again"
+            "that result, and then merge their inputs again. To have an input skipped instead, put that result's "
+            "name into its record"
         )
 
 

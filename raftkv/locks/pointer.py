@@ -15,7 +15,7 @@ from raftkv.client.results import KeyValue, TxnResult
 from raftkv.client.sansio.debug_log import warn
 from raftkv.client.sansio.outcome import mark_uncertain
 from raftkv.client.sansio.txn import Compare, CreateRevision, Delete, ModRevision, Operation, Put, Range, missing
-from raftkv.errors import InvalidRequest, LockLost, OutcomeUnknown, PreconditionFailed, RaftKVError
+from raftkv.errors import InvalidRequest, LockLost, OutcomeUnknown, PermissionDenied, PreconditionFailed, RaftKVError
 from raftkv.locks.result_history import KEY_PREFIX, History
 from raftkv.wire.protocol import STATUS
 
@@ -153,7 +153,13 @@ class Pointer:
 
     async def _request(self, action: str, attempt: Callable[[], Awaitable[T]]) -> T:
         lease = self.place.lease
-        return await while_valid(lease.kv, lease, f"{action} {self.shown}", attempt)
+        try:
+            return await while_valid(lease.kv, lease, f"{action} {self.shown}", attempt)
+        except PermissionDenied as error:
+            if self._has_history:  # That key is outside the prefix that a team usually has.
+                right = f"`keep` and `undo` also need to read and write {os.fsdecode(self.history_key)!r}"
+                error.args = (f"{error.message}; {right}",)
+            raise
 
 
 def _single_keys(done: TxnResult) -> list[KeyValue | None]:

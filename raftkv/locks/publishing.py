@@ -9,13 +9,14 @@ from typing import Callable, Iterable, Sequence
 
 from raftkv.client.recipes.base.holding import OwnerPlace
 from raftkv.client.recipes.base.open_block import check_enclosing_block
-from raftkv.client.sansio.requests import Bytes, as_bytes, as_integer
+from raftkv.client.sansio.requests import Bytes, as_integer
 from raftkv.errors import ClientClosed, InvalidRequest, RaftKVError, Unreachable
 from raftkv.locks.merge_calls import call_blocking, run_merge, wait_for_cancelled_merges
 from raftkv.locks.merge_records import check_records, read_records
 from raftkv.locks.pointer import RECORDS_MAX, Pointer
 from raftkv.locks.result_deletion import delete_results
 from raftkv.locks.result_files import existing_folder, existing_result, finish_result
+from raftkv.locks.result_history import as_key
 from raftkv.locks.result_names import fresh_name, is_name_for, is_url, path_of
 
 
@@ -70,7 +71,7 @@ def _inputs_by_key(pointer: Pointer, once: Bytes | None, inputs: Iterable[Bytes]
         raise InvalidRequest("`inputs` is a list of keys, and takes the place of `once`")
     else:
         what = "`inputs` must have"
-    given = {as_bytes(each): each for each in inputs}
+    given = {as_key(each): each for each in inputs}
     if not given.keys().isdisjoint((b"", pointer.key, pointer.history_key)):
         raise InvalidRequest(f"{what} a key of its own for each input, such as merged/total/shard-7")
     return given

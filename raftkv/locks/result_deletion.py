@@ -6,6 +6,7 @@ Every function blocks. The folder is listed only to find links, and never to fin
 import errno
 import os
 import shutil
+import stat
 from contextlib import suppress
 from typing import Iterator, Sequence
 
@@ -25,7 +26,8 @@ def delete_results(folder: str, names: Sequence[str]) -> None:
             try:
                 _delete(*_paths(folder, name))
             except OSError as error:
-                warn("could not delete %s, and will try again before the next merge: %s", name, error)
+                left = next(filter(os.path.lexists, _paths(folder, name)), name)
+                warn("could not delete %s, and will try again before the next merge: %s", left, error)
 
 
 def has_remains(folder: str, name: str) -> bool:
@@ -55,7 +57,7 @@ def _delete(path: str, hidden: str) -> None:
     """A folder is renamed first. So if a reader still finds it after reading, it has read all of it."""
     with suppress(FileNotFoundError):  # A former holder of the lock may be deleting the same files.
         if os.path.lexists(hidden):
-            shutil.rmtree(hidden)
+            _delete_folder(hidden)
     with suppress(FileNotFoundError):
         if os.path.islink(path) or not os.path.isdir(path):
             os.unlink(path)
@@ -66,7 +68,19 @@ def _delete(path: str, hidden: str) -> None:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
             hidden = path  # The disk has no room even for another name.
-        shutil.rmtree(hidden)
+        _delete_folder(hidden)
+
+
+def _delete_folder(path: str) -> None:
+    try:
+        shutil.rmtree(path)
+    except PermissionError:
+        # A merge may make its result read-only, to protect it from later merges. Only the folders are made writable,
+        # because a file can be a hard link to that of a kept result.
+        for folder, _, _ in os.walk(path):
+            with suppress(PermissionError):  # It belongs to another account.
+                os.chmod(folder, os.stat(folder).st_mode | stat.S_IRWXU)
+        shutil.rmtree(path)
 
 
 def _pinned_names(folder: str) -> set[str]:

@@ -2,12 +2,16 @@
 
 import errno
 import os
+import re
 import sys
-from typing import Iterator
+from typing import Final, Iterator
 
 from raftkv.common.full_fsync import full_fsync
 from raftkv.errors import InvalidRequest
 from raftkv.locks.result_names import is_url, path_of
+
+_URL_AS_PATH: Final = re.compile(r"[a-z][a-z0-9+]+:[/\\]")
+"""Such as s3:/bucket. A drive of Windows has only one letter."""
 
 
 def existing_folder(folder: str) -> str:
@@ -16,6 +20,8 @@ def existing_folder(folder: str) -> str:
         raise InvalidRequest(f"give the folder {folder!r} as a path, so that its results are checked and synced")
     if is_url(folder):
         return folder
+    if _URL_AS_PATH.match(folder):  # An earlier mistake may have created a local folder of that name.
+        raise InvalidRequest(f"the folder {folder!r} looks like a URL that `Path` has shortened: give it as a string")
     if not os.path.isdir(folder):
         raise InvalidRequest(f"there is no folder {folder!r}: create or mount the one that all machines share")
     return os.path.join(os.getcwd(), folder) if ".." in folder else os.path.abspath(folder)  # ".." may follow a link
@@ -56,12 +62,24 @@ def finish_result(result: str) -> None:
             )
         return
     if not (os.path.isfile(result) or (os.path.isdir(result) and os.listdir(result))):
-        raise InvalidRequest(f"the merge has written nothing to {result!r}, so nothing was published")
+        raise InvalidRequest(
+            f"the merge has written nothing to {result!r}, so nothing was published{_advice_on_suffix(result)}"
+        )
     paths = list(_tree(result))
     if not any(os.path.isfile(path) and os.path.getsize(path) for path in paths):
         _refuse_if_full(result)
     for path in [*paths, os.path.dirname(result)]:
         _sync(path)
+
+
+def _advice_on_suffix(result: str) -> str:
+    """Some libraries append a suffix to a path that lacks it, as `numpy.save` does."""
+    import glob
+
+    for path in glob.glob(f"{glob.escape(result)}.*"):
+        suffix = path.removeprefix(result)
+        return f". It has left {path!r}: if a library adds {suffix!r}, let the pointer's key end with that"
+    return ""
 
 
 def _tree(path: str) -> Iterator[str]:

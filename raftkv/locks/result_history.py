@@ -17,6 +17,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Final, Sequence
 
 from raftkv.client.results import KeyValue
+from raftkv.client.sansio.requests import Bytes, as_bytes
 from raftkv.errors import InvalidRequest
 from raftkv.locks.result_deletion import has_remains, needs_neighbours
 
@@ -144,5 +145,6 @@ def as_text(key: bytes) -> str:
     return key.decode(errors="surrogateescape")
 
 
-def as_key(text: str) -> bytes:
-    return text.encode(errors="surrogateescape")
+def as_key(key: Bytes) -> bytes:
+    """The reverse of `as_text`, so that `publish` accepts every input that `undo` returns."""
+    return key.encode(errors="surrogateescape") if isinstance(key, str) else as_bytes(key)

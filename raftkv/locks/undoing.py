@@ -53,8 +53,8 @@ async def _check_undoable(pointer: Pointer, folder: str, wanted: str, first: int
     history, live = pointer.history, pointer.history.live
     if first == 0:
         raise InvalidRequest(
-            f"no result from before {wanted!r} is kept: to start over, delete {pointer.shown} and its records, and "
-            "merge all inputs again"
+            f"no result from before {wanted!r} is kept, so there is none to go back to. If you want to start over, "
+            f"delete {pointer.shown} together with its records"
         )
     target = live[first - 1].name
     is_listed = any(each.name == pointer.name for each in history.results)

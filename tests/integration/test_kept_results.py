@@ -32,7 +32,7 @@ def test_only_keep_and_undo_need_the_right_to_the_history(make_cluster, tmp_path
         with raftkv.Client(cluster.endpoints, user="team", password="x") as kv:
             assert publish(kv, folder, [1], keep=None) == [1]
             for right in ("read", "readwrite"):
-                with pytest.raises(PermissionDenied, match=r"raftkv\.results/a/model"):
+                with pytest.raises(PermissionDenied, match=r"need to read and write 'raftkv\.results/a/model'"):
                     publish(kv, folder, [2])
                 root.role_grant_permission("team", right, key="raftkv.results/a/model")
             assert len(os.listdir(folder)) == 1

@@ -63,7 +63,7 @@ def test_the_story_of_the_page(sh, kv, tmp_path):
         return [re.sub(r"\.\d+\.[0-9a-f]{12}-[0-9a-f]{8}", ".TOKEN.RANDOM", name) for name in names.split()]
 
     def lines(key):
-        return sorted((tmp_path / "ranking" / kv.get_text(key)).read_text().split())
+        return sorted((tmp_path / Path(key).name / kv.get_text(key)).read_text().split())
 
     story = [PUBLISH, HUNDRED.replace("seq 2 ", "seq 95 "), f"{LIST} > listed", f"{UNDO} > undone", FOLD, PROMOTE]
     assert sh("\n".join([*story, HUNDRED.replace("seq 2 100", "seq 101 105")])) == 0
@@ -71,7 +71,7 @@ def test_the_story_of_the_page(sh, kv, tmp_path):
     assert (tmp_path / "undone").read_text() == UNDONE
     assert lines("models/prod") == sorted(["alice", *(f"user-{number}" for number in range(95, 101))])
     assert lines("models/ranking") == sorted(["alice", *(f"user-{number}" for number in range(95, 106))])
-    assert len(os.listdir(tmp_path / "ranking")) == 1 + 4 + 1, "the first result, the kept ones, and the promoted one"
+    assert len(os.listdir(tmp_path / "ranking")) == 1 + 4, "the first result, and the kept ones"
 
 
 async def test_the_story_in_python(healthy, tmp_path, monkeypatch):
@@ -96,13 +96,14 @@ def test_the_clean_up_of_the_page_frees_drafts_and_the_results_of_one_hold(kv, t
             raise ValueError
 
     with kv.lock("locks/total") as lock:
-        spared = ["notes", f"total.{lock.token + 1}.0123456789ab"]
-        store.pipe({f"{path}/{name}": b"" for name in spared})
         for number in range(8):  # noqa: B007 (the merge reads it)
             with suppress(ValueError):
                 lock.publish("models/total", merge, folder=folder)
+        of_later_holder = kv.get_text("models/total").replace(f".{lock.token}.", f".{lock.token + 1}.")
+        spared = ["notes", "total.1.0123456789ab-01234567", of_later_holder]
+        store.pipe({f"{path}/{name}": b"" for name in spared})
         names["clean_up"](kv, lock, "models/misspelled", folder)
-        assert len(store.ls(path)) == 10
+        assert len(store.ls(path)) == 11
         names["clean_up"](kv, lock, "models/total", folder)
     assert {Path(each).name for each in store.ls(path, detail=False)} == {*spared, kv.get_text("models/total")}
 

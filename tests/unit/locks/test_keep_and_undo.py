@@ -298,6 +298,31 @@ def test_a_file_that_cannot_be_deleted_stops_no_merge(team, monkeypatch, caplog)
     assert len(team.files) == 3
 
 
+def test_a_read_only_result_is_deleted_and_its_hard_links_stay_read_only(team, monkeypatch):
+    def as_a_user(path):  # Root may delete anything.
+        if any(not os.stat(folder).st_mode & 0o200 for folder, _, _ in os.walk(path)):
+            raise PermissionError(errno.EACCES, "read-only")
+        rmtree(path)
+
+    def protect(old, new, todo):
+        os.makedirs(f"{new}/shards")
+        os.link(f"{old}/shards/0", f"{new}/shards/0") if old else Path(new, "shards/0").touch(0o444)
+        for folder in (f"{new}/shards", new):
+            os.chmod(folder, 0o555)
+
+    rmtree = shutil.rmtree
+    monkeypatch.setattr(shutil, "rmtree", as_a_user)
+    last = [team.publish(merge=protect) for _ in range(5)][-1]
+    assert (len(team.files), (last / "shards/0").stat().st_mode & 0o222) == (3, 0)
+
+
+def test_an_input_that_is_no_text_can_be_merged_again_after_an_undo(team):
+    team.publish(merge=touch)
+    team.publish([b"merged/\xff"], merge=touch)
+    team.publish(team.undo(b"merged/\xff"), merge=touch)
+    assert team.kv.get(b"merged/\xff")
+
+
 def test_a_folder_is_deleted_where_a_full_disk_refuses_to_rename_it(team, monkeypatch):
     def refuse(*_):
         raise OSError(errno.ENOSPC, "full")

@@ -133,6 +133,8 @@ async def test_asyncio_publishes_a_folder_and_refuses_mistakes(raftkv_cluster, t
             (lock, save, tmp_path.as_uri(), "as a path"),
             (lock, save, path, "is not in"),
             (lock, lambda old, new: None, tmp_path, "written nothing"),
+            (lock, lambda old, new: Path(f"{new}.npy").touch(), tmp_path, "if a library adds '.npy'"),
+            (lock, save, Path("s3://bucket"), "looks like a URL"),
         ):
             with pytest.raises(InvalidRequest, match=message):
                 await holder.publish("model", merge, folder=folder)
