@@ -303,9 +303,10 @@ class AsyncLock(AsyncAcquirable):
             TypeError: `merge` has returned something other than None, and was not published.
             RaftKVError: An outage has outlasted the lock. `may_have_happened` says whether the pointer may have moved.
         """
-        from raftkv.locks.publishing import publish
+        from raftkv.locks.publishing import Request, publish
 
-        return await publish(self._exclusive("publish"), as_bytes(key), merge, os.fspath(folder), once, inputs, keep)
+        request = Request.checked(as_bytes(key), os.fspath(folder), once, inputs, keep)
+        return await publish(self._exclusive("publish"), request, merge)
 
     async def undo(self, key: Bytes, bad: Bytes, *, folder: str | os.PathLike[str]) -> list[str]:
         """Set the pointer back to before a merge, and delete the records of that merge and of all later ones.
@@ -330,7 +331,7 @@ class AsyncLock(AsyncAcquirable):
         """
         from raftkv.locks.undoing import undo
 
-        return await undo(self._exclusive("undo"), as_bytes(key), as_bytes(bad), os.fspath(folder))
+        return await undo(self._exclusive("undo"), as_bytes(key), bad, os.fspath(folder))
 
     def _exclusive(self, action: str) -> OwnerPlace:
         if self._is_shared:

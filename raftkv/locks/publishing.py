@@ -5,7 +5,7 @@ its only input into its draft. With `keep`, result_history.py decides what is de
 """
 
 from functools import partial
-from typing import Callable, Iterable, Sequence
+from typing import Callable, Iterable, NamedTuple, Sequence
 
 from raftkv.client.recipes.base.holding import OwnerPlace
 from raftkv.client.recipes.base.open_block import check_enclosing_block
@@ -16,31 +16,41 @@ from raftkv.locks.merge_records import check_records, read_records
 from raftkv.locks.pointer import RECORDS_MAX, Pointer
 from raftkv.locks.result_deletion import delete_results
 from raftkv.locks.result_files import existing_folder, existing_result, finish_result
-from raftkv.locks.result_history import as_key
+from raftkv.locks.result_history import KEY_PREFIX, as_key
 from raftkv.locks.result_names import fresh_name, is_name_for, is_url, path_of
 
 
-async def publish(
-    place: OwnerPlace,
-    key: bytes,
-    merge: Callable[..., object],
-    folder: str,
-    once: Bytes | None,
-    inputs: Iterable[Bytes] | None,
-    keep: int | None,
-) -> str:
+class Request(NamedTuple):
+    """The arguments of `AsyncLock.publish`, after they were checked."""
+
+    key: bytes
+    folder: str
+    inputs: dict[bytes, Bytes]
+    """The key of `once`, or those of `inputs` in their order, each with the form in which the caller has given it."""
+    is_list: bool
+    """Whether the caller has given `inputs`, so that the merge takes a third argument."""
+    keep: int | None
+
+    @classmethod
+    def checked(
+        cls, key: bytes, folder: str, once: Bytes | None, inputs: Iterable[Bytes] | None, keep: int | None
+    ) -> "Request":
+        keep = None if keep is None else _checked_keep(keep, folder)
+        return cls(key, folder, _inputs_by_key(key, once, inputs), inputs is not None, keep)
+
+
+async def publish(place: OwnerPlace, request: Request, merge: Callable[..., object]) -> str:
     """Implement `AsyncLock.publish`."""
+    key, folder, given, is_list, keep = request
     pointer = Pointer(place, key, has_history=keep is not None)
-    given = _inputs_by_key(pointer, once, inputs)
-    keep = None if keep is None else _checked_keep(keep, folder)
     await wait_for_cancelled_merges(place)
     folder = await call_blocking(place, partial(existing_folder, folder))
     records = await read_records(pointer, list(given))
     old = await _current_result(pointer, folder)
-    await check_records(pointer, records, folder, is_once=inputs is None)
+    await check_records(pointer, records, folder, is_once=not is_list)
     recorded = {record.key for record in records}
     todo = [each for each in given if each not in recorded]
-    if not todo and (once is not None or inputs is not None):
+    if not todo and (given or is_list):
         if old is None:
             raise InvalidRequest(f"`inputs` is empty, and {pointer.shown} has no result yet")
         return old
@@ -53,7 +63,7 @@ async def publish(
         if keep is not None:
             await _make_room(pointer, folder, name, batch, keep)
             _check_not_stopped(place)
-        await run_merge(place, merge, (old, new) if inputs is None else (old, new, [given[each] for each in batch]))
+        await run_merge(place, merge, (old, new, [given[each] for each in batch]) if is_list else (old, new))
         _check_not_stopped(place)  # The merge may have returned early because of a stop or a loss.
         await call_blocking(place, partial(finish_result, new))
         await pointer.commit(name, batch)
@@ -63,8 +73,7 @@ async def publish(
         old = await _current_result(pointer, folder)
 
 
-def _inputs_by_key(pointer: Pointer, once: Bytes | None, inputs: Iterable[Bytes] | None) -> dict[bytes, Bytes]:
-    """The inputs as the caller has written them, in order and without repetitions."""
+def _inputs_by_key(key: bytes, once: Bytes | None, inputs: Iterable[Bytes] | None) -> dict[bytes, Bytes]:
     if inputs is None:
         inputs, what = [] if once is None else [once], "`once` must be"
     elif once is not None or isinstance(inputs, (str, bytes)):
@@ -72,7 +81,7 @@ def _inputs_by_key(pointer: Pointer, once: Bytes | None, inputs: Iterable[Bytes]
     else:
         what = "`inputs` must have"
     given = {as_key(each): each for each in inputs}
-    if not given.keys().isdisjoint((b"", pointer.key, pointer.history_key)):
+    if not given.keys().isdisjoint((b"", key, KEY_PREFIX + key)):
         raise InvalidRequest(f"{what} a key of its own for each input, such as merged/total/shard-7")
     return given
 

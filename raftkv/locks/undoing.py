@@ -8,6 +8,7 @@ import os
 from functools import partial
 
 from raftkv.client.recipes.base.holding import OwnerPlace
+from raftkv.client.sansio.requests import Bytes
 from raftkv.errors import InvalidRequest
 from raftkv.locks.merge_calls import call_blocking
 from raftkv.locks.pointer import RECORDS_MAX, Pointer
@@ -16,7 +17,7 @@ from raftkv.locks.result_history import Result, as_key, as_text
 from raftkv.locks.result_names import is_url, path_of
 
 
-async def undo(place: OwnerPlace, key: bytes, bad: bytes, folder: str) -> list[str]:
+async def undo(place: OwnerPlace, key: bytes, bad: Bytes, folder: str) -> list[str]:
     """Implement `AsyncLock.undo`."""
     if not bad:
         raise InvalidRequest("name the input or the result to undo")
@@ -25,7 +26,7 @@ async def undo(place: OwnerPlace, key: bytes, bad: bytes, folder: str) -> list[s
     folder = await call_blocking(place, partial(existing_folder, folder))
     pointer = Pointer(place, key, has_history=True)
     await pointer.read()
-    history, wanted = pointer.history, as_text(bad)
+    history, wanted = pointer.history, as_text(as_key(bad))
     live = history.live
     first = next((index for index, each in enumerate(live) if _is_meant(each, wanted)), None)
     if first is not None:

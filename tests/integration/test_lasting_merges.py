@@ -26,7 +26,7 @@ from tests.upgrade.installation import installed
 pytestmark = pytest.mark.long
 
 SECONDS = 60 * float(os.environ.get("MERGE_MINUTES", "1"))
-PHASE_S_MAX = SECONDS + 600
+PHASE_S_MAX = int(SECONDS) + 600
 VERSION_0_9 = "86beb571"
 DEADLINE_S = 60
 
