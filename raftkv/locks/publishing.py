@@ -87,15 +87,18 @@ def _inputs_by_key(key: bytes, once: Bytes | None, inputs: Iterable[Bytes] | Non
 
 
 def _checked_keep(keep: int, folder: str) -> int:
-    # True would mean 1, and delete what the caller wants to keep.
-    if isinstance(keep, bool) or as_integer(keep, "`keep`") < 1:
+    try:
+        count = as_integer(keep, "`keep`")
+    except (TypeError, InvalidRequest):  # It may be a duration, which `keep` is for jobs.
+        count = 0
+    if count < 1 or isinstance(keep, bool):  # True would mean 1, and delete what the caller wants to keep.
         raise InvalidRequest(f"`keep` must be a number of results, at least 1, not {keep!r}")
     if is_url(folder):
         raise InvalidRequest(
             f"raftkv cannot delete in {folder!r}: leave `keep` out, and delete old results yourself while you hold the "
             "lock"
         )
-    return int(keep)
+    return count
 
 
 async def _current_result(pointer: Pointer, folder: str) -> str | None:

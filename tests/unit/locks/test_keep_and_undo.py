@@ -5,6 +5,7 @@ import json
 import os
 import shutil
 from contextlib import suppress
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -349,7 +350,8 @@ def test_a_history_above_its_limit_is_refused_before_the_merge(team):
     [
         ({"keep": 0}, "at least 1"),
         ({"keep": True}, "at least 1"),
-        ({"keep": 1.5}, "an integer"),
+        ({"keep": 1.5}, "a number of results"),
+        ({"keep": timedelta(days=7)}, "a number of results"),
         ({"keep": 2, "folder": "s3://bucket"}, "cannot delete"),
         ({"inputs": "merged/1"}, "a list of keys"),
         ({"inputs": ["merged/1"], "once": "merged/2"}, "takes the place of `once`"),
