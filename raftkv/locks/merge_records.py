@@ -38,9 +38,9 @@ async def check_records(pointer: Pointer, records: Sequence[KeyValue], folder: s
     for record in records:
         _check_origin(pointer, record, is_once=is_once)
     # A merge of other inputs would erase the proof of a rollback. With a history, the last merge's record is known.
-    for last in pointer.history.live[-1:]:
-        if last.inputs and pointer.name not in (None, last.name):
-            records = [*records, *filter(None, await pointer.get(Range(as_key(last.inputs[0]))))]
+    live = pointer.history.live
+    if live and (last_inputs := live[-1].inputs) and pointer.name not in (None, live[-1].name):
+        records = [*records, *filter(None, await pointer.get(Range(as_key(last_inputs[0]))))]
     if records and (record_of_undone := await _first_rolled_back(pointer, records, folder)) is not None:
         raise InvalidRequest(
             f"{os.fsdecode(record_of_undone.key)!r} records a merge that was rolled back, because {pointer.shown} was "

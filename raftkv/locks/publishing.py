@@ -89,7 +89,7 @@ def _inputs_by_key(key: bytes, once: Bytes | None, inputs: Iterable[Bytes] | Non
 def _checked_keep(keep: int, folder: str) -> int:
     try:
         count = as_integer(keep, "`keep`")
-    except (TypeError, InvalidRequest):  # It may be a duration, which `keep` is for jobs.
+    except (TypeError, InvalidRequest):  # The caller may have given a duration, as for the `keep` of jobs.
         count = 0
     if count < 1 or isinstance(keep, bool):  # True would mean 1, and delete what the caller wants to keep.
         raise InvalidRequest(f"`keep` must be a number of results, at least 1, not {keep!r}")
@@ -123,7 +123,7 @@ def _check_not_stopped(place: OwnerPlace) -> None:
 
 
 async def _make_room(pointer: Pointer, folder: str, draft: str, batch: Sequence[bytes], keep: int) -> None:
-    """Enter the draft in the history, and delete what that condemns. It comes first, so that a full disk recovers."""
+    """Enter the draft in the history, and empty its trash. This precedes the merge, so a full disk recovers."""
     place, history = pointer.place, pointer.history
     await call_blocking(place, partial(history.begin, folder, pointer.name, draft, keep))
     pointer.check_size(history.with_draft_published(batch))
@@ -135,6 +135,6 @@ async def _make_room(pointer: Pointer, folder: str, draft: str, batch: Sequence[
         # `may_have_happened` of `publish` is about the pointer, which this write does not move.
         kind = ClientClosed if isinstance(error, ClientClosed) else Unreachable
         raise kind(f"the merge into {pointer.shown} could not begin ({error.code})", details=error.details) from error
-    # Whoever may write the history must not be able to name other paths in it.
+    # A user who can write the history's key must not be able to have other paths deleted.
     condemned = [name for name in history.trash if is_name_for(pointer.key, name)]
     await call_blocking(place, partial(delete_results, folder, condemned))
