@@ -21,6 +21,7 @@ from raftkv.torch import agent_hooks, launcher
 from raftkv.torch.agent_exit import without_traceback
 from raftkv.torch.handler import NAME, RaftKVRendezvousHandler, log
 from raftkv.torch.rdzv_conf import WHERE, known_options, read_conf
+from raftkv.torch.url import ADDRESS_VARIABLE
 
 NO_RUN_ID: Final = "none"  # torchrun's default
 
@@ -48,6 +49,7 @@ def create(params: RendezvousParameters) -> RendezvousHandler:
     except RaftKVError as error:
         raise without_traceback(RendezvousStateError(f"{NAME} rendezvous: {error}")) from error
     _handlers.add(handler)
+    os.environ[ADDRESS_VARIABLE] = params.local_addr or ""  # workers inherit the agent's variables
     return handler
 
 

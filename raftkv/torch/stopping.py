@@ -11,12 +11,10 @@ import multiprocessing
 import os
 import signal
 import threading
-from contextlib import ExitStack, suppress
-from datetime import timedelta
+from contextlib import ExitStack
 from functools import cache
 from typing import Any, Callable, NamedTuple
 
-import torch
 import torch.distributed as dist
 
 from raftkv.api.stopping import check_save
@@ -26,6 +24,7 @@ from raftkv.client.process.protected_children import protecting
 from raftkv.client.recipes.base.open_block import EXIT_CODE, note_save
 from raftkv.client.recipes.base.reports import StopCode, as_text, is_success
 from raftkv.common.exit_codes import SAVE_DONE
+from raftkv.torch.side_group import SideGroup
 
 _log = logging.getLogger(__name__)
 
@@ -75,9 +74,7 @@ class stoppable:
         self._undo = ExitStack()
         self._process_id = 0
         """That of the process in which the block is open, or 0."""
-        self._group: Any = None
-        self._world: Any = None
-        """The default group that `_group` belongs to."""
+        self._group = SideGroup()
         self._was_signalled = False
         self._is_saving = False
         self._exit: SystemExit | None = None
@@ -143,29 +140,11 @@ class stoppable:
 
     def _sum(self, *numbers: int) -> list[int]:
         """Add up the numbers of all ranks. A group of gloo does that without waiting for a GPU."""
-        if not dist.is_initialized() or dist.get_world_size() == 1:
-            return list(numbers)
-        if self._world is not dist.group.WORLD:
-            self._group = dist.new_group(backend="gloo", timeout=_timeout_of(dist.group.WORLD))
-            self._world = dist.group.WORLD
-        sums = torch.tensor(numbers, dtype=torch.int64, device="cpu")
-        dist.all_reduce(sums, group=self._group)
-        return list(sums.tolist())
+        return self._group.sum(*numbers)
 
     def _close(self) -> None:
-        if self._group is not None and self._world is dist.group.WORLD:
-            dist.destroy_process_group(self._group)
-        self._group = None
-        self._world = None
+        self._group.close()
         self._process_id = 0
-
-
-def _timeout_of(group: Any) -> timedelta | None:
-    """A rank waits in a check as long as in the program's own collectives. torch has no public way to ask for that."""
-    with suppress(AttributeError, RuntimeError, ValueError):
-        timeouts: list[timedelta] = [group._get_backend(device).options._timeout for device in group._device_types]
-        return max(timeouts)
-    return None
 
 
 @cache  # The children of an earlier block are protected.

@@ -23,6 +23,8 @@ CALL_TIMEOUT_S = 30.0  # for calls that do not wait for other ranks: long enough
 CALL_TIMEOUT_S_MAX: Final = 86_400.0
 ROUND_VARIABLE: Final = "RAFTKV_ROUND"
 """The agents set this variable for their workers. torch's own restart count differs between nodes (pytorch#108158)."""
+ADDRESS_VARIABLE: Final = "_RAFTKV_LOCAL_ADDR"
+"""The agents set this variable to their `--local-addr`, if they have one. gloo_interface.py reads it."""
 _TLS_FILES: Final = ("ca_file", "cert_file", "key_file")
 CLIENT_OPTIONS: Final = ("client_timeout", "cluster_name", "tls", *_TLS_FILES)
 """The options that `client_arguments` knows."""
