@@ -1,4 +1,4 @@
-"""The sync that makes a file durable on macOS. Members and `Lock.publish` both need it."""
+"""The sync that makes a file durable on macOS. Members and clients both need it."""
 
 import errno
 import os

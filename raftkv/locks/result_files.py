@@ -3,10 +3,9 @@
 import errno
 import os
 import re
-import sys
-from typing import Final, Iterator
+from typing import Final
 
-from raftkv.common.full_fsync import full_fsync
+from raftkv.common.file_trees import sync, tree
 from raftkv.errors import InvalidRequest
 from raftkv.locks.result_names import is_url, path_of
 
@@ -54,7 +53,7 @@ def finish_result(result: str) -> None:
     if is_url(result):
         # `open` and `os.makedirs` take a URL for a relative path. An empty folder there proves nothing: a merge may
         # create it before it passes the URL to a library that knows object stores.
-        if any(not os.path.isdir(path) for path in _tree(result)):
+        if any(not os.path.isdir(path) for path in tree(result)):
             raise InvalidRequest(
                 f"the merge has left files in the local path {os.path.abspath(result)!r} instead of {result!r}, so "
                 "nothing was published: save to a temporary folder and upload that, or delete the local files after "
@@ -65,11 +64,11 @@ def finish_result(result: str) -> None:
         raise InvalidRequest(
             f"the merge has written nothing to {result!r}, so nothing was published{_advice_on_suffix(result)}"
         )
-    paths = list(_tree(result))
+    paths = list(tree(result))
     if not any(os.path.isfile(path) and os.path.getsize(path) for path in paths):
         _refuse_if_full(result)
     for path in [*paths, os.path.dirname(result)]:
-        _sync(path)
+        sync(path)
 
 
 def _advice_on_suffix(result: str) -> str:
@@ -82,15 +81,6 @@ def _advice_on_suffix(result: str) -> str:
     return ""
 
 
-def _tree(path: str) -> Iterator[str]:
-    """The files and folders of a result, each folder after its content. Links inside the result are left out."""
-    for entry in list(os.scandir(path)) if os.path.isdir(path) else ():
-        if entry.is_dir(follow_symlinks=False) or entry.is_file(follow_symlinks=False):
-            yield from _tree(entry.path)
-    if os.path.exists(path):
-        yield path
-
-
 def _refuse_if_full(result: str) -> None:
     """An empty result can be right. But Python ignores the error of a full disk when it closes a forgotten file."""
     import tempfile
@@ -101,18 +91,3 @@ def _refuse_if_full(result: str) -> None:
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise OSError(error.errno, "the result is empty, and its disk is full", result) from None
-
-
-def _sync(path: str) -> None:
-    is_windows = sys.platform == "win32"  # It syncs only files, and only those that are open for writing.
-    if is_windows and os.path.isdir(path):
-        return
-    descriptor = os.open(path, os.O_RDWR if is_windows else os.O_RDONLY)
-    try:
-        (full_fsync if sys.platform == "darwin" else os.fsync)(descriptor)
-    except OSError as error:
-        # Old CIFS and some FUSE file systems cannot sync a folder. A refusal would make `publish` unusable there.
-        if error.errno not in (errno.EINVAL, errno.ENOTSUP) or not os.path.isdir(path):
-            raise
-    finally:
-        os.close(descriptor)

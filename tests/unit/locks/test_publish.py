@@ -16,8 +16,9 @@ from types import SimpleNamespace
 import pytest
 
 import raftkv
+from raftkv.common import file_trees
 from raftkv.errors import InvalidRequest, LockLost, OutcomeUnknown, PreconditionFailed
-from raftkv.locks import pointer, result_files
+from raftkv.locks import pointer
 
 
 class Killed(BaseException):
@@ -113,7 +114,7 @@ def test_a_file_system_that_cannot_sync_folders(raftkv_cluster, tmp_path, monkey
 
 def test_on_macos_the_result_leaves_the_cache_of_the_drive(raftkv_cluster, tmp_path, monkeypatch):
     commands = []
-    monkeypatch.setattr(result_files, "sys", SimpleNamespace(platform="darwin"))
+    monkeypatch.setattr(file_trees, "sys", SimpleNamespace(platform="darwin"))
     monkeypatch.setattr(fcntl, "fcntl", lambda _, command: commands.append(command))
     with raftkv.Client() as kv, kv.lock("a") as lock:
         lock.publish("model", lambda old, new: Path(new).touch(), folder=tmp_path)
