@@ -15,7 +15,7 @@ import threading
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, Callable, Iterator
 
-from raftkv.client.process import stop_signals
+from raftkv.client.process import background_saves, stop_signals
 from raftkv.client.process.fork import inherited_error
 from raftkv.client.process.protected_children import protecting
 from raftkv.client.recipes.base import open_block
@@ -68,6 +68,7 @@ class stoppable:
         save: A function without arguments that saves the state of the work. The holds last while it runs, and this
             process ignores the two signals. With `async with`, it may be an `async def`, and a plain function runs in
             a thread. It is not called after an error, Ctrl-C or the cancellation of a task, which interrupt a step.
+            If it returns a Future, it has saved only when that is done.
 
     Raises:
         LockLost: A hold was lost, or its job was cancelled.
@@ -102,7 +103,7 @@ class stoppable:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         assert self._block is not None
         with self._block.ending(error) as saves:
-            if saves and self._save is not None and inspect.isawaitable(self._save()):
+            if saves and self._save is not None and inspect.isawaitable(background_saves.call_and_wait(self._save)):
                 raise TypeError("`save` has returned an awaitable: write `async with`")
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
@@ -111,10 +112,15 @@ class stoppable:
         assert self._block is not None
         with self._block.ending(error) as saves:
             if saves and self._save is not None:
-                is_async = inspect.iscoroutinefunction(self._save)
-                saving = self._save() if is_async else await asyncio.to_thread(self._save)
-                if inspect.isawaitable(saving):
-                    await saving
+                result: object
+                if inspect.iscoroutinefunction(self._save):
+                    result = self._save()
+                else:
+                    result = await asyncio.to_thread(background_saves.call_and_wait, self._save)
+                while inspect.isawaitable(result):
+                    result = await result
+                if waiter := background_saves.waiter_of(result):
+                    await asyncio.to_thread(waiter)
 
     def _enter(self) -> Callable[[], None]:
         if self._block is not None and self._block.is_open:
@@ -236,6 +242,10 @@ class _Block:
             return
         is_between_steps = is_success(error) or is_stop(error)
         with self._undo:
+            if is_between_steps:  # A signal that arrives during this wait still gets its save.
+                background_saves.wait_quietly()
+            else:
+                background_saves.forget_all()
             self._was_stopped = self.is_due() and not open_block.is_saving.get()
             self.is_open = False
             for work in self._works:  # The program may catch what is raised here inside the claim's block.
@@ -245,6 +255,7 @@ class _Block:
                     if loss := self._loss():
                         raise loss from None
                     yield not self._works or any(work.claim.held for work in self._works)
+                    background_saves.conclude_all()
                 raise self._stop() from None
             if isinstance(error, Exception) and self._must_exit:
                 # The signal may have killed a child process, which is not the fault of the work.
@@ -253,6 +264,8 @@ class _Block:
                     open_block.note_save(SAVE_SKIPPED)
                 raise self._stop() from error
             yield False
+            if is_between_steps:
+                background_saves.conclude_all()
         if error is None and self._was_signalled:  # The signal has arrived after the last check.
             raise self._stop()
 

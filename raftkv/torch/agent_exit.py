@@ -17,6 +17,7 @@ from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 
 from raftkv.client.process.signal_actions import is_default
 from raftkv.common.exit_codes import SAVED
+from raftkv.torch.saved_marks import have_saved
 
 SIGNALLED: Final = 128
 _SIGNALS_VARIABLE: Final = "TORCHELASTIC_SIGNALS_TO_HANDLE"
@@ -24,6 +25,8 @@ _DEFAULT_SIGNALS: Final = "SIGTERM,SIGINT,SIGHUP,SIGQUIT"
 _SIGNALS_OPTIONS: Final = ("--signals-to-handle", "--signals_to_handle")
 _MARK: Final = "_is_wrapped_by_raftkv"
 _BRIEF: Final = "_is_brief_for_raftkv"
+_SUCCEEDED: Final = "_has_succeeded_for_raftkv"
+PREEMPTIONS: Final = ("SIGTERM", "SIGUSR1")
 
 Error = TypeVar("Error", bound=Exception)
 
@@ -68,13 +71,24 @@ def without_traceback(error: Error) -> Error:
     return error
 
 
-def exit_code_of(error: BaseException, rank_codes: set[int | None]) -> int | None:
-    """torchrun's exit code after this error, or None for the usual one."""
+def note_success() -> None:
+    """Note that the latest ranks have exited with 0 by themselves, and not because this agent has signalled them."""
+    if _latest_ranks is not None:
+        setattr(_latest_ranks, _SUCCEEDED, True)
+
+
+def exit_code_of(error: BaseException, rank_codes: set[int | None], *, is_work_safe: bool = False) -> int | None:
+    """torchrun's exit code after this error, or None for the usual one.
+
+    `is_work_safe` means that the ranks are known to have saved or finished. Their exit code 0 does not prove that,
+    because many programs exit with it at a signal.
+    """
     if not isinstance(error, (SignalException, ChildFailedError)):
         return None
     stop_signal = error.sigval if isinstance(error, SignalException) else signal.SIGTERM
+    is_preempted = isinstance(error, SignalException) and stop_signal.name in PREEMPTIONS
     # The agent also signals the ranks that are just exiting, or that leave the checkpoint to another rank.
-    if SAVED in rank_codes and rank_codes <= {SAVED, 0, -stop_signal}:
+    if (SAVED in rank_codes or (is_work_safe and is_preempted)) and rank_codes <= {SAVED, 0, -stop_signal}:
         return SAVED
     # Without the handler, this signal would have killed the agent, and `raftkv job claim` relies on that code.
     return SIGNALLED + stop_signal if _has_added_sigusr1 and stop_signal == signal.SIGUSR1 else None
@@ -87,9 +101,12 @@ def _install_hook() -> None:
 
     def report(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         ranks = _latest_ranks.subprocess_handlers.values() if _latest_ranks else ()
-        code = exit_code_of(error, {rank.proc.poll() for rank in ranks})
+        codes = {rank.proc.poll() for rank in ranks}
+        has_saved = SAVED in codes or have_saved(_latest_ranks)
+        code = exit_code_of(error, codes, is_work_safe=has_saved or hasattr(_latest_ranks, _SUCCEEDED))
         if code == SAVED:
-            print(f"torchrun exits with {SAVED}, as its ranks did: they have saved, and can continue", file=sys.stderr)
+            why = "have saved, and can continue" if has_saved else "had exited with 0, but the job is not finished"
+            print(f"torchrun exits with {SAVED}: its ranks {why}", file=sys.stderr)
         elif hasattr(error, _BRIEF):
             print(f"{kind.__name__}: {error}", file=sys.stderr)
         else:

@@ -6,6 +6,7 @@
 - Workers that are stopped for a new round have 30 s to exit, whatever `--shutdown-timeout` says, and also if another
   group is about to start.
 - The handler learns nothing of SIGTERM, and before the first round that signal kills the agent on the spot.
+- A third signal ends the agent's wait for workers that are saving.
 - Workers outlive an agent that is killed, or that gets a signal while it starts them.
 - A run id with a slash names a folder for logs that nobody creates.
 - A spare that was never needed exits with an AttributeError (pytorch#194710).
@@ -32,6 +33,7 @@ from raftkv.rendezvous.torchrun.records import STOP_S_MIN
 from raftkv.torch import agent_exit, rank_signals
 from raftkv.torch.handler import NAME, RaftKVRendezvousHandler
 from raftkv.torch.program import program_of
+from raftkv.torch.saved_marks import have_saved
 
 TORCH_VERSIONS: Final = "2.13 and 2.14"
 _MARK: Final = "_is_wrapped_by_raftkv"
@@ -56,6 +58,7 @@ def _run(handler: RaftKVRendezvousHandler, agent: Any, run: Callable[[], Any]) -
             handler.give_up()
     except SignalException as error:
         agent_exit.without_traceback(error)
+        _wait_for_workers(agent, error)
         raise  # the node was told to leave, and has not failed
     except Exception:
         handler.give_up()
@@ -64,6 +67,16 @@ def _run(handler: RaftKVRendezvousHandler, agent: Any, run: Callable[[], Any]) -
         handler.leave()  # the workers have been stopped by now
     # The result is None for a spare that was never needed.
     return RunResult(WorkerState.SUCCEEDED) if result is None else result
+
+
+def _wait_for_workers(agent: Any, error: SignalException) -> None:
+    """Go on waiting for the workers, however often a preemption's signal is repeated. Ctrl-C still ends the wait."""
+    while error.sigval.name in agent_exit.PREEMPTIONS:
+        try:
+            agent._shutdown(error.sigval, agent._shutdown_timeout)  # This returns at once if they have exited.
+            return
+        except SignalException as repeated:
+            error = repeated
 
 
 def _make_log_folder(agent: Any, run_id: str) -> None:
@@ -150,11 +163,12 @@ def _invoke_run(handler: RaftKVRendezvousHandler, agent: Any, invoke_run: Callab
 
 def _exit_barrier(handler: RaftKVRendezvousHandler, agent: Any, _: Callable[[], Any]) -> None:
     agent._in_exit_barrier = True  # torch's health check must not take the wait for a hang
+    agent_exit.note_success()
     try:
-        if not handler.finish(agent._exit_barrier_timeout):
+        if not handler.finish(agent._exit_barrier_timeout, has_saved=have_saved(getattr(agent, "_pcontext", None))):
             raise _JoinAgain
     except SignalException as error:
-        if error.sigval.name not in ("SIGTERM", "SIGUSR1") or not handler.finish_preempted():
+        if error.sigval.name not in agent_exit.PREEMPTIONS or not handler.finish_preempted():
             raise
     finally:
         agent._in_exit_barrier = False

@@ -256,7 +256,7 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         """Whether the workers must be killed at once, without time to exit by themselves."""
         return self._agent.must_stop_now
 
-    def finish(self, timeout: float) -> bool:
+    def finish(self, timeout: float, *, has_saved: bool = False) -> bool:
         """Report that the workers have succeeded, and wait for those of the other nodes, as `Agent.finish` does.
 
         Returns False if the workers have to start again with the other nodes. Raises RendezvousClosedError if the run
@@ -266,7 +266,7 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         if self._watchdog is not None:
             self._watchdog.watch([])  # what successful workers have left running may stay
         with self._as_torch_errors():
-            return self._call(lambda: self._agent.finish(timeout))
+            return self._call(lambda: self._agent.finish(timeout, has_saved=has_saved))
 
     def finish_preempted(self) -> bool:
         """Conclude a `finish` that SIGTERM has interrupted. Returns whether this node may exit with 0."""

@@ -11,6 +11,7 @@ import multiprocessing
 import os
 import signal
 import threading
+import time
 from contextlib import ExitStack
 from functools import cache
 from typing import Any, Callable, NamedTuple
@@ -18,13 +19,15 @@ from typing import Any, Callable, NamedTuple
 import torch.distributed as dist
 
 from raftkv.api.stopping import check_save
-from raftkv.client.process import stop_signals
+from raftkv.client.process import background_saves, stop_signals
 from raftkv.client.process.fork import inherited_error
 from raftkv.client.process.protected_children import protecting
 from raftkv.client.recipes.base.open_block import EXIT_CODE, note_save
 from raftkv.client.recipes.base.reports import StopCode, as_text, is_success
 from raftkv.common.exit_codes import SAVE_DONE
+from raftkv.torch.saved_marks import mark_own_rank
 from raftkv.torch.side_group import SideGroup
+from raftkv.torch.url import ROUND_VARIABLE
 
 _log = logging.getLogger(__name__)
 
@@ -41,7 +44,8 @@ class stoppable:
 
     Call `check()` on all ranks after each step of the optimizer. Once any rank has got SIGTERM or SIGUSR1, it calls
     `save()` on all ranks, waits until all have saved, and exits. A rank that has got a signal exits with 75, and so
-    does its torchrun. The others exit with 0, and their torchrun waits for a replacement.
+    does its torchrun. Under the backend `raftkv`, the others exit with 0, and their torchrun waits for a replacement.
+    Any other backend or launcher would take that for the end of the job, so there they exit with 75 too.
 
     The end of the block checks too, so neither `break` nor `except` hides a stop. The workers of a DataLoader that are
     started inside the block survive a signal to all processes, as the children in `raftkv.stoppable` do. The program's
@@ -52,6 +56,8 @@ class stoppable:
 
     Args:
         save: A function without arguments that all ranks call. It may use collectives. It is not called after an error.
+            If it returns a Future or the result of `async_save`, it has saved only when that is done. A stop and the
+            end of the block also wait for a save that `Checkpoints` has left running, and fail if that fails.
 
     Raises:
         SystemExit: The training was stopped. If `save` fails, the code is 1.
@@ -96,6 +102,10 @@ class stoppable:
         if os.getpid() != self._process_id:  # A forked child leaves the outcome to its parent.
             return
         with self._undo:
+            if self._exit is None and is_success(error):
+                background_saves.conclude_all()
+            else:
+                background_saves.forget_all()
             # A rank with fewer batches takes part in the remaining checks of the others.
             while self._exit is None and is_success(error) and self._agree(is_working=False).working:
                 pass
@@ -124,19 +134,39 @@ class stoppable:
         return ranks
 
     def _save_together(self) -> SystemExit:
+        rank = dist.get_rank() if dist.is_initialized() else 0
+        has_other_launcher = dist.is_initialized() and not _is_under_own_agent()
+        # These are warnings, because Python shows no lower level unless the program asks for it.
+        _log.warning(
+            "rank %d saves, because %s has got a signal", rank, "it" if self._was_signalled else "another rank"
+        )
+        began_at = time.monotonic()
         self._is_saving = True
         try:
-            self._save()
+            self._call_save()
             self._sum(0)  # No rank exits with a code that means "saved" before all have saved.
-        except Exception as failure:
+        except (SystemExit, KeyboardInterrupt):
+            raise
+        except BaseException as failure:  # torch's CheckpointException is no Exception.
             _log.exception("the training was stopped, and its save has failed")
             return SystemExit(f"the training was stopped without a complete save: {as_text(failure)}")
         finally:
             self._is_saving = False
         stop_signals.keep_catching()
         note_save(SAVE_DONE)
-        # With any other code, the agent of an unaffected node would use up one of its restarts.
-        return SystemExit(EXIT_CODE if self._was_signalled else StopCode(0))
+        mark_own_rank()
+        _log.warning("rank %d has saved in %.1f s", rank, time.monotonic() - began_at)
+        # With any other code than 0, the agent of an unaffected node would use up one of its restarts.
+        return SystemExit(EXIT_CODE if self._was_signalled or has_other_launcher else StopCode(0))
+
+    def _call_save(self) -> None:
+        try:
+            if inspect.isawaitable(background_saves.call_and_wait(self._save)):
+                raise TypeError("`save` must be a plain function, but it has returned an awaitable")
+        except SystemExit as end:
+            if not (is_success(end) or end.code == EXIT_CODE):  # `save` may be a former signal handler.
+                raise
+            background_saves.conclude_all()
 
     def _sum(self, *numbers: int) -> list[int]:
         """Add up the numbers of all ranks. A group of gloo does that without waiting for a GPU."""
@@ -145,6 +175,11 @@ class stoppable:
     def _close(self) -> None:
         self._group.close()
         self._process_id = 0
+
+
+def _is_under_own_agent() -> bool:
+    """Whether the backend is `raftkv`, whose agent restarts ranks that have exited with 0 for another node's stop."""
+    return dist.is_torchelastic_launched() and ROUND_VARIABLE in os.environ
 
 
 @cache  # The children of an earlier block are protected.

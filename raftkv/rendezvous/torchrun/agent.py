@@ -133,6 +133,8 @@ class Agent:
         )
         self._next_command = NextCommand(kv, settings, self._record, self._changes)
         self._finishing: Finishing | None = None
+        self._outcome = ""
+        """What the log says of this node after its workers have exited with 0."""
         self._had_place = False
         self._was_awaited = False
         """Whether this node has seen the run waiting for nodes, and so belongs to this run and not to a later one."""
@@ -429,7 +431,7 @@ class Agent:
         round_.is_of_one_start = True
         return AsyncStore(round_)
 
-    async def finish(self, timeout: float, *, must_confirm: bool = True) -> bool:
+    async def finish(self, timeout: float, *, must_confirm: bool = True, has_saved: bool = False) -> bool:
         """Report that the workers have succeeded, and wait for the workers of all nodes.
 
         The wait takes up to `timeout` seconds. It goes on while other workers use this node's listener, or a restart
@@ -440,9 +442,10 @@ class Agent:
 
         Workers may also exit with 0 because another node is preempted. So with `must_confirm`, this node leaves after
         the timeout only if the cluster shows that the round is intact. It waits up to `join_timeout` longer for that,
-        and then raises Unconfirmed.
+        and then raises Unconfirmed. `has_saved` means that they are known to have done so, which changes only the log.
         """
         assert self.round is not None, "it is in a round"
+        self._outcome = "has saved for a stop" if has_saved else "has finished"
         self._become(State.FINISHED)
         now, stay_s = monotonic(), self._node.stay_s_max
         state = Finishing(
@@ -483,13 +486,13 @@ class Agent:
                     self._finishing = state = state.step(monotonic(), self._facts(run, trouble))
             if state.phase in FINAL:
                 return await self._conclude(state.phase, trouble)
-            self._log_trouble("the workers have finished, and this node waits for the cluster to report it")
+            self._log_trouble(f"this node {self._outcome}, and waits for the cluster to report it")
             if cause := unlogged.pop(state.phase, ""):
                 option = "--shutdown-timeout" if self._node.is_preempted else "--rdzv-conf=finish_timeout"
                 self._log(f"{self._title}: this node stays, because {cause}. {option}=SECONDS limits this wait")
             if monotonic() >= report_at:
                 report_at = monotonic() + REPORT_EVERY_S
-                self._log(f"{self._title}: this node has finished, and waits; {await self._awaited(run)}")
+                self._log(f"{self._title}: this node {self._outcome}, and waits; {await self._awaited(run)}")
                 if self._last_note.has_leaving_nodes:
                     state = state.on_leaving_nodes(monotonic())
             await self._changes.next(POLL_EVERY_S)
@@ -520,7 +523,7 @@ class Agent:
 
     async def _conclude(self, phase: Phase, trouble: RaftKVError | None) -> bool:
         """Log or raise the outcome of a final phase. Returns whether this node exits with 0."""
-        run, finished = self._record.run, f"{self._title}: this node has finished"
+        run, finished = self._record.run, f"{self._title}: this node {self._outcome}"
         assert run is not None, "it has entered a generation"
         if phase == Phase.RUN_OVER:
             self._check_success()

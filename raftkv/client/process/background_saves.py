@@ -1,0 +1,69 @@
+"""Saves that go on after their function has returned. Both `stoppable` blocks wait for them before they report a save.
+
+A function either returns a Future, or has called `raftkv.torch.Checkpoints.save`, which registers here.
+"""
+
+import os
+import sys
+import threading
+from concurrent.futures import Future, wait
+from typing import Any, Callable
+
+
+class _Unfinished(threading.local):
+    """Each thread has its own, because the handlers of `Jobs.work` must not get each other's errors."""
+
+    def __init__(self) -> None:
+        self.saves: dict[Future[Any], Callable[[], None]] = {}
+
+
+_unfinished = _Unfinished()
+
+
+def register(future: Future[Any], conclude: Callable[[], None]) -> None:
+    """Have this thread's block wait for the Future, and then call `conclude`, which raises the save's error."""
+    _unfinished.saves[future] = conclude
+
+
+def forget(future: Future[Any]) -> None:
+    _unfinished.saves.pop(future, None)
+
+
+def forget_all() -> None:
+    """A block that has failed calls this, so that the thread's next job does not get the error of its save."""
+    _unfinished.saves.clear()
+
+
+def wait_quietly() -> None:
+    """Wait for this thread's saves, and leave their errors to `conclude_all`."""
+    if _unfinished.saves:
+        wait(_unfinished.saves)
+
+
+def conclude_all() -> None:
+    """Wait for this thread's saves, and raise the first error."""
+    while _unfinished.saves:
+        _, conclude = _unfinished.saves.popitem()
+        conclude()
+
+
+def waiter_of(result: object) -> Callable[[], object] | None:
+    """If a function that saves has returned a Future, return a function that waits for it and raises its error."""
+    future: Any = getattr(result, "upload_completion", result)  # torch's `async_save` can return two Futures in one.
+    if isinstance(future, Future):
+        return future.result
+    is_of_torch = isinstance(future, getattr(sys.modules.get("torch"), "Future", ()))
+    return future.wait if is_of_torch else None
+
+
+def call_and_wait(save: Callable[[], object]) -> object:
+    """Call `save`, and wait for what it has left running. Returns its result, or raises the first error."""
+    result = save()
+    if waiter := waiter_of(result):
+        waiter()
+    conclude_all()
+    return result
+
+
+if hasattr(os, "register_at_fork"):  # Windows has no forks.
+    os.register_at_fork(after_in_child=forget_all)  # The child lacks the threads that save.
