@@ -1,4 +1,4 @@
-"""Lists and syncs what a user's function has written, before it is published as a result or marked as a checkpoint."""
+"""Lists, checks and syncs what a user's function has written, before it becomes a result or a checkpoint."""
 
 import errno
 import os
@@ -31,3 +31,15 @@ def sync(path: str) -> None:
             raise
     finally:
         os.close(descriptor)
+
+
+def is_disk_full(folder: str) -> bool:
+    """Whether a write of one byte fails there for lack of space. Only a write sees a quota."""
+    import tempfile
+
+    try:
+        with tempfile.TemporaryFile(dir=folder, buffering=0) as probe:
+            probe.write(b"x")
+    except OSError as error:
+        return error.errno in (errno.ENOSPC, errno.EDQUOT)
+    return False

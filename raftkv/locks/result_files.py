@@ -5,7 +5,7 @@ import os
 import re
 from typing import Final
 
-from raftkv.common.file_trees import sync, tree
+from raftkv.common.file_trees import is_disk_full, sync, tree
 from raftkv.errors import InvalidRequest
 from raftkv.locks.result_names import is_url, path_of
 
@@ -83,11 +83,5 @@ def _advice_on_suffix(result: str) -> str:
 
 def _refuse_if_full(result: str) -> None:
     """An empty result can be right. But Python ignores the error of a full disk when it closes a forgotten file."""
-    import tempfile
-
-    try:
-        with tempfile.TemporaryFile(dir=os.path.dirname(result), buffering=0) as probe:  # Only a write sees a quota.
-            probe.write(b"x")
-    except OSError as error:
-        if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            raise OSError(error.errno, "the result is empty, and its disk is full", result) from None
+    if is_disk_full(os.path.dirname(result)):
+        raise OSError(errno.ENOSPC, "the result is empty, and its disk is full", result)

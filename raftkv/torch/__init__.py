@@ -1,13 +1,14 @@
 """PyTorch on raftkv: a Store, the `raftkv://` init method, the torchrun backend, and a lighthouse for torchft.
 
 `import raftkv.torch` registers the init method. torchrun finds its backend through an entry point, without an import.
-`RaftKVStore`, `rendezvous` and `stoppable` need torch. `Proxy`, which speaks TCPStore's wire protocol, and `Lighthouse`
-work without it.
+`Checkpoints`, `RaftKVStore`, `rendezvous` and `stoppable` need torch. `Proxy`, which speaks TCPStore's wire protocol,
+and `Lighthouse` work without it.
 """
 
 from typing import Any
 
 _HOME = {
+    "Checkpoints": "raftkv.torch.checkpoints",
     "RaftKVStore": "raftkv.torch.store",
     "rendezvous": "raftkv.torch.init_method",
     "stoppable": "raftkv.torch.stopping",
@@ -41,4 +42,4 @@ def _register() -> None:
 
 _register()
 
-__all__ = ["Lighthouse", "Proxy", "RaftKVStore", "rendezvous", "stoppable"]
+__all__ = ["Checkpoints", "Lighthouse", "Proxy", "RaftKVStore", "rendezvous", "stoppable"]
