@@ -9,12 +9,13 @@ import shutil
 import signal
 import subprocess
 import sys
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
 
 from raftkv.common.processes import read_processes
+from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SmallDisk
 from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.process import raftkv_environment
 from tests.support.shell import descendants
@@ -24,8 +25,17 @@ HERE = Path(__file__).parent
 PAGE = HERE.parents[1] / "docs" / "preemption.md"
 PACKAGES = Path(os.environ.get("FRAMEWORKS", HERE.parents[1] / ".venv" / "frameworks")).absolute()
 HOSTS = ("127.0.0.2", "127.0.0.3")  # The lower address gets rank 0.
-FIRST_CHECKPOINT, LAST_STEP = 100, 300
+EXAMPLES = {
+    "plain": "# preemptible.py",
+    "FSDP2": "fully_shard",
+    "accelerate": "Accelerator",
+    "Trainer": "TrainerCallback",
+    "Lightning": "lightning",
+}
+"""A text by which each example's block is found."""
+LAST_STEP = 300
 DEADLINE_S = 400
+PHASE_S_MAX = 1200  # A test starts its framework seven times.
 
 pytestmark = pytest.mark.skipif(not PACKAGES.exists(), reason="the frameworks are not installed: make test-frameworks")
 
@@ -42,12 +52,14 @@ class Job:
 
     def __init__(self, folder, command, endpoints):
         self.folder, self.command, self.nodes = folder, command, {}
+        self.script = (folder / "train.py").read_text()
         self.environment = raftkv_environment() | {
             "PATH": f"{PACKAGES / 'bin'}:{os.defpath}",
             "PYTHONPATH": f"{raftkv_environment()['PYTHONPATH']}:{PACKAGES}",
             "RAFTKV_ENDPOINTS": endpoints,
-            "JOB_NAME": folder.name,
+            "JOB_NAME": f"{folder.parent.name}-{folder.name}",
             "GPUS": "1",
+            "STEPS": str(LAST_STEP),
             "ACCELERATE_USE_CPU": "1",
             "CUDA_VISIBLE_DEVICES": "",
             "GLOO_SOCKET_IFNAME": "lo",
@@ -56,12 +68,13 @@ class Job:
             "HF_HOME": str(folder),
         }
 
-    def start(self, rank):
-        environment = self.environment | {"HOST_IP": HOSTS[rank]}
-        with (self.folder / f"{rank}.log").open("a") as log:
-            self.nodes[rank] = subprocess.Popen(
-                ["sh", "-ec", self.command], cwd=self.folder, env=environment, stdout=log, stderr=log
-            )
+    def start(self, *ranks):
+        for rank in ranks:
+            environment = self.environment | {"HOST_IP": HOSTS[rank]}
+            with (self.folder / f"{rank}.log").open("a") as log:
+                self.nodes[rank] = subprocess.Popen(
+                    ["sh", "-ec", self.command], cwd=self.folder, env=environment, stdout=log, stderr=log
+                )
 
     def output(self, rank):
         return (self.folder / f"{rank}.log").read_text(errors="replace")
@@ -70,18 +83,38 @@ class Job:
         return "\n".join(f"--- rank {rank}\n{self.output(rank)[-3000:]}" for rank in self.nodes)
 
     def rounds(self, rank):
-        """The steps that the rank has begun, in one list for each round in which it has trained."""
+        """The steps that the rank has run, in one list for each round in which it has trained."""
         found = {}
         for number, step in re.findall(rf"round (\d+), rank {rank} of 2, step (\d+);", self.output(rank)):
             found.setdefault(number, []).append(int(step))
         return list(found.values())
 
-    def wait_for(self, *, rounds, step):
-        def is_reached():
-            assert all(node.poll() is None for node in self.nodes.values()), self.tails()
-            return all(len(seen) == rounds and seen[-1][-1] >= step for seen in map(self.rounds, self.nodes))
+    def evaluations(self):
+        return [int(step) for step in re.findall(r"evaluation after step (\d+);", self.output(0))]
 
-        wait_until(is_reached, f"step {step} after {rounds} starts", deadline_s=DEADLINE_S, seen=self.tails)
+    def weights(self, rank):
+        return re.findall(r"weights (\w+);", self.output(rank))[-1]
+
+    def last_saved(self):
+        return max(int(mark.parent.name.split("-")[1]) for mark in self.folder.glob("checkpoints/*/complete"))
+
+    def hold_at(self, step):
+        """Let the ranks go on until that step, or with 0 until the end."""
+        (self.folder / "hold.new").write_text(str(step))
+        (self.folder / "hold.new").replace(self.folder / "hold")
+
+    def wait_for(self, text, *ranks):
+        def is_said():
+            assert all(node.poll() is None for node in self.nodes.values()), self.tails()
+            return all(text in self.output(rank) for rank in ranks)
+
+        wait_until(is_said, text, deadline_s=DEADLINE_S, seen=self.tails)
+
+    def wait_for_hold(self, step):
+        self.wait_for(f"holds in step {step};", 0, 1)
+
+    def succeed(self):
+        assert [node.wait(DEADLINE_S) for node in self.nodes.values()] == [0, 0], self.tails()
 
     def close(self):
         for node in self.nodes.values():
@@ -89,22 +122,28 @@ class Job:
             node.wait()
 
 
-@pytest.fixture(params=["transformers", "lightning", "accelerate"])
-def job(request, healthy, tmp_path):
-    script = block("python", f"{request.param} import" if request.param != "lightning" else "lightning").replace(
-        "save_steps=100", "save_steps=100, use_cpu=True"
-    )
-    (tmp_path / "train.py").write_text(script)
-    (tmp_path / "checkpoints.py").write_text(block("python", "# checkpoints.py"))
-    shutil.copy(HERE / "project.py", tmp_path)
-    launcher = "accelerate launch" if request.param == "accelerate" else "torchrun"
-    command = block("sh", launcher).replace("accelerate launch", "exec accelerate launch")
-    command = command.replace("preemptible.py", "train.py")
-    with closing(PortReservations()) as ports:
-        # accelerate refuses to start if another program listens on its default port.
-        command = command.replace("--same_network", f"--same_network --main_process_port={ports.take()}")
-        with closing(Job(tmp_path, command, healthy.endpoints)) as made:
-            yield made
+@pytest.fixture
+def make_job(healthy, tmp_path):
+    """Makes a job that runs an example of the page in a folder of its own."""
+    with ExitStack() as undo, closing(PortReservations()) as ports:
+
+        def make(example, name):
+            folder = tmp_path / name
+            folder.mkdir()
+            script = block("python", EXAMPLES[example]).replace("10_000", "100")
+            script = script.replace("save_steps=100", "save_steps=100, use_cpu=True, dataloader_num_workers=2")
+            script = script.replace('"ddp",', '"ddp", val_check_interval=100, check_val_every_n_epoch=None,')
+            (folder / "train.py").write_text(f"import probe\n{script}")
+            for module in ("project.py", "probe.py"):
+                shutil.copy(HERE / module, folder)
+            launcher = "accelerate launch" if example == "accelerate" else "torchrun"
+            command = block("sh", launcher).replace("accelerate launch", "exec accelerate launch")
+            command = command.replace("preemptible.py", "train.py")
+            # accelerate refuses to start if another program listens on its default port.
+            command = command.replace("--same_network", f"--same_network --main_process_port={ports.take()}")
+            return undo.enter_context(closing(Job(folder, command, healthy.endpoints)))
+
+        yield make
 
 
 def test_children_survive_a_signal_to_every_process_and_can_still_be_stopped():
@@ -119,48 +158,90 @@ def test_children_survive_a_signal_to_every_process_and_can_still_be_stopped():
     assert rank.returncode == 75 and "Traceback" not in errors, errors
 
 
-def test_a_job_survives_a_killed_leader_a_lost_node_a_preemption_and_a_requeue(job, healthy):
-    code_after_sigterm = 75 if "torchrun" in job.command else 143
-    job.start(0)
-    job.start(1)
-    job.wait_for(rounds=1, step=FIRST_CHECKPOINT + 1)
+@pytest.mark.parametrize("example", EXAMPLES)
+def test_a_disturbed_run_ends_with_the_weights_of_an_undisturbed_one(make_job, healthy, example):
+    calm, job = make_job(example, "calm"), make_job(example, "disturbed")
+    calm.start(0, 1)
+    calm.succeed()
+    assert calm.rounds(0) == [[*range(1, LAST_STEP + 1)]]
+    if example != "plain":
+        assert calm.evaluations()[:2] == [100, 200]
 
-    healthy.leader().kill()
-    job.wait_for(rounds=1, step=job.rounds(0)[0][-1] + 3)
+    try:
+        disk = SmallDisk(job.folder / "checkpoints", 2**23)
+    except DiskFaultUnavailable as error:
+        pytest.skip(str(error))
+    try:
+        disturb(job, healthy, disk)
+        job.succeed()
+        for rank in job.nodes:
+            assert job.weights(rank) == calm.weights(rank)
+        assert sorted({*job.evaluations()}) == calm.evaluations()
+        names = sorted(each.name for each in disk.path.iterdir())
+        assert len(names) == 3 and names[-1] == "checkpoint-300", "`keep` has worked, and nothing else is left"
 
-    # The node of rank 0 is lost, and leaves a newer checkpoint whose files are still empty.
-    job.nodes[0].kill()
-    job.nodes[0].wait()
-    incomplete = job.folder / "checkpoints" / "checkpoint-200"
-    shutil.copytree(incomplete.with_name(f"checkpoint-{FIRST_CHECKPOINT}"), incomplete)
-    (incomplete / "complete").unlink()
-    for path in incomplete.iterdir():
-        path.write_bytes(b"")
-    job.start(0)
-    job.wait_for(rounds=2, step=FIRST_CHECKPOINT + 2)
+        # A finished job that is started again trains no further.
+        rounds = job.rounds(0)
+        job.start(0, 1)
+        job.succeed()
+        assert job.rounds(0) == rounds and job.weights(0) == calm.weights(0)
+    finally:
+        job.close()
+        disk.unmount()
 
-    # Rank 0 writes the model, and gets no signal.
+
+def disturb(job, cluster, disk):
+    is_torchrun = "torchrun" in job.command
+
+    # SIGTERM reaches the node that does not write the model, in the last step before an evaluation.
+    job.hold_at(100)
+    job.start(0, 1)
+    job.wait_for_hold(100)
     job.nodes[1].terminate()
-    assert job.nodes[1].wait(DEADLINE_S) == code_after_sigterm, job.tails()
+    job.wait_for("is signalled in step 100;", 1)
+    job.hold_at(128)
+    assert job.nodes[1].wait(DEADLINE_S) == (75 if is_torchrun else 143), job.tails()
+    assert job.last_saved() == job.rounds(0)[-1][-1] and (100 in job.evaluations() or "STEPS" in job.script)
     job.start(1)
-    job.wait_for(rounds=3, step=job.rounds(0)[1][-1] + 2)
 
-    # Slurm warns of a requeue: it signals every process of both nodes.
+    # Slurm warns of a requeue in the last step of an epoch: it signals every process of both nodes.
+    job.wait_for_hold(128)
+    cluster.leader().kill()
     parents_first = [pid for node in job.nodes.values() for pid in (node.pid, *descendants(node.pid))]
     names = {each.pid: each.name for each in read_processes(parents_first)}
-    assert [*names.values()].count("pt_data_worker") == 4, names
+    assert [*names.values()].count("pt_data_worker") == (0 if "STEPS" in job.script else 4), names
     for pid in reversed(names):
         os.kill(pid, signal.SIGUSR1)
+    job.wait_for("is signalled in step 128;", 0, 1)
+    job.hold_at(150)
     for node in job.nodes.values():
-        assert node.wait(DEADLINE_S) == (75 if "torchrun" in job.command else 128 + signal.SIGUSR1), job.tails()
-    assert (incomplete.with_name(f"checkpoint-{job.rounds(0)[2][-1]}") / "complete").exists(), job.tails()
-    (job.folder / "hurry").touch()
-    job.start(0)
-    job.start(1)
+        assert node.wait(DEADLINE_S) == (75 if is_torchrun else 128 + signal.SIGUSR1), job.tails()
+    saved = job.last_saved()
+    job.start(0, 1)
+    job.wait_for_hold(150)
+    assert [step for steps in job.rounds(0) for step in steps] == [*range(1, 151)], "each step runs once"
+    assert not any("has finished" in job.output(rank) for rank in job.nodes)
 
-    for rank, node in job.nodes.items():
-        assert node.wait(DEADLINE_S) == 0, job.tails()
-        _, after_loss, after_preemption, after_requeue = job.rounds(rank)
-        steps = after_loss + after_preemption + after_requeue
-        assert steps == [*range(FIRST_CHECKPOINT + 1, LAST_STEP + 1)], "each step runs once"
-    assert (incomplete / "complete").exists()
+    # The node of rank 0 is killed during the next periodic save, and leaves files that are half written.
+    (job.folder / "kill").touch()
+    job.hold_at(0)
+    job.nodes[0].wait(DEADLINE_S)
+    assert job.last_saved() == saved and [*disk.path.glob("*/.incomplete-*")], job.tails()
+    job.hold_at(160)
+    job.start(0)
+    job.wait_for_hold(160)
+    assert job.rounds(0)[-1][0] == saved + 1
+
+    # The disk is full when a node is preempted. What the save deletes beforehand is too little for it.
+    for leftover in disk.path.glob("*/.incomplete-*"):
+        for path in leftover.parent.iterdir():
+            path.write_bytes(b"")
+    disk.fill()
+    job.nodes[0].terminate()
+    job.wait_for("is signalled in step 160;", 0)
+    job.hold_at(170)
+    assert job.nodes[0].wait(DEADLINE_S) == (1 if is_torchrun else 143), job.tails()
+    assert job.last_saved() == saved and "checkpoints is full" in job.output(0), job.tails()
+    disk.free()
+    job.hold_at(0)
+    job.start(0)

@@ -32,9 +32,7 @@ QUICK = {"A lock", "A worker and a sweep", "Training with torchrun"}
 def blocks(language, pages=PAGES):
     """(heading, text) of each block in that language."""
     heading = ""
-    text = "\n".join(
-        page.read_text().partition("\n## accelerate")[0] for page in pages
-    )  # tests/frameworks has the rest
+    text = "\n".join(page.read_text().partition("\n## FSDP2")[0] for page in pages)  # tests/frameworks has the rest
     for part in re.split(r"^(##? [^\n]*|```\w+\n.*?^```)$", text, flags=re.MULTILINE | re.DOTALL):
         if part.startswith(("# ", "## ")):
             heading = part.partition(" ")[2]
@@ -103,7 +101,7 @@ def test_a_command(name, text, start, folder, environment, shared_cluster, ports
 
 SLOW_SAVE = """import time, torch
 def save(state, name, save=torch.save):
-    print("saving step", state["step"], flush=True)
+    print("saving step", state["step"] if "step" in state else step, flush=True)
     time.sleep({})
     save(state, name)
 torch.save = save
@@ -111,18 +109,22 @@ torch.save = save
 
 
 @pytest.mark.parametrize(
-    ("preemptions", "save_s", "is_of_0_8"),
-    [(1, 1, False), *(pytest.param(*case, marks=pytest.mark.long) for case in [(1, 1, True), (20, 25, False)])],
+    ("preemptions", "save_s", "release"),
+    [
+        (1, 1, ""),
+        *(pytest.param(*case, marks=pytest.mark.long) for case in [(1, 1, "0_8"), (1, 1, "0_9"), (20, 25, "")]),
+    ],
 )
-def test_preemptions_lose_no_saved_step(start, folder, environment, preemptions, save_s, is_of_0_8):
+def test_preemptions_lose_no_saved_step(start, folder, environment, preemptions, save_s, release):
     """Each replacement starts at once. It is no spare, so that nothing but the state of the old node lets it wait."""
     (text,) = (text for _, text in blocks("sh") if "preemptible.py" in text)
     text = text.replace("--rdzv-conf=spares=1", "")
     script = folder / "preemptible.py"
-    copied = Path(__file__).with_name("preemptible_0_8.txt") if is_of_0_8 else script
+    copied = Path(__file__).with_name(f"preemptible_{release}.txt") if release else script
+    (folder / "checkpoints.py").write_text(Path(__file__).with_name("checkpoints_0_9.txt").read_text())
     training = copied.read_text().replace("# train here", "; time.sleep(0.05)")
     script.write_text(SLOW_SAVE.format(save_s) + training)
-    environment |= {"STEPS": "1000000", "JOB_NAME": f"preempted-{preemptions}-{is_of_0_8}"}
+    environment |= {"STEPS": "1000000", "JOB_NAME": f"preempted-{preemptions}-{release}"}
     pods = [start("sh", "-ec", f"cd {folder}\n{text}", **environment) for _ in range(2)]
 
     def steps(what):
@@ -142,7 +144,9 @@ def test_preemptions_lose_no_saved_step(start, folder, environment, preemptions,
         running.append(pods[-1])
     wait_for_group(preemptions + 1)
     assert steps("from")[::2] == steps("from")[1::2] == [0, *steps("saving")]
-    assert len(list(folder.glob("step-*.pt" if is_of_0_8 else "checkpoints/*/complete"))) == preemptions
+    kept = [*folder.glob("step-*.pt" if release == "0_8" else "checkpoints/*/complete")]
+    assert len(kept) == min(preemptions, 3)
+    assert release == "0_8" or not any("has finished" in output_of(pod) for pod in pods)
 
 
 def test_the_example_keeps_an_intact_checkpoint(tmp_path, monkeypatch):

@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from .agents import fails, wait_for
+from .agents import wait_for
 from .programs import SCRIPTS, output_of
 
 long = pytest.mark.long
@@ -68,7 +68,7 @@ def test_a_preempted_node_that_a_restart_needs_is_replaced(node, end):
     first, late = (node(host, *words) for host in (2, 3))
     wait_for(first, "could not restart without it")
     first.terminate()
-    assert "Traceback" not in fails(first)
+    assert first.wait(120) == 75 and "Traceback" not in output_of(first), output_of(first)
     wait_for(new := node(4, *words), "replaces 127.0.0.2")
     end.touch()
     succeed(late, new)

@@ -98,10 +98,6 @@ class Site:
 @pytest.fixture
 def site(slurm, make_cluster, tmp_path, tmp_path_factory):
     shutil.copytree(PROJECT / "tests/slurm/team", tmp_path, dirs_exist_ok=True)
-    (checkpoints,) = re.findall(
-        r"```python\n(# checkpoints.py\n.*?)```", (PROJECT / "docs/preemption.md").read_text(), re.S
-    )
-    (tmp_path / "checkpoints.py").write_text(checkpoints)
     (tmp_path / "header.sh").write_text(HEADER)
     (tmp_path / "ranking").mkdir()
     wheel = build_wheel(tmp_path_factory.mktemp("wheel"))

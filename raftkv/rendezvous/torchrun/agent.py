@@ -133,8 +133,8 @@ class Agent:
         )
         self._next_command = NextCommand(kv, settings, self._record, self._changes)
         self._finishing: Finishing | None = None
-        self._outcome = ""
-        """What the log says of this node after its workers have exited with 0."""
+        self._has_saved = False
+        """Whether the workers have last exited with 0 because of a stop, and not because their work is done."""
         self._had_place = False
         self._was_awaited = False
         """Whether this node has seen the run waiting for nodes, and so belongs to this run and not to a later one."""
@@ -445,7 +445,7 @@ class Agent:
         and then raises Unconfirmed. `has_saved` means that they are known to have done so, which changes only the log.
         """
         assert self.round is not None, "it is in a round"
-        self._outcome = "has saved for a stop" if has_saved else "has finished"
+        self._has_saved = has_saved
         self._become(State.FINISHED)
         now, stay_s = monotonic(), self._node.stay_s_max
         state = Finishing(
@@ -468,6 +468,10 @@ class Agent:
             return False
         self._update_node(is_preempted=True, finish_s=0.0)  # by `finish_s`, older agents know that it does not stay
         return await self._wait_as_finished(self._finishing.on_preemption(monotonic(), self._node.stop_s))
+
+    @property
+    def _outcome(self) -> str:
+        return "has saved its work" if self._has_saved else "has finished"
 
     async def _wait_as_finished(self, state: Finishing) -> bool:
         """Carry out the phases of finishing.py. Returns whether this node exits with 0."""
@@ -532,7 +536,8 @@ class Agent:
             if self.is_listener_used():
                 self._log(f"{self._title}: the ranks that still use the listener of this node lose their store")
         elif phase == Phase.REJOINING:
-            self._log(f"{finished}, but starts again with the others: {printable(run.cause)}")
+            conjunction = "and" if self._has_saved else "but"
+            self._log(f"{finished}, {conjunction} starts again with the others: {printable(run.cause)}")
         elif phase == Phase.PREEMPTED:
             self._log(f"{finished}, but is stopped while the others may still need it, so start it again")
         else:

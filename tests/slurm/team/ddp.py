@@ -1,9 +1,8 @@
-"""A training as in docs/preemption.md, with the checkpoints.py of that page."""
+"""A training as in docs/preemption.md."""
 
 import hashlib
 from pathlib import Path
 
-import checkpoints
 import torch
 import torch.distributed as dist
 from pace import STEPS, hold, note
@@ -28,6 +27,7 @@ torch.manual_seed(1)
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 1))
 optimizer = torch.optim.Adam(model.parameters())
 batches = torch.randn(dist.get_world_size(), STEPS, 4, 8)[rank]
+checkpoints = raftkv.torch.Checkpoints("checkpoints", keep=2)
 if step := checkpoints.last_step:
     state = torch.load(checkpoints.folder_of(step) / "state.pt")
     model.load_state_dict(state["model"])
