@@ -1,12 +1,15 @@
 """`raftkv.torch.stoppable`: who gets which signal, what the ranks save, and what torchrun and a job make of it."""
 
+import asyncio
 import faulthandler
 import multiprocessing
 import os
 import re
 import signal
 import sys
+from concurrent.futures import Future
 from contextlib import suppress
+from threading import Timer
 
 import pytest
 
@@ -21,6 +24,13 @@ from .programs import SCRIPTS, finish, output_of
 TERM, USR1 = signal.SIGTERM, getattr(signal, "SIGUSR1", 0)
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run")
 SAVING_SHELL = ("--no-python", "sh", "-c", "trap 'exit $CODE' TERM USR1; echo training; sleep 600 & wait")
+BARE_RANK = """
+import signal, torch.distributed as dist, raftkv.torch
+dist.init_process_group("gloo")
+with raftkv.torch.stoppable(save=print):
+    if dist.get_rank() == 1:
+        signal.raise_signal(signal.SIGTERM)
+"""
 
 
 def long(*values):
@@ -72,6 +82,98 @@ def test_two_nodes_save_one_step_and_continue_with_a_replacement(torchrun, tmp_p
     said = finish(nodes[1]) + finish(nodes[0 if target == "rank" else 2])
     assert saved_steps(*nodes) == ["3", "3"] and said.count("after step 12;") == 2
     assert ("own handler;" in output_of(nodes[0])) == (number == USR1)
+    assert re.search(r"saves, because it has got a signal\n(.*\n)*rank \d has saved in \d+\.\d s", output_of(nodes[0]))
+    assert "saves, because another rank" in said and "this node has finished" not in output_of(nodes[1])
+
+
+@pytest.fixture
+def two_nodes(torchrun):
+    """Starts two nodes, and waits until their ranks hold."""
+
+    def run(*words, **options):
+        nodes = [torchrun("--nnodes=2", *words, str(SCRIPTS / "preempted.py"), **options) for _ in range(2)]
+        for node in nodes:
+            wait_for(node, "holds")
+        return nodes
+
+    return run
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("when", ["this node has saved its work", "is exiting"])
+@pytest.mark.parametrize("number", [TERM, USR1])
+def test_a_node_that_is_signalled_after_its_ranks_have_saved_exits_with_75(two_nodes, when, number):
+    """Its ranks exit with 0, either before the signal or after it."""
+    first, second = two_nodes(EXIT_S="3" if when == "is exiting" else "0")
+    first.terminate()
+    wait_for(second, when)
+    second.send_signal(number)
+    assert [first.wait(120), second.wait(120)] == [75, 75], output_of(second)
+    assert "its ranks have saved, and can continue" in output_of(second)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("backend", ["c10d", "static"])
+def test_under_another_backend_no_node_reports_success(torchrun, ports, backend):
+    words = ("--nnodes=2", f"--rdzv-backend={backend}", f"--rdzv-endpoint=127.0.0.1:{ports.take()}")
+    nodes = [
+        torchrun(*words, f"--node-rank={rank}", f"--rdzv-conf=is_host={1 - rank}", str(SCRIPTS / "preempted.py"))
+        for rank in range(2)
+    ]
+    for node in nodes:
+        wait_for(node, "holds")
+    nodes[1].terminate()
+    assert [node.wait(120) for node in nodes] == [1, 1], output_of(nodes[0])
+    assert saved_steps(*nodes) == ["3", "3"] and "exitcode  : 75" in output_of(nodes[0])
+
+
+def test_without_torchrun_all_ranks_exit_with_75(fork, tmp_path, ports):
+    (tmp_path / "train.py").write_text(BARE_RANK)
+    place = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(ports.take()), "RAFTKV_ROUND": "1"}
+    ranks = [fork(tmp_path / "train.py", RANK=str(rank), **place) for rank in range(2)]
+    assert [rank.wait(120) for rank in ranks] == [75, 75], [*map(output_of, ranks)]
+
+
+@pytest.mark.long
+def test_repeated_signals_do_not_end_the_save(torchrun):
+    node = torchrun(str(SCRIPTS / "preempted.py"), SAVE_S="8")
+    wait_for(node, "holds")
+    for count in range(1, 5):
+        node.terminate()
+        wait_until(lambda: output_of(node).count("closing signal") == count, "the signal", deadline_s=60)  # noqa: B023
+    assert node.wait(120) == 75 and saved_steps(node) == ["3"], output_of(node)
+
+
+class NoException(BaseException):
+    """torch's CheckpointException is like this."""
+
+
+def ended(error):
+    future = Future()
+    Timer(0.1, lambda: future.set_exception(error) if error else future.set_result(None)).start()
+    return future
+
+
+@pytest.mark.filterwarnings("ignore:coroutine")
+@pytest.mark.parametrize(
+    ("save", "outcome"),
+    [
+        (lambda: ended(None), "75"),
+        (lambda: ended(OSError("full")), "without a complete save: OSError: full"),
+        (lambda: ended(NoException("full")), "without a complete save: NoException: full"),
+        (lambda: asyncio.sleep(0), "without a complete save: TypeError"),
+        (lambda: ["any other result"], "75"),
+        (lambda: sys.exit(0), "75"),
+        (lambda: sys.exit(3), "3"),
+    ],
+)
+def test_only_a_finished_save_exits_with_75(monkeypatch, save, outcome):
+    from raftkv.torch import stoppable
+
+    monkeypatch.setattr("atexit.register", lambda _: None)
+    monkeypatch.setattr("raftkv.client.process.stop_signals.REPORT_S", 0)
+    with pytest.raises(SystemExit, match=outcome), stoppable(save=save):
+        signal.raise_signal(TERM)
 
 
 @pytest.mark.long

@@ -372,3 +372,30 @@ async def test_an_event_loop_keeps_its_signals():
         await asyncio.wait_for(got.wait(), 60)
     finally:
         loop.remove_signal_handler(signal.SIGUSR2)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize("way", ["with", "async with", "async def", "task"])
+def test_a_save_that_returns_a_future_has_saved_when_that_is_done(way, fails):
+    def write():
+        time.sleep(0.05)
+        if fails:
+            raise OSError("full")
+        written.append(True)
+
+    async def start():
+        return asyncio.wrap_future(pool.submit(write)) if way == "task" else pool.submit(write)
+
+    async def main():
+        async with raftkv.stoppable(save=(lambda: pool.submit(write)) if way == "async with" else start):
+            send()
+
+    written = []
+    with ThreadPoolExecutor() as pool:
+        with pytest.raises(SystemExit, match="without a complete save: OSError: full" if fails else "75"):
+            if way == "with":
+                with raftkv.stoppable(save=lambda: pool.submit(write)):
+                    send()
+            else:
+                asyncio.run(main())
+        assert written == [True] * (not fails)

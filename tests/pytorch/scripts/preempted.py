@@ -4,6 +4,7 @@ Files in the current folder steer it: it waits after its third step while `hold`
 place that the file `crash` names.
 """
 
+import atexit
 import hashlib
 import itertools
 import os
@@ -30,6 +31,12 @@ def save():
     time.sleep(float(os.environ.get("SAVE_S", "0")))
     torch.save({"step": step, "model": model.state_dict(), "optimizer": optimizer.state_dict()}, f"rank-{rank}.pt")
     print(f"rank {rank} has saved step {step};", flush=True)
+
+
+@atexit.register
+def exit_slowly():
+    print("the rank is exiting;", flush=True)
+    time.sleep(float(os.environ.get("EXIT_S", "0")))
 
 
 signal.signal(signal.SIGUSR1, lambda *_: os.write(1, b"own handler;\n"))

@@ -1,0 +1,332 @@
+"""`raftkv.torch.Checkpoints` in one process: what it resumes, what it deletes, and what it refuses. No cluster runs."""
+
+import errno
+import json
+import logging
+import os
+import runpy
+import signal
+import time
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+import raftkv
+import raftkv.torch
+from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SmallDisk
+
+both_places = pytest.mark.parametrize("in_place", [False, True])
+
+
+def opened(folder, **options):
+    return raftkv.torch.Checkpoints(folder, **options)
+
+
+def write(folder):
+    folder.mkdir(parents=True, exist_ok=True)  # as the frameworks do
+    (folder / "state").write_text("new")
+
+
+def fail(folder):
+    write(folder)
+    raise OSError(errno.EIO, "broken")
+
+
+def old(folder, name, mark="complete"):
+    (folder / name).mkdir()
+    (folder / name / "state").write_text("old")
+    (folder / name / mark).touch()
+
+
+def names(folder):
+    return sorted(each.name for each in folder.iterdir())
+
+
+def steps(folder):
+    return sorted(int(each.parent.name.partition("-")[2]) for each in folder.glob("checkpoint-[0-9]*/complete"))
+
+
+def test_opening_changes_nothing(tmp_path):
+    assert opened(tmp_path / "new", keep=1).last_step == 0
+    for name in ("checkpoint-1", "checkpoint-2", ".checkpoint-3.ab.partial"):
+        old(tmp_path, name)
+    assert opened(tmp_path, keep=1).last_step == 2
+    assert names(tmp_path) == [".checkpoint-3.ab.partial", "checkpoint-1", "checkpoint-2"]
+
+
+def test_foreign_names_are_neither_resumed_nor_deleted(tmp_path, caplog):
+    foreign = ["checkpoint-007", "checkpoint-9.bak", "checkpoint-best", "checkpoint-٩", f"checkpoint-{10**30}", "notes"]
+    for name in ["checkpoint-4", "checkpoint-5", *foreign]:
+        old(tmp_path, name)
+    for name in ("checkpoint-3", "checkpoint-6", "checkpoint-8"):
+        old(tmp_path, name, "other")
+    (tmp_path / "checkpoint-2").write_text("a file")
+    checkpoints = opened(tmp_path, keep=1)
+    assert checkpoints.last_step == 5
+    assert ["checkpoint-6 is ignored" in each for each in caplog.messages] == [True, False]
+    checkpoints.save(6, write)
+    *others, aside = names(tmp_path)
+    assert others == sorted([*foreign, "checkpoint-2", "checkpoint-3", "checkpoint-6", "checkpoint-8"])
+    assert aside.startswith("unmarked-checkpoint-6.") and names(tmp_path / aside) == ["other", "state"]
+
+
+def test_the_copied_module_and_this_class_open_each_others_folders(tmp_path, monkeypatch):
+    def copy():
+        return runpy.run_path(str(Path(__file__).with_name("checkpoints_0_9.txt")))
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("torch.distributed.barrier", lambda: None)
+    monkeypatch.setattr("torch.distributed.get_rank", lambda: 0)
+    for step in (1, 2):
+        copy()["save"](step, write)
+    checkpoints = opened("checkpoints", keep=2)
+    assert (checkpoints.folder_of(checkpoints.last_step) / "state").read_text() == "new"
+    checkpoints.save(3, write)
+    old(tmp_path / "checkpoints", ".checkpoint-4.ab.partial")
+    assert copy()["last_step"] == 3 and steps(tmp_path / "checkpoints") == [2, 3]
+
+
+@pytest.mark.parametrize(("keep", "kept"), [(None, [*range(1, 10)]), (2, [1, 2, 3, 4, 5, 8, 9])])
+def test_the_best_and_the_targets_of_links_stay(tmp_path, keep, kept):
+    def as_trainer(folder):
+        (folder / "trainer_state.json").write_text(json.dumps({"best_model_checkpoint": "moved/checkpoint-2"}))
+        (folder / "itself").symlink_to(folder / "trainer_state.json")
+
+    (tmp_path / "pin").symlink_to("checkpoint-1")
+    (tmp_path / "state.json").symlink_to("checkpoint-3/trainer_state.json")
+    (tmp_path / "from-a-pod").symlink_to("/mounted/elsewhere/checkpoint-4")
+    (tmp_path / "pins").mkdir()
+    (tmp_path / "pins" / "paper").symlink_to("../checkpoint-5")
+    (tmp_path / "loop").symlink_to("loop")
+    checkpoints = opened(tmp_path, keep=keep)
+    for step in range(1, 10):
+        checkpoints.save(step, as_trainer, in_place=True)
+    assert steps(tmp_path) == kept
+
+
+def test_a_checkpoint_that_is_a_link_is_resumed_and_stays(tmp_path):
+    old(tmp_path, "seed")
+    (folder := tmp_path / "run").mkdir()
+    (folder / "checkpoint-1").symlink_to("../seed")
+    checkpoints = opened(folder, keep=1)
+    assert checkpoints.last_step == 1
+    checkpoints.save(2, write)
+    assert steps(folder) == [1, 2] and names(tmp_path / "seed") == ["complete", "state"]
+
+
+def test_nothing_is_deleted_if_trainers_best_is_unknown(tmp_path, caplog):
+    checkpoints = opened(tmp_path, keep=1)
+    for step in (1, 2):
+        checkpoints.save(step, lambda folder: (folder / "trainer_state.json").write_text("{"))
+    assert steps(tmp_path) == [1, 2] and "old checkpoints" in caplog.text
+
+
+async def write_later(folder):
+    write(folder)
+
+
+def forget_to_return(folder):
+    import torch
+    import torch.distributed.checkpoint as dcp
+
+    class Slow(dcp.FileSystemWriter):
+        def prepare_local_plan(self, plan):
+            time.sleep(0.2)
+            return super().prepare_local_plan(plan)
+
+        def finish(self, *_, **__):
+            raise OSError(errno.EIO, "broken")
+
+    write(folder)
+    dcp.async_save({"weights": torch.ones(1)}, storage_writer=Slow(folder / "model"), no_dist=True)
+
+
+@both_places
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize(
+    ("bad", "text"),
+    [(fail, "broken"), (print, "no file"), (write_later, "plain function"), (forget_to_return, "must return")],
+)
+def test_a_failed_save_frees_its_space_and_spares_the_newest(tmp_path, in_place, bad, text):
+    for step in (1, 2, 3):
+        old(tmp_path, f"checkpoint-{step}")
+    checkpoints = opened(tmp_path, keep=1)
+    with pytest.raises(Exception, match=text):
+        checkpoints.save(4, bad, in_place=in_place)
+    assert names(tmp_path) == ["checkpoint-3"] and checkpoints.last_step == 3
+    checkpoints.save(4, write, in_place=in_place)
+    assert names(tmp_path) == ["checkpoint-4"] and names(tmp_path / "checkpoint-4") == ["complete", "state"]
+
+
+def test_the_last_step_is_not_saved_again_and_an_earlier_one_is_refused(tmp_path):
+    checkpoints = opened(tmp_path)
+    checkpoints.save(0, fail)
+    checkpoints.save(3, write)
+    checkpoints.save(3, fail)
+    for step, error in ((2, ValueError), (-1, ValueError), (4.0, TypeError), (10**19, ValueError)):
+        with pytest.raises(error):
+            checkpoints.save(step, write)
+    assert names(tmp_path) == ["checkpoint-3"]
+
+
+@both_places
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("file_system", ["tmpfs", "ext4"])
+def test_a_full_disk(tmp_path, file_system, in_place):
+    def forget_to_close(folder):
+        file = (folder / "state").open("w")
+        file.write("lost")
+
+    try:
+        disk = SmallDisk(tmp_path / "disk", 2**24, file_system)
+    except DiskFaultUnavailable as error:
+        pytest.skip(str(error))
+    try:
+        checkpoints = opened(disk.path)
+        for step in (1, 2, 3):
+            checkpoints.save(step, lambda folder: (folder / "state").write_bytes(bytes(2**20)))
+        disk.fill()
+        for bad in (write, forget_to_close):
+            with pytest.raises(OSError, match=r"space|full"):
+                checkpoints.save(4, bad, in_place=in_place)
+        assert steps(disk.path) == [1, 2, 3] and not [*disk.path.glob("*checkpoint-4*")]
+        opened(disk.path, keep=3).save(4, write, in_place=in_place)
+        assert steps(disk.path) == [2, 3, 4]
+    finally:
+        disk.unmount()
+
+
+def test_the_files_are_synced_before_the_mark_and_the_mark_before_the_return(tmp_path, monkeypatch):
+    synced = []
+
+    def fsync(descriptor):
+        name = os.path.basename(os.readlink(f"/proc/self/fd/{descriptor}"))
+        synced.append(("hidden" if name.startswith(".") else name, bool([*tmp_path.glob("run/*/complete")])))
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    opened(tmp_path / "run").save(1, write)
+    assert ("state", False) in synced and synced[-2:] == [("hidden", True), ("run", True)]
+
+
+def test_an_interrupted_deletion_leaves_no_checkpoint_and_is_finished_later(tmp_path, monkeypatch):
+    for step in (1, 2):
+        old(tmp_path, f"checkpoint-{step}")
+    with monkeypatch.context() as patch:
+        patch.setattr("shutil.rmtree", lambda *_, **__: signal.default_int_handler(signal.SIGINT, None))
+        with pytest.raises(KeyboardInterrupt):
+            opened(tmp_path, keep=2).save(3, write)
+    assert steps(tmp_path) == [2]
+    opened(tmp_path).save(3, write)
+    assert names(tmp_path) == ["checkpoint-2", "checkpoint-3"]
+
+
+@both_places
+def test_the_save_of_a_cut_off_group_cannot_be_marked(tmp_path, in_place):
+    folders, writing = [], Future()
+    (earlier := opened(tmp_path)).save(5, lambda folder: folders.append(folder) or writing, in_place=in_place)
+    try:
+        opened(tmp_path).save(3, write, in_place=in_place)
+        assert names(tmp_path) == ["checkpoint-3"]
+        write(folders[0])
+    finally:
+        writing.set_result(None)
+    with pytest.raises(RuntimeError, match="removed during the save"):
+        earlier.wait()
+    assert opened(tmp_path).last_step == 3
+
+
+def test_two_groups_never_mix_their_files(tmp_path, caplog):
+    earlier, later, third = opened(tmp_path), opened(tmp_path), opened(tmp_path)
+
+    def slowly(folder):
+        earlier.save(5, lambda other: (other / "earlier").touch())
+        write(folder)
+
+    later.save(5, slowly)
+    third.save(5, fail)
+    assert names(tmp_path) == ["checkpoint-5"] and names(tmp_path / "checkpoint-5") == ["complete", "earlier"]
+    assert "each training needs its own folder" in caplog.text
+
+
+def test_a_save_in_the_background_counts_once_it_is_awaited(tmp_path, caplog):
+    import torch
+    from torch.distributed.checkpoint.state_dict_saver import AsyncSaveResponse
+
+    caplog.set_level(logging.INFO, "raftkv.torch.checkpoints")
+    checkpoints = opened(tmp_path)
+    staged, uploading = Future(), Future()
+    staged.set_result(None)
+    futures = [Future(), torch.futures.Future(), uploading]
+    for step, future in enumerate(futures, 1):
+        result = AsyncSaveResponse(staged, future) if future is uploading else future
+        checkpoints.save(step, lambda folder: write(folder) or result)  # noqa: B023 (it is called at once)
+        assert (checkpoints.last_step, opened(tmp_path).last_step) == (step - 1, step - 1)
+        future.set_result(None)
+    checkpoints.wait()
+    assert checkpoints.last_step == 3 and steps(tmp_path) == [1, 2, 3]
+    assert f"saved {tmp_path}/checkpoint-3 in " in caplog.messages[-1]
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+@pytest.mark.parametrize("is_written", [False, True])
+@pytest.mark.parametrize("module", [raftkv, raftkv.torch])
+def test_both_blocks_wait_for_a_save_in_the_background(tmp_path, monkeypatch, module, is_written, is_stopped):
+    def slowly(folder):
+        time.sleep(0.1)
+        (write if is_written else fail)(folder)
+
+    def save():
+        checkpoints.save(1, lambda folder: pool.submit(slowly, folder))
+
+    monkeypatch.setattr("atexit.register", lambda _: None)
+    monkeypatch.setattr("raftkv.client.process.stop_signals.REPORT_S", 0)
+    checkpoints, outcome = opened(tmp_path), None
+    with ThreadPoolExecutor() as pool:
+        try:
+            with module.stoppable(save=save):
+                signal.raise_signal(signal.SIGTERM) if is_stopped else save()
+        except (SystemExit, OSError) as error:
+            outcome = error
+        assert names(tmp_path) == ["checkpoint-1"] * is_written and checkpoints.last_step == is_written
+    if is_written:
+        assert getattr(outcome, "code", None) == (75 if is_stopped else None)
+    else:
+        assert isinstance(outcome, SystemExit) == is_stopped and "broken" in str(outcome)
+
+
+@pytest.mark.parametrize("module", [raftkv, raftkv.torch])
+def test_the_next_block_does_not_get_the_error_of_a_failed_one(tmp_path, module):
+    writing = Future()
+    with pytest.raises(KeyError), module.stoppable(save=print):  # noqa: PT012 (the error leaves the block)
+        opened(tmp_path).save(1, lambda _: writing)
+        writing.set_exception(OSError("broken"))
+        raise KeyError
+    with module.stoppable(save=print):
+        pass
+
+
+@pytest.mark.parametrize(
+    ("folder", "keep", "error", "text"),
+    [
+        ("s3://bucket/run", None, ValueError, "mounted folder"),
+        (Path("gs://bucket/run"), None, ValueError, "mounted folder"),
+        ("run", 0, ValueError, "at least 1"),
+        ("run", True, TypeError, "number of checkpoints"),
+        ("run", "3", TypeError, "number of checkpoints"),
+        ("file", None, NotADirectoryError, "file"),
+        ("unmounted", None, FileNotFoundError, "unmounted"),
+    ],
+)
+def test_refusals(tmp_path, monkeypatch, folder, keep, error, text):
+    monkeypatch.chdir(tmp_path)
+    Path("file").touch()
+    Path("unmounted").symlink_to("nowhere")
+    with pytest.raises(error, match=text):
+        opened(folder, keep=keep)
+
+
+def test_ranks_without_a_group_are_refused(tmp_path, monkeypatch):
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    with pytest.raises(RuntimeError, match="init_process_group"):
+        opened(tmp_path)
