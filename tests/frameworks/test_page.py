@@ -35,7 +35,7 @@ EXAMPLES = {
 """A text by which each example's block is found."""
 LAST_STEP = 300
 DEADLINE_S = 400
-PHASE_S_MAX = 1200  # A test starts its framework seven times.
+PHASE_S_MAX = 1200  # A test starts its framework eight times.
 
 pytestmark = pytest.mark.skipif(not PACKAGES.exists(), reason="the frameworks are not installed: make test-frameworks")
 
@@ -52,7 +52,7 @@ class Job:
 
     def __init__(self, folder, command, endpoints):
         self.folder, self.command, self.nodes = folder, command, {}
-        self.script = (folder / "train.py").read_text()
+        self.has_loader = "project" in (folder / "train.py").read_text()
         self.environment = raftkv_environment() | {
             "PATH": f"{PACKAGES / 'bin'}:{os.defpath}",
             "PYTHONPATH": f"{raftkv_environment()['PYTHONPATH']}:{PACKAGES}",
@@ -193,26 +193,27 @@ def test_a_disturbed_run_ends_with_the_weights_of_an_undisturbed_one(make_job, h
 def disturb(job, cluster, disk):
     is_torchrun = "torchrun" in job.command
 
-    # SIGTERM reaches the node that does not write the model, in the last step before an evaluation.
-    job.hold_at(100)
+    # SIGTERM reaches one node in the last step of an epoch, and the other in the last step before an evaluation.
+    job.hold_at(64)
     job.start(0, 1)
-    job.wait_for_hold(100)
-    job.nodes[1].terminate()
-    job.wait_for("is signalled in step 100;", 1)
-    job.hold_at(128)
-    assert job.nodes[1].wait(DEADLINE_S) == (75 if is_torchrun else 143), job.tails()
-    assert job.last_saved() == job.rounds(0)[-1][-1] and (100 in job.evaluations() or "STEPS" in job.script)
-    job.start(1)
+    for rank, step, next_step in ((0, 64, 100), (1, 100, 110)):
+        job.wait_for_hold(step)
+        job.nodes[rank].terminate()
+        job.wait_for(f"is signalled in step {step};", rank)
+        job.hold_at(next_step)
+        assert job.nodes[rank].wait(DEADLINE_S) == (75 if is_torchrun else 143), job.tails()
+        assert job.last_saved() == job.rounds(0)[-1][-1]
+        job.start(rank)
 
-    # Slurm warns of a requeue in the last step of an epoch: it signals every process of both nodes.
-    job.wait_for_hold(128)
+    # Slurm warns of a requeue: it signals every process of both nodes.
+    job.wait_for_hold(110)
     cluster.leader().kill()
     parents_first = [pid for node in job.nodes.values() for pid in (node.pid, *descendants(node.pid))]
     names = {each.pid: each.name for each in read_processes(parents_first)}
-    assert [*names.values()].count("pt_data_worker") == (0 if "STEPS" in job.script else 4), names
+    assert [*names.values()].count("pt_data_worker") == (4 if job.has_loader else 0), names
     for pid in reversed(names):
         os.kill(pid, signal.SIGUSR1)
-    job.wait_for("is signalled in step 128;", 0, 1)
+    job.wait_for("is signalled in step 110;", 0, 1)
     job.hold_at(150)
     for node in job.nodes.values():
         assert node.wait(DEADLINE_S) == (75 if is_torchrun else 128 + signal.SIGUSR1), job.tails()
