@@ -181,7 +181,7 @@ def _check_content(claim: Path) -> None:
     """Refuse the mistakes of `write` that would otherwise show only at the resume."""
     files = [Path(each) for each in tree(str(claim.parent)) if os.path.isfile(each) and Path(each) != claim]
     if not files:
-        raise RuntimeError(f"`write` has put no file into the folder that it was given, {claim.parent}")
+        raise RuntimeError(f"`write` has put no file into {claim.parent}: it must not choose a path of its own")
     with_shards = {each.parent for each in files if each.name.endswith(".distcp")}
     if with_shards - {each.parent for each in files if each.name.endswith(".metadata")}:
         raise RuntimeError("`write` has not finished its files: it must return the result of `async_save`")

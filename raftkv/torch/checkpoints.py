@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, Callable, Final, Iterator
+from typing import Callable, Final, Iterator
 
 import torch.distributed as dist
 
@@ -106,9 +106,9 @@ class Checkpoints:
 
         Args:
             step: The number of finished steps. It is the same on all ranks.
-            write: It gets an empty folder, which is renamed afterwards. If it returns a Future or the result of
-                `async_save`, the save continues in the background. The next `save`, `wait`, a stop, and the end of a
-                `stoppable` block wait for that, and raise its error.
+            write: It gets an empty folder, which is renamed afterwards. If it returns a Future, the result of
+                `async_save`, or a list of those, the save continues in the background. The next `save`, `wait`, a stop,
+                and the end of a `stoppable` block wait for that, and raise its error.
             in_place: `write` gets `folder_of(step)` itself. This is for a framework that records the path, as Trainer
                 does, and for a mount that cannot rename a folder.
 
@@ -215,7 +215,7 @@ class Checkpoints:
             yield
         except BaseException as error:
             if is_disk_full(str(self._files.path)):  # torch's own error does not say so.
-                error.add_note(f"The disk of {self._files.path} is full.")
+                error.add_note(f"No space is left on the disk of {self._files.path}.")
             if self._rank == 0:
                 with suppress(OSError):
                     (self._files.discard if self._are_ranks_in_step else self._files.discard_later)(claim)
@@ -267,12 +267,13 @@ def _checked(step: int) -> int:
 def _call(write: Callable[[Path], object], folder: Path) -> Callable[[], object] | None:
     """Call `write`, and return the function that waits for its Future, if any. The training can continue afterwards."""
     threads_before = set(threading.enumerate())
-    result: Any = write(folder)
+    result = write(folder)
     if inspect.isawaitable(result):
         raise TypeError("`write` must be a plain function, but it has returned an awaitable")
     if waiter := background_saves.waiter_of(result):
-        if hasattr(result, "staging_completion"):  # Until then, `async_save` still reads the model.
-            result.staging_completion.result()
+        for part in background_saves.parts_of(result):
+            if hasattr(part, "staging_completion"):  # Until then, `async_save` still reads the model.
+                part.staging_completion.result()
         return waiter
     # `write` may have forgotten to return the result of `async_save`. That shows once its thread has begun a shard.
     for thread in set(threading.enumerate()) - threads_before:

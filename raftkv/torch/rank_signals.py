@@ -35,7 +35,7 @@ def install() -> None:
         running = [rank for rank in context.subprocess_handlers.values() if rank.proc.poll() is None]
         saving = [rank for rank in running if _is_python_with_handler(rank.proc.pid, death_sig)]
         for rank in saving:
-            _signal_alone(rank)
+            _signal_alone(rank, timeout)
         ends_at = time.monotonic() + timeout
         close(context, death_sig=death_sig, timeout=timeout)
         for rank in saving:
@@ -53,11 +53,13 @@ def install() -> None:
     SubprocessContext._close = close_ranks_first
 
 
-def _signal_alone(rank: Any) -> None:
+def _signal_alone(rank: Any, timeout: int) -> None:
     """Replace the method by which torch signals a rank. SIGKILL still goes to its whole group."""
 
     def close(death_sig: signal.Signals) -> None:
         if death_sig == signal.SIGKILL:
+            text = "a rank (pid %d) is killed after %g s. If it was saving, that save is lost: raise --shutdown-timeout"
+            logger.warning(text, rank.proc.pid, timeout)
             type(rank).close(rank, death_sig)
         else:
             rank.proc.send_signal(death_sig)

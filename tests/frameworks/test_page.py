@@ -242,7 +242,7 @@ def disturb(job, cluster, disk):
     job.wait_for("is signalled in step 160;", 0)
     job.hold_at(170)
     assert job.nodes[0].wait(DEADLINE_S) == (1 if is_torchrun else 143), job.tails()
-    assert job.last_saved() == saved and "checkpoints is full" in job.output(0), job.tails()
+    assert job.last_saved() == saved and "No space is left" in job.output(0), job.tails()
     disk.free()
     job.hold_at(0)
     job.start(0)

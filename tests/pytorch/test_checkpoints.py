@@ -268,6 +268,17 @@ def test_a_save_in_the_background_counts_once_it_is_awaited(tmp_path, caplog):
     assert f"saved {tmp_path}/checkpoint-3 in " in caplog.messages[-1]
 
 
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_failed_save_waits_for_all_its_futures_before_it_is_removed(tmp_path, order):
+    checkpoints = opened(tmp_path)
+    with ThreadPoolExecutor(1) as pool:
+        works = (fail, lambda _: time.sleep(0.1), write)
+        checkpoints.save(1, lambda folder: [pool.submit(work, folder) for work in works][::order])
+        with pytest.raises(OSError, match="broken"):
+            checkpoints.wait()
+    assert names(tmp_path) == []
+
+
 @pytest.mark.parametrize("is_stopped", [False, True])
 @pytest.mark.parametrize("is_written", [False, True])
 @pytest.mark.parametrize("module", [raftkv, raftkv.torch])

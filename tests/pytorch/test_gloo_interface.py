@@ -5,6 +5,7 @@ import os
 import pytest
 
 from raftkv_jepsen.machines.netns import CLIENTS
+from tests.support.waiting import wait_until
 
 from .hosts import HOSTS, agent, tail
 from .programs import SCRIPTS, finish, output_of
@@ -35,12 +36,14 @@ def test_without_torchrun_a_route_decides(site, tmp_path, variable):
         assert "interface eth0;" in finish(rank)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("is_chosen", [False, True])
 def test_the_error_names_the_variable_and_a_choice_stays(site, tmp_path, is_chosen):
     environment = {"CHOSEN": "lo", "MASTER_ADDR": site.address(HOSTS[0])} if is_chosen else {}
-    for rank in ranks(site, tmp_path, **environment):
-        assert rank.wait(200) == 1 and "set GLOO_SOCKET_IFNAME to" in output_of(rank), tail(rank)
+    started = ranks(site, tmp_path, **environment)
+    # The rank that listens waits for gloo's timeout, unless a torchrun stops it.
+    wait_until(lambda: any(rank.poll() is not None for rank in started), "a rank to fail", deadline_s=90)
+    failed = next(rank for rank in started if rank.poll() is not None)
+    assert failed.poll() == 1 and "set GLOO_SOCKET_IFNAME to" in output_of(failed), tail(failed)
 
 
 @pytest.mark.parametrize(

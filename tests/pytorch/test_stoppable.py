@@ -86,25 +86,14 @@ def test_two_nodes_save_one_step_and_continue_with_a_replacement(torchrun, tmp_p
     assert "saves, because another rank" in said and "this node has finished" not in output_of(nodes[1])
 
 
-@pytest.fixture
-def two_nodes(torchrun):
-    """Starts two nodes, and waits until their ranks hold."""
-
-    def run(*words, **options):
-        nodes = [torchrun("--nnodes=2", *words, str(SCRIPTS / "preempted.py"), **options) for _ in range(2)]
-        for node in nodes:
-            wait_for(node, "holds")
-        return nodes
-
-    return run
-
-
 @pytest.mark.long
-@pytest.mark.parametrize("when", ["this node has saved its work", "is exiting"])
+@pytest.mark.parametrize(("when", "exit_s"), [("this node has saved its work", ("5", "0")), ("is exiting", ("0", "5"))])
 @pytest.mark.parametrize("number", [TERM, USR1])
-def test_a_node_that_is_signalled_after_its_ranks_have_saved_exits_with_75(two_nodes, when, number):
+def test_a_node_that_is_signalled_after_its_ranks_have_saved_exits_with_75(torchrun, when, exit_s, number):
     """Its ranks exit with 0, either before the signal or after it."""
-    first, second = two_nodes(EXIT_S="3" if when == "is exiting" else "0")
+    first, second = (torchrun("--nnodes=2", str(SCRIPTS / "preempted.py"), EXIT_S=seconds) for seconds in exit_s)
+    for node in (first, second):
+        wait_for(node, "holds")
     first.terminate()
     wait_for(second, when)
     second.send_signal(number)
@@ -144,6 +133,14 @@ def test_repeated_signals_do_not_end_the_save(torchrun):
     assert node.wait(120) == 75 and saved_steps(node) == ["3"], output_of(node)
 
 
+@pytest.mark.long
+def test_a_save_that_outlasts_the_timeout_is_no_success(torchrun):
+    node = torchrun("--shutdown-timeout=1", str(SCRIPTS / "preempted.py"), SAVE_S="600")
+    wait_for(node, "holds")
+    node.terminate()
+    assert node.wait(120) == 1 and "raise --shutdown-timeout" in output_of(node), output_of(node)
+
+
 class NoException(BaseException):
     """torch's CheckpointException is like this."""
 
@@ -161,6 +158,8 @@ def ended(error):
         (lambda: ended(None), "75"),
         (lambda: ended(OSError("full")), "without a complete save: OSError: full"),
         (lambda: ended(NoException("full")), "without a complete save: NoException: full"),
+        (lambda: [ended(None), ended(OSError("full"))], "without a complete save: OSError: full"),
+        (lambda: {"model": ended(OSError("full")), "step": 7}, "without a complete save: OSError: full"),
         (lambda: asyncio.sleep(0), "without a complete save: TypeError"),
         (lambda: ["any other result"], "75"),
         (lambda: sys.exit(0), "75"),
@@ -302,3 +301,24 @@ def test_children_from_before_the_block_get_one_warning(monkeypatch, caplog):
         with stopping.stoppable(save=print) as check:
             check()
     assert ["loader" in message for message in caplog.messages] == [True]
+
+
+@pytest.mark.long
+def test_the_75_of_the_other_worker_uses_no_attempt(start, shared_cluster, tmp_path):
+    """A job of two workers runs its ranks without torchrun, and one worker is stopped."""
+    url = f"raftkv://{shared_cluster.endpoints}/{tmp_path.name}"
+    script = (SCRIPTS / "preempted.py").read_text().replace('("gloo")', f'("gloo", "{url}")')
+    (tmp_path / "train.py").write_text(script)
+    (tmp_path / "hold").touch()
+    claim = ("env", "-C", str(tmp_path), *RAFTKV, "job", "claim", "--queue", tmp_path.name, "--")
+    with raftkv.Client(shared_cluster.endpoints) as kv:
+        jobs = kv.jobs(tmp_path.name)
+        job = jobs.submit("train", attempts=1, workers=2)
+        place = {"RAFTKV_ENDPOINTS": shared_cluster.endpoints, "WORLD_SIZE": "2"}
+        workers = [start(*claim, sys.executable, "train.py", RANK=str(rank), **place) for rank in range(2)]
+        for worker in workers:
+            wait_for(worker, "holds")
+        workers[0].terminate()
+        for worker in workers:
+            worker.wait(120)
+        assert (saved_steps(*workers), jobs.show(job.id).state) == (["3", "3"], "queued"), output_of(workers[1])

@@ -7,6 +7,7 @@ import os
 import sys
 import threading
 from concurrent.futures import Future, wait
+from contextlib import ExitStack
 from typing import Any, Callable
 
 
@@ -47,13 +48,28 @@ def conclude_all() -> None:
         conclude()
 
 
-def waiter_of(result: object) -> Callable[[], object] | None:
-    """If a function that saves has returned a Future, return a function that waits for it and raises its error."""
-    future: Any = getattr(result, "upload_completion", result)  # torch's `async_save` can return two Futures in one.
-    if isinstance(future, Future):
-        return future.result
-    is_of_torch = isinstance(future, getattr(sys.modules.get("torch"), "Future", ()))
-    return future.wait if is_of_torch else None
+def parts_of(result: object) -> list[Any]:
+    """The values in the result of a function that saves. It may return one Future for each of its files."""
+    if isinstance(result, dict):
+        return [*result.values()]
+    return [*result] if isinstance(result, (list, tuple, set)) else [result]
+
+
+def waiter_of(result: object) -> Callable[[], None] | None:
+    """If a function that saves has returned Futures, return a function that waits for them and raises their error."""
+    waits: list[Callable[[], object]] = []
+    for part in parts_of(result):
+        future: Any = getattr(part, "upload_completion", part)  # torch's `async_save` can return two Futures in one.
+        is_of_torch = isinstance(future, getattr(sys.modules.get("torch"), "Future", ()))
+        if is_of_torch or isinstance(future, Future):
+            waits.append(getattr(future, "wait" if is_of_torch else "result"))
+
+    def wait_for_all() -> None:
+        with ExitStack() as stack:  # After an error the others are still awaited, because they still write.
+            for each in waits:
+                stack.callback(each)
+
+    return wait_for_all if waits else None
 
 
 def call_and_wait(save: Callable[[], object]) -> object:
