@@ -163,6 +163,7 @@ class _Block:
             if self._has_save:
                 self._add(self._handled, self._call.saving_claims)
         self._undo.callback(open_block.innermost.set, open_block.innermost.get())
+        self._undo.callback(background_saves.forget_all)
         open_block.innermost.set(self)
         self.is_open = True
 
@@ -244,8 +245,6 @@ class _Block:
         with self._undo:
             if is_between_steps:  # A signal that arrives during this wait still gets its save.
                 background_saves.wait_quietly()
-            else:
-                background_saves.forget_all()
             self._was_stopped = self.is_due() and not open_block.is_saving.get()
             self.is_open = False
             for work in self._works:  # The program may catch what is raised here inside the claim's block.

@@ -86,9 +86,10 @@ def exit_code_of(error: BaseException, rank_codes: set[int | None], *, is_work_s
     if not isinstance(error, (SignalException, ChildFailedError)):
         return None
     stop_signal = error.sigval if isinstance(error, SignalException) else signal.SIGTERM
-    is_preempted = isinstance(error, SignalException) and stop_signal.name in PREEMPTIONS
+    if is_work_safe and isinstance(error, SignalException) and stop_signal.name in PREEMPTIONS:
+        return SAVED
     # The agent also signals the ranks that are just exiting, or that leave the checkpoint to another rank.
-    if (SAVED in rank_codes or (is_work_safe and is_preempted)) and rank_codes <= {SAVED, 0, -stop_signal}:
+    if SAVED in rank_codes and rank_codes <= {SAVED, 0, -stop_signal}:
         return SAVED
     # Without the handler, this signal would have killed the agent, and `raftkv job claim` relies on that code.
     return SIGNALLED + stop_signal if _has_added_sigusr1 and stop_signal == signal.SIGUSR1 else None
@@ -102,9 +103,10 @@ def _install_hook() -> None:
     def report(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         ranks = _latest_ranks.subprocess_handlers.values() if _latest_ranks else ()
         codes = {rank.proc.poll() for rank in ranks}
-        has_saved = SAVED in codes or have_saved(_latest_ranks)
-        code = exit_code_of(error, codes, is_work_safe=has_saved or hasattr(_latest_ranks, _SUCCEEDED))
+        is_marked = have_saved(_latest_ranks)
+        code = exit_code_of(error, codes, is_work_safe=is_marked or hasattr(_latest_ranks, _SUCCEEDED))
         if code == SAVED:
+            has_saved = is_marked or SAVED in codes
             why = "have saved, and can continue" if has_saved else "had exited with 0, but the job is not finished"
             print(f"torchrun exits with {SAVED}: its ranks {why}", file=sys.stderr)
         elif hasattr(error, _BRIEF):

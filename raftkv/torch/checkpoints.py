@@ -290,7 +290,8 @@ def _in_background(finish: Callable[[], int], step: int) -> Future[int]:
         try:
             future.set_result(finish())
         except BaseException as error:
-            _log.error("the checkpoint of step %d has failed: %s", step, as_text(error))  # Nothing may wait for it.
+            # The program might never wait for this save, or only much later.
+            _log.error("the checkpoint of step %d has failed: %s", step, as_text(error))
             future.set_exception(error)
 
     threading.Thread(target=run, name="raftkv-checkpoint", daemon=False).start()

@@ -104,8 +104,6 @@ class stoppable:
         with self._undo:
             if self._exit is None and is_success(error):
                 background_saves.conclude_all()
-            else:
-                background_saves.forget_all()
             # A rank with fewer batches takes part in the remaining checks of the others.
             while self._exit is None and is_success(error) and self._agree(is_working=False).working:
                 pass
@@ -173,6 +171,7 @@ class stoppable:
         return self._group.sum(*numbers)
 
     def _close(self) -> None:
+        background_saves.forget_all()
         self._group.close()
         self._process_id = 0
 

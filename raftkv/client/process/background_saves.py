@@ -31,7 +31,7 @@ def forget(future: Future[Any]) -> None:
 
 
 def forget_all() -> None:
-    """A block that has failed calls this, so that the thread's next job does not get the error of its save."""
+    """Each block calls this at its end, so that the thread's next job does not get the error of an abandoned save."""
     _unfinished.saves.clear()
 
 
