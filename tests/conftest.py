@@ -126,6 +126,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     random.seed(f"{item.config.getoption('seed')} {item.nodeid}")  # fixtures draw, too
+    # A process ignores the signals for ten seconds after a `stoppable` block has got one, also in an earlier test.
+    if stop_signals := sys.modules.get("raftkv.client.process.stop_signals"):
+        stop_signals._ignored_until = 0.0
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:

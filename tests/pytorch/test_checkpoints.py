@@ -291,7 +291,6 @@ def test_both_blocks_wait_for_a_save_in_the_background(tmp_path, monkeypatch, mo
         checkpoints.save(1, lambda folder: pool.submit(slowly, folder))
 
     monkeypatch.setattr("atexit.register", lambda _: None)
-    monkeypatch.setattr("raftkv.client.process.stop_signals.REPORT_S", 0)
     checkpoints, outcome = opened(tmp_path), None
     with ThreadPoolExecutor() as pool:
         try:

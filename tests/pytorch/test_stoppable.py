@@ -170,7 +170,6 @@ def test_only_a_finished_save_exits_with_75(monkeypatch, save, outcome):
     from raftkv.torch import stoppable
 
     monkeypatch.setattr("atexit.register", lambda _: None)
-    monkeypatch.setattr("raftkv.client.process.stop_signals.REPORT_S", 0)
     with pytest.raises(SystemExit, match=outcome), stoppable(save=save):
         signal.raise_signal(TERM)
 
