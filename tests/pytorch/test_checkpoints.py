@@ -221,6 +221,21 @@ def test_an_interrupted_deletion_leaves_no_checkpoint_and_is_finished_later(tmp_
     assert names(tmp_path) == ["checkpoint-2", "checkpoint-3"]
 
 
+def test_a_mount_that_cannot_rename_a_folder_needs_in_place(tmp_path, monkeypatch):
+    def rename(path, target, rename=Path.rename):
+        if path.is_dir():
+            raise OSError(errno.ENOTSUP, "no folders")
+        return rename(path, target)
+
+    monkeypatch.setattr(Path, "rename", rename)
+    checkpoints = opened(tmp_path, keep=1)
+    with pytest.raises(OSError, match="in_place=True"):
+        checkpoints.save(1, write)
+    for step in (1, 2):
+        checkpoints.save(step, write, in_place=True)
+    assert names(tmp_path) == ["checkpoint-2"]
+
+
 @both_places
 def test_the_save_of_a_cut_off_group_cannot_be_marked(tmp_path, in_place):
     folders, writing = [], Future()

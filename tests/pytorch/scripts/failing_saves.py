@@ -1,9 +1,9 @@
 """One of three ranks that save through `Checkpoints`. Its arguments are its rank, a folder, and a function below."""
 
+import logging
 import os
 import sys
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext
 from itertools import product
@@ -17,6 +17,7 @@ import torch.distributed as dist
 from raftkv.torch import Checkpoints
 from raftkv.torch import checkpoints as module
 from raftkv.torch.checkpoint_folder import CheckpointFolder
+from tests.support.waiting import wait_until
 
 PHASES = {
     "step": (module, "_checked"),
@@ -53,10 +54,7 @@ def failing(phase, culprit, action=fail):
 
 def expect(*names):
     dist.barrier()
-    deadline = time.monotonic() + 30
-    while (found := sorted(os.listdir("shared"))) != sorted(names) and time.monotonic() < deadline:
-        time.sleep(0.01)
-    assert found == sorted(names), found
+    assert sorted(os.listdir("shared")) == sorted(names)
     dist.barrier()
 
 
@@ -96,7 +94,9 @@ def ranks_disagree():
     assert Checkpoints("late" if rank == 0 else "shared").last_step == 2
 
     module.ALONE_S = 0.1
-    time.sleep(0.5 * bool(rank))
+    logging.getLogger(module.__name__).addFilter(lambda _: Path("warned").touch() or True)
+    if rank:
+        wait_until(Path("warned").exists, "the warning of rank 0", deadline_s=60)
     checkpoints.save(3, write)
 
     dist.destroy_process_group()
@@ -108,7 +108,7 @@ def a_slow_rank_outlasts_the_report():
     """It makes the folder again, as frameworks do. The program goes on, and can still save."""
 
     def slowly(folder):
-        time.sleep(1.5)
+        wait_until(Path("raised").exists, "rank 0 to give up", deadline_s=60)
         folder.mkdir(exist_ok=True)
         write(folder)
 
@@ -116,6 +116,7 @@ def a_slow_rank_outlasts_the_report():
     checkpoints = Checkpoints("shared")
     with pytest.raises((OSError, RuntimeError), match="another rank is lost" if rank else "broken"):
         checkpoints.save(1, slowly if rank else fail, in_place=True)
+    Path("raised").touch()
     checkpoints.save(2, write, in_place=True)
     expect("checkpoint-2")
 
