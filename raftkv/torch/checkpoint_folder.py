@@ -2,7 +2,7 @@
 
     checkpoint-N/complete                marks a checkpoint, as the `checkpoints.py` of 0.9.0's manual did too
     .checkpoint-N.TOKEN.partial/         is being written or deleted
-    (either folder)/.incomplete-TOKEN    the claim of one save, which is renamed to `complete`
+    (either folder)/.incomplete-TOKEN    the pending mark of one save, which is renamed to `complete`
 
 So a save whose folder was removed meanwhile cannot be marked, even if its ranks have made that folder again.
 """
@@ -24,7 +24,7 @@ MARK: Final = "complete"
 STEP_MAX: Final = 10**18 - 1
 _CHECKPOINT: Final = re.compile(r"checkpoint-([1-9][0-9]{0,17})")
 _PARTIAL: Final = re.compile(r"\.checkpoint-[0-9]+\.[0-9a-f]+\.partial")
-_CLAIM: Final = ".incomplete-"
+_PENDING: Final = ".incomplete-"
 
 _log = logging.getLogger("raftkv.torch.checkpoints")
 
@@ -46,13 +46,13 @@ class CheckpointFolder:
     def __init__(self, path: Path) -> None:
         self.path = path
         self._leftovers: list[Path] = []
-        """The hidden folders and the claims of saves that will never be complete."""
+        """The hidden folders and the pending marks of saves that will never be complete."""
 
     def of(self, step: int) -> Path:
         return self.path / f"checkpoint-{step}"
 
-    def claim_of(self, step: int, token: int, *, in_place: bool) -> Path:
-        return (self.of(step) if in_place else self._partial(step, token)) / f"{_CLAIM}{token:x}"
+    def pending_mark_of(self, step: int, token: int, *, in_place: bool) -> Path:
+        return (self.of(step) if in_place else self._partial(step, token)) / f"{_PENDING}{token:x}"
 
     def is_complete(self, step: int) -> bool:
         return exists(self.of(step) / MARK)
@@ -66,9 +66,9 @@ class CheckpointFolder:
         for step in self._steps():
             if self.is_complete(step) or self.of(step).is_symlink():
                 continue
-            claims = [*self.of(step).glob(f"{_CLAIM}*")]
-            self._leftovers += claims
-            if step > last_step and not claims:
+            pending_marks = [*self.of(step).glob(f"{_PENDING}*")]
+            self._leftovers += pending_marks
+            if step > last_step and not pending_marks:
                 _log.warning(
                     "%s is ignored, because it has no file %r. If you know that it is intact, create that file",
                     self.of(step),
@@ -77,48 +77,48 @@ class CheckpointFolder:
 
     def remove_leftovers(self) -> None:
         while self._leftovers:
-            if (leftover := self._leftovers.pop()).name.startswith(_CLAIM):
+            if (leftover := self._leftovers.pop()).name.startswith(_PENDING):
                 self.discard(leftover)
             else:
                 self._remove(leftover)
 
-    def begin(self, step: int, claim: Path) -> None:
-        """Make the folder of a save, with its claim."""
+    def begin(self, step: int, pending: Path) -> None:
+        """Make the folder of a save, with its pending mark."""
         if os.path.lexists(self.of(step)) and not self.is_complete(step):  # It may be somebody's good checkpoint.
             aside = self.of(step).rename(self.path / f"unmarked-checkpoint-{step}.{new_token():x}")
             _log.warning("%s had no file %r, and is now %s", self.of(step), MARK, aside.name)
-        claim.parent.mkdir(parents=True)
+        pending.parent.mkdir(parents=True)
         try:
-            claim.touch()
+            pending.touch()
         except OSError:
-            claim.parent.rmdir()
+            pending.parent.rmdir()
             raise
 
-    def commit(self, step: int, claim: Path) -> None:
+    def commit(self, step: int, pending: Path) -> None:
         """Turn the folder of a save, whose files are synced, into the checkpoint."""
-        if not exists(claim):
-            raise RuntimeError(f"{claim.parent} was removed during the save: each training needs its own folder")
-        _check_content(claim)
-        claim.rename(claim.with_name(MARK))
-        sync(str(claim.parent))
-        if claim.parent != self.of(step):
+        if not exists(pending):
+            raise RuntimeError(f"{pending.parent} was removed during the save: each training needs its own folder")
+        _check_content(pending)
+        pending.rename(pending.with_name(MARK))
+        sync(str(pending.parent))
+        if pending.parent != self.of(step):
             try:
-                claim.parent.rename(self.of(step))
+                pending.parent.rename(self.of(step))
             except OSError as error:
                 if not self.is_complete(step):
                     error.add_note("If this file system cannot rename a folder, pass `in_place=True` to `save`.")
                     raise
-                self._remove(claim.parent)  # A cut-off group has saved this step meanwhile.
+                self._remove(pending.parent)  # A cut-off group has saved this step meanwhile.
         sync(str(self.path))
 
-    def discard(self, claim: Path) -> None:
+    def discard(self, pending: Path) -> None:
         """Free the space of a failed save."""
-        if _PARTIAL.fullmatch(claim.parent.name) or (exists(claim) and not exists(claim.with_name(MARK))):
-            self._remove(claim.parent)
+        if _PARTIAL.fullmatch(pending.parent.name) or (exists(pending) and not exists(pending.with_name(MARK))):
+            self._remove(pending.parent)
 
-    def discard_later(self, claim: Path) -> None:
-        """Leave a failed save to the next one. A rank that still writes would remake its folder without a claim."""
-        self._leftovers.append(claim)
+    def discard_later(self, pending: Path) -> None:
+        """Leave a failed save to the next one. A rank that still writes would remake its folder without any mark."""
+        self._leftovers.append(pending)
 
     def prune(self, keep: int) -> None:
         """Delete all complete checkpoints but the newest `keep`, Trainer's best, and the targets of links.
@@ -177,16 +177,16 @@ def _entries(folder: Path) -> list[Path]:
         return []
 
 
-def _check_content(claim: Path) -> None:
+def _check_content(pending: Path) -> None:
     """Refuse the mistakes of `write` that would otherwise show only at the resume."""
-    files = [Path(each) for each in tree(str(claim.parent)) if os.path.isfile(each) and Path(each) != claim]
+    files = [Path(each) for each in tree(str(pending.parent)) if os.path.isfile(each) and Path(each) != pending]
     if not files:
-        raise RuntimeError(f"`write` has put no file into {claim.parent}: it must not choose a path of its own")
+        raise RuntimeError(f"`write` has put no file into {pending.parent}: it must not choose a path of its own")
     with_shards = {each.parent for each in files if each.name.endswith(".distcp")}
     if with_shards - {each.parent for each in files if each.name.endswith(".metadata")}:
         raise RuntimeError("`write` has not finished its files: it must return the result of `async_save`")
-    if is_disk_full(str(claim.parent.parent)):  # Python ignores that error when it closes a forgotten file.
-        raise OSError(errno.ENOSPC, "the disk is full, so the end of a file may be missing", str(claim.parent))
+    if is_disk_full(str(pending.parent.parent)):  # Python ignores that error when it closes a forgotten file.
+        raise OSError(errno.ENOSPC, "the disk is full, so the end of a file may be missing", str(pending.parent))
 
 
 def _best_of_trainer(checkpoint: Path) -> str:

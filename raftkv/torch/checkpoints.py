@@ -32,6 +32,9 @@ REPORT_S: Final = 10.0
 ALONE_S: Final = 30.0
 """After how long rank 0 logs that the others have not made its call."""
 _QUIET_S: Final = 5.0
+"""After how long a rank logs that it waits for a file of another host."""
+_FIRST_SHARD_S: Final = 5.0
+"""How long the thread of `async_save` may take to create its first file."""
 _POLL_S: Final = 0.1
 _FAILED: Final = -1
 _UPLOAD_THREAD: Final = "AsyncCheckpointExecutor"
@@ -133,18 +136,18 @@ class Checkpoints:
         if not (token := self._on_rank_0(f"begin step {step}", lambda: self._begin(step, in_place))):
             self.last_step = step
             return
-        claim = self._files.claim_of(step, token, in_place=in_place)
+        pending = self._files.pending_mark_of(step, token, in_place=in_place)
         waiter: Callable[[], object] | None = None
 
         def start() -> bool:
             nonlocal waiter
-            waiter = _call(write, claim.parent)
+            waiter = _call(write, pending.parent)
             return waiter is not None
 
-        with self._discarding(claim):
-            self._on_all(f"see {self._files.path}", lambda: _wait_until_visible(claim))
+        with self._discarding(pending):
+            self._on_all(f"see {self._files.path}", lambda: _wait_until_visible(pending))
             is_in_background = any(self._on_all(f"write step {step}", start))
-        finish = partial(self._finish, step, claim, waiter, began_at)
+        finish = partial(self._finish, step, pending, waiter, began_at)
         if is_in_background:
             self._background = _in_background(finish, step)
             background_saves.register(self._background, self.wait)
@@ -173,26 +176,26 @@ class Checkpoints:
         if self._keep:  # On a full disk, no save would get as far as pruning afterwards.
             self._files.prune(max(self._keep - 1, 1))
         token = new_token()
-        self._files.begin(step, self._files.claim_of(step, token, in_place=in_place))
+        self._files.begin(step, self._files.pending_mark_of(step, token, in_place=in_place))
         return token
 
-    def _finish(self, step: int, claim: Path, waiter: Callable[[], object] | None, began_at: float) -> int:
+    def _finish(self, step: int, pending: Path, waiter: Callable[[], object] | None, began_at: float) -> int:
         """The phases after `write` has returned. In the background, no other thread uses the group meanwhile."""
 
         def await_write() -> None:
             if waiter is not None:
                 waiter()
 
-        with self._discarding(claim):
+        with self._discarding(pending):
             self._on_all(f"write step {step}", await_write)
-            self._on_all(f"sync step {step}", lambda: _sync_files(claim.parent, is_alone=self._size == 1))
-            self._on_rank_0(f"mark step {step}", lambda: self._commit(step, claim))
+            self._on_all(f"sync step {step}", lambda: _sync_files(pending.parent, is_alone=self._size == 1))
+            self._on_rank_0(f"mark step {step}", lambda: self._commit(step, pending))
         if self._rank == 0:
             _log.info("saved %s in %.1f s", self.folder_of(step), time.monotonic() - began_at)
         return step
 
-    def _commit(self, step: int, claim: Path) -> None:
-        self._files.commit(step, claim)
+    def _commit(self, step: int, pending: Path) -> None:
+        self._files.commit(step, pending)
         if self._keep:
             self._files.prune(self._keep)
 
@@ -209,7 +212,7 @@ class Checkpoints:
             timer.cancel()
 
     @contextmanager
-    def _discarding(self, claim: Path) -> Iterator[None]:
+    def _discarding(self, pending: Path) -> Iterator[None]:
         """Free the space of the save if the block fails."""
         try:
             yield
@@ -218,7 +221,7 @@ class Checkpoints:
                 error.add_note(f"No space is left on the disk of {self._files.path}.")
             if self._rank == 0:
                 with suppress(OSError):
-                    (self._files.discard if self._are_ranks_in_step else self._files.discard_later)(claim)
+                    (self._files.discard if self._are_ranks_in_step else self._files.discard_later)(pending)
             raise
 
     def _on_rank_0(self, what: str, action: Callable[[], int | None]) -> int:
@@ -278,7 +281,7 @@ def _call(write: Callable[[Path], object], folder: Path) -> Callable[[], object]
     # `write` may have forgotten to return the result of `async_save`. That shows once its thread has begun a shard.
     for thread in set(threading.enumerate()) - threads_before:
         if thread.name.startswith(_UPLOAD_THREAD):
-            thread.join(_QUIET_S)
+            thread.join(_FIRST_SHARD_S)
     return None
 
 
