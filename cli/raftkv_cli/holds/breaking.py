@@ -4,10 +4,17 @@ The holder is named by its fencing token, which identifies a single acquisition.
 acquisition, because a client reuses its lease for one lock after another.
 """
 
+from contextlib import suppress
+
+from raftkv.client.recipes.base.adapter import blocking, run
+from raftkv.client.recipes.base.key_queue import newest_entries
+from raftkv.client.recipes.base.paging import read
+from raftkv.errors import PermissionDenied
+from raftkv.wire.own_records import own_record
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.output import is_interactive, readable, write_message
-from raftkv_cli.spec import Option, UsageError, integer_at_least
+from raftkv_cli.spec import Failed, Option, UsageError, integer_at_least
 
 BREAK = Option(
     "--break",
@@ -20,12 +27,19 @@ BREAK = Option(
 def break_hold(call: Call) -> int:
     """Releases the acquisition that has this token, and returns the exit code.
 
-    Every kind of recipe is tried, whatever the verb, because `raftkv lock --queue` lists all kinds.
+    Every kind of recipe is tried, whatever the verb, because `raftkv lock --queue` lists all kinds. Raises Failed if
+    the token is that of one of raftkv's own records.
     """
     if call.rest:
         raise UsageError("--break cannot be combined with a command")
     name, token = call.key("NAME"), call.number(BREAK.name)
     client = call.client
+    for prefix in (name + b"/", name + b"/m/"):
+        if what := own_record_with(call, prefix, token):
+            raise Failed(
+                f"{readable(name)} is not a lock: token {token} belongs to {what}, and nothing was changed; "
+                "stop that process instead, or use `raftkv job cancel` for a job"
+            )
     # An election uses the same keys as a lock. So do the participants of a double barrier, below NAME/m/.
     kinds = client.lock(name), client.semaphore(name, 1), client.lock(name + b"/m")
     if any(kind.break_hold(token) for kind in kinds):
@@ -33,6 +47,17 @@ def break_hold(call: Call) -> int:
         return exit_codes.OK
     write_message(call.verb, f"nobody holds {readable(name)} with token {token}: nothing was changed")
     return exit_codes.NOT_FOUND
+
+
+def own_record_with(call: Call, prefix: bytes, token: int) -> str:
+    """Says which of raftkv's own records below the prefix has this token, or returns "" if none has."""
+    (found,) = run(read(blocking(call.client), newest_entries(prefix, 1, before=token + 1)))
+    for entry in found.kvs:
+        if entry.create_revision == token and (record := own_record(entry.key)):
+            with suppress(PermissionDenied):  # A user with rights on one lock's name alone has a lock there.
+                if not record.evidence or call.client.get_kv(record.evidence) is not None:
+                    return record.what
+    return ""
 
 
 def advise_break(call: Call, tokens: list[int]) -> None:

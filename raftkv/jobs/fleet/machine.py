@@ -9,6 +9,7 @@ import math
 import socket
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 from typing import Any, Awaitable, Callable, Collection, Final, Mapping, NamedTuple, Sequence
 
 from raftkv.client.process.clock import monotonic
@@ -342,14 +343,19 @@ class Machine:
         return is_done
 
     async def _read_offers(self, presence: LeaseHandle) -> list[_Offered]:
-        """The offers of all queues, in order of precedence."""
+        """The offers of all queues, in order of precedence. Also notices if a record of this machine is gone."""
         reads: list[Operation] = []
         for queue, jobs in self._queues.items():
             await self._register(jobs)  # registers again if the lease of the claims has expired
-            reads += [page(self._keys[queue].offers_to(presence.id)), Get(jobs._workers.failures_key(jobs._worker))]
-        found = await read(self._kv, *reads)
+            keys = self._keys[queue]
+            reads += [page(keys.offers_to(presence.id)), Get(jobs._workers.failures_key(jobs._worker))]
+            reads.append(Get(keys.machine(presence.id)))
+        found = iter(await read(self._kv, *reads))
         offers = []
-        for (queue, jobs), entries, failures in zip(self._queues.items(), found[::2], found[1::2], strict=True):
+        for queue, jobs in self._queues.items():
+            entries, failures, record = islice(found, 3)
+            if not record.kvs:  # Somebody has deleted it. Without it, this machine would get no offer.
+                self._published.pop(queue, None)
             jobs._job_worker.starter.has_failures = bool(failures.kvs)
             offers += [_Offered(queue, offer, entry) for entry in entries.kvs if (offer := unpack_offer(entry))]
         return sorted(offers, key=lambda one: one.offer.precedence)

@@ -22,6 +22,7 @@ from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.idle_workers import COORDINATOR_KEY, IDLE_TABLE, IdleWorker, is_idle_worker
 from raftkv.client.recipes.base.names import prefix_of, printable
 from raftkv.client.recipes.base.paging import after, page, ranges_of, read
+from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Delete, ModRevision, Put
 from raftkv.common.units import Revision
@@ -48,6 +49,8 @@ from raftkv.jobs.worker.failing_machines import FailureTable, failures_in, is_as
 
 BACK_S: Final = 15.0
 """How long a shell worker is still counted after its job has finished."""
+RECHECK_S: Final = 30.0
+"""How often a worker that asks for jobs checks that its key has not been deleted."""
 DECODED_WORKERS_MAX: Final = 64
 """Every worker of a job counts the available workers. For larger jobs they count keys, because decoding is slow."""
 
@@ -119,6 +122,7 @@ class WorkerTable:
         self.failures = FailureTable(table)
         self._registered = 0
         """The lease with which this worker was registered."""
+        self._recheck = Deadline(0)
         self._absent_since: dict[str, float | None] = {}
         """Since when each worker was seen neither with a job nor asking for one. None if it was, when last seen."""
 
@@ -141,14 +145,18 @@ class WorkerTable:
             self.resources, self._registered = dict(resources), 0
 
     async def register(self, lease: LeaseHandle, name: str, *, queues: Sequence[str] = ()) -> None:
-        """Make this worker visible to others for as long as its lease lasts.
+        """Make this worker visible to others for as long as its lease lasts, also again after a deletion.
 
         A machine of `raftkv job work` (fleet/) names all its `queues`. Any other worker gets InvalidRequest if
         the queue's machines use a pool, because it would evade the pool's quotas.
         """
-        if self._registered == lease.id:
+        if self._registered == lease.id and not self._recheck.has_passed:
             return
         kv, prefix = self._table.kv, self._table.prefix
+        self._recheck = Deadline(RECHECK_S)
+        if self._registered == lease.id and await kv.get_kv(self._table.worker_key(lease.id)) is not None:
+            return
+        self._registered = 0
         about = {"name": name, "resources": self.resources, "obeys_drains": True}
         value = json.dumps(about | {"queues": queues} if queues else about)
         put = Put(self._table.worker_key(lease.id), value, lease=lease.id)

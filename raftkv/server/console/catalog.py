@@ -19,6 +19,7 @@ from raftkv.errors import Compacted, RaftKVError
 from raftkv.server.api.event_waiter import EventWaiter, WatchInterrupted
 from raftkv.server.api.local import LocalApi
 from raftkv.wire.identity import MEMBER
+from raftkv.wire.own_records import own_record
 from raftkv.wire.pools import KEY_PREFIX as POOLS_PREFIX
 
 logger = logging.getLogger("raftkv.daemon.console.catalog")
@@ -41,11 +42,7 @@ FIRST_KEYS: Final = 8
 # participants.
 _ENTRY: Final = re.compile(rb"([0-9a-f]{1,16})(-[0-9a-f]{8})?(-[rwe]|-\d+)?")
 _KINDS: Final = {b"/h": SEMAPHORE, b"/q": SEMAPHORE, b"/m": BARRIER}
-# This matches the prefix of a queue worker's keys, which otherwise look like those of a lock.
-_WORKER: Final = re.compile(rb"(.+?)/(?:c/[^/]+|idle)", re.DOTALL)
-# A queue is recognized by its keys NAME/bell (which wakes its workers) and NAME/n. The keys of its workers look like
-# lock keys, so the catalog checks for NAME/bell before it lists them as a lock.
-_QUEUE_KEYS: Final = (b"/bell", b"/n")
+_QUEUE_KEY: Final = b"/n"  # A queue is recognized by its counter, NAME/n.
 # This matches a key that registers a worker or a dispatcher, or marks a machine as drained (jobs/worker/). Such a key
 # reveals a queue even if that queue has never had a job.
 _MACHINE_KEY: Final = re.compile(rb"/v/w[0-9a-f]{1,16}\Z|/raftkv\.(?:drained|dispatchers)/")
@@ -74,9 +71,6 @@ class Catalog:
         self._api = api
         self._owners: dict[bytes, Name] = {}  # The lock, semaphore, barrier or queue that each key belongs to.
         self._counts: dict[Name, int] = {}
-        # The names of the queues whose key NAME/bell (which wakes their workers) was found. The catalog always finds
-        # that key before the keys of the queue's workers.
-        self._bells: set[bytes] = set()
         self._locks: list[Name] = []
         self._queues: list[Name] = []
         self._machine_keys: dict[bytes, Name] = {}  # Maps the key of a worker or a drained machine to its queue.
@@ -161,7 +155,7 @@ class Catalog:
             self._search = None
         for event in self._has_found.values():
             event.clear()
-        self._owners, self._counts, self._bells, self._locks, self._queues = {}, {}, set(), [], []
+        self._owners, self._counts, self._locks, self._queues = {}, {}, [], []
         self._machine_keys = {}
 
     async def _find_all(self) -> None:
@@ -176,15 +170,15 @@ class Catalog:
     async def _find_locks(self) -> None:
         """Find the locks, semaphores and barriers by scanning the keys that are attached to a lease."""
         async for keys in self._keys_named_after_leases():
-            # A queue's own keys are added first, so that the keys of its workers are not mistaken for locks.
-            workers = (_WORKER.fullmatch(key.rpartition(b"/")[0]) for key in keys)
-            for queue in {worker[1] for worker in workers if worker is not None} - self._bells:
-                for last in _QUEUE_KEYS:
-                    if await self._api.view.has_key(queue + last):
-                        self._add(queue + last)
             for key in keys:
-                self._add(key)
+                if not await self._is_own_record(key):
+                    self._add(key)
             await asyncio.sleep(0)
+
+    async def _is_own_record(self, key: bytes) -> bool:
+        """Whether the key looks like that of a lock, but is a record of raftkv, such as the claim of a job."""
+        record = own_record(key) if _ENTRY.fullmatch(key, key.rfind(b"/") + 1) else None
+        return record is not None and (not record.evidence or await self._api.view.has_key(record.evidence))
 
     async def _keys_named_after_leases(self) -> AsyncIterator[list[bytes]]:
         """Yield, in batches, the keys whose name contains the id of their lease, as lock keys do.
@@ -217,7 +211,7 @@ class Catalog:
         while start is not None:
             keys, following = await self._api.view.list_keys(start)
             for key in keys:
-                if key.endswith(_QUEUE_KEYS) or _MACHINE_KEY.search(key):
+                if key.endswith(_QUEUE_KEY) or _MACHINE_KEY.search(key):
                     self._add(key)
             start = following and await self._behind_large_table(start, following)
             await asyncio.sleep(0)
@@ -246,7 +240,7 @@ class Catalog:
                     key = key_value[0]
                     if is_delete:
                         self._remove(key)
-                    else:
+                    elif not await self._is_own_record(key):
                         self._add(key)
                     if self._listeners:
                         self._report(key)
@@ -275,18 +269,12 @@ class Catalog:
             return None
         if last == b"n":
             return Name(parent, QUEUE)
-        if last == b"bell":
-            self._bells.add(parent)
         found = _ENTRY.fullmatch(last)
         lease = None if found is None else self._api.view.leases.get(int(found[1], 16))
         if found is None or lease is None or key not in lease.keys:
             return None
-        if found[2]:
-            if parent[-2:] in _KINDS and len(parent) > 2:
-                return Name(parent[:-2], _KINDS[parent[-2:]])
-            worker = _WORKER.fullmatch(parent)
-            if worker is not None and worker[1] in self._bells:
-                return None
+        if found[2] and parent[-2:] in _KINDS and len(parent) > 2:
+            return Name(parent[:-2], _KINDS[parent[-2:]])
         return Name(parent, LOCK)
 
     def _remove(self, key: bytes) -> None:

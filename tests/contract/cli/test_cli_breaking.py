@@ -32,6 +32,31 @@ def test_other_keys_below_the_name_are_not_deleted(cli, recording_cluster):
 
 
 @pytest.mark.parametrize(
+    ("name", "key", "evidence"),
+    [
+        ("q/raftkv.fleet/m", "q/raftkv.fleet/m/{}", ""),
+        ("q/raftkv.fleet", "q/raftkv.fleet/m/{}", ""),
+        ("q/raftkv.fleet/g/0123", "q/raftkv.fleet/g/0123/{}", ""),
+        ("rdzv/run.nodes/g1f/n", "rdzv/run.nodes/g1f/n/{}", ""),
+        ("q/c/7", "q/c/7/{}-0a1b2c3d", "q/bell"),
+        ("celery/w", "celery/w/{}", "celery/o/{}"),
+    ],
+)
+def test_own_records_are_refused_but_a_lock_with_such_a_name_is_not(cli, recording_cluster, name, key, evidence):
+    kv = recording_cluster.kv
+    lease = kv.lease_grant(3600).id
+    key, evidence = key.format(f"{lease:x}"), evidence.format(f"{lease:x}")
+    token = str(kv.put(key, "{}", lease=lease).revision)
+    kv.put(evidence or "other", "")
+    for verb in ("lock", "elect", "semaphore"):
+        code, output, error = cli(verb, name, "--break", token)
+        assert (code, output, "is not a lock" in error, kv.count(key)) == (1, b"", True, 1)
+    if evidence:
+        kv.delete(evidence)
+        assert cli("lock", name, "--break", token).code == 0
+
+
+@pytest.mark.parametrize(
     "line",
     [
         "lock --break 4",

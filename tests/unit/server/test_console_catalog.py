@@ -93,6 +93,16 @@ async def test_locks_are_found_in_steps_while_leases_end(monkeypatch):
     assert max(after - before for before, after in pairwise(counts)) < 20
 
 
+async def test_own_records_are_no_locks_but_locks_with_similar_names_are():
+    own = [b"jobs/raftkv.fleet/m/a1", b"jobs/raftkv.fleet/g/0123/a1", b"jobs/raftkv.fleet/r/7/a1-0a1b2c3d"]
+    own += [b"jobs/c/7/a1-0a1b2c3d", b"jobs/idle/a1-0a1b2c3d", b"celery/w/a1"]
+    locks = [b"jobs/c/8", b"jobs/mine", b"other/c/7", b"other/w", b"raftkv.fleet"]
+    entries = [name + (b"/a1" if name.endswith(b"w") else b"/a1-0a1b2c3d-w") for name in locks]
+    found, _, _ = catalog_of(queue_keys(b"jobs", 0) | {b"celery/o/a1": 0} | dict.fromkeys(own + entries, 0xA1))
+    await found._find_all()
+    assert [lock.name for lock in found.locks(None)] == locks
+
+
 async def test_the_search_for_locks_skips_only_kept_jobs(monkeypatch):
     monkeypatch.setattr(catalog, "KEYS_PER_STEP", 50)
     kept = {b"jobs/j/%d" % number: 0xA1 for number in range(500)}

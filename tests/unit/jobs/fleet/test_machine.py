@@ -54,6 +54,23 @@ async def test_a_lost_device_is_neither_offered_nor_handed_out_until_it_is_back(
     assert sorted(device for run in site.running for device in run.started.devices) == ["0", "1", "2"]
 
 
+@pytest.mark.parametrize("deleted", ["q/raftkv.fleet/m/", "q/v/", "q/"])
+def test_workers_whose_records_were_deleted_write_them_again(monkeypatch, deleted):
+    async def scenario(site):
+        await with_machines(site, "m")
+        in_python = asyncio.create_task(site.world.connect().jobs("q", worker="p:1").claim(100))
+        await asyncio.sleep(1)
+        assert await site.kv.delete_prefix(deleted)
+        await asyncio.sleep(45)
+        assert [worker.name for worker in await site.jobs.workers()] == ["m:1", "p:1"]
+        await site.jobs.submit_all([job("a", gpu=1)])
+        await site.until(lambda: site.places() == {"a": "m"}, 3)
+        in_python.cancel()
+        await asyncio.gather(in_python, return_exceptions=True)
+
+    live(monkeypatch, scenario)
+
+
 @in_virtual_time
 async def test_a_job_without_numbers_takes_a_core_and_texts_are_matched(site):
     await with_machines(site, "a", resources={"cpu": 2, "model": "a100"})
