@@ -80,18 +80,25 @@ def write_json(document: Any) -> None:
     write_bytes(json_line(document).encode() + b"\n")
 
 
-def write_table(headings: Sequence[str], rows: Iterable[Sequence[object]], optional: Sequence[str] = ()) -> None:
+def write_table(
+    headings: Sequence[str],
+    rows: Iterable[Sequence[object]],
+    optional: Sequence[str] = (),
+    needed_width_max: int = sys.maxsize,
+) -> None:
     """Writes aligned columns, with two spaces between them. Without rows, only the headings.
 
     Cells are escaped here, so pass unescaped text. If the terminal is too narrow, the `optional` columns are dropped in
-    their order, and then the widest cells are truncated. Output to a pipe or file is never shortened.
+    their order, and then the widest cells are truncated. A column that is wider than `needed_width_max` is rather
+    truncated to that width than another one is dropped. Output to a pipe or file is never shortened.
     """
     cells = [[shortened(printable(str(cell))) for cell in row] for row in rows]
     assert all(len(row) == len(headings) for row in cells), "a cell for every heading"
     columns = list(zip([heading.upper() for heading in headings], *cells, strict=True))
     width_max = terminal_width()
     for heading in optional:
-        if width_max and sum(map(column_width, columns)) + 2 * len(columns) - 2 > width_max:
+        needed = sum(min(column_width(column), needed_width_max) for column in columns) if width_max else 0
+        if width_max and needed + 2 * len(columns) - 2 > width_max:
             columns = [column for column in columns if column[0] != heading.upper()]
     widths = [column_width(column) for column in columns]
     while width_max and sum(widths) + 2 * len(widths) - 2 > width_max and max(widths) > COLUMN_WIDTH_MIN:

@@ -5,6 +5,7 @@ The functions that send requests block, and take the queue or the claim of a blo
 
 from typing import Any, AsyncIterator, Callable, Coroutine, Iterator, Mapping, Protocol, Sequence
 
+from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.adapter import iterate, run
 from raftkv.client.recipes.base.paging import pages
 from raftkv.common.units import Revision
@@ -14,6 +15,7 @@ from raftkv.jobs.placement.avoidance import Failures
 from raftkv.jobs.queries import explain
 from raftkv.jobs.storage.bulk import Action
 from raftkv.jobs.storage.keys import AT_WORK_TABLE
+from raftkv.jobs.storage.measured import Measurement
 from raftkv.jobs.storage.selection import before_all_jobs
 from raftkv.jobs.storage.table import is_claim
 from raftkv.jobs.submitting import Unfinished
@@ -210,3 +212,8 @@ def delays_next_attempt(claim: BlockingClaim) -> bool:
 def note_work_finished(claim: AsyncJobClaim) -> None:
     """Record the present time as the end of the attempt, however late its report is sent."""
     claim._on_work_ended()
+
+
+def note_used(claim: AsyncJobClaim, log_path: str, used: Mapping[str, Any]) -> None:
+    """Have the report on this claim also store what the work, which has just finished, has used."""
+    claim._own.measurement = Measurement(claim.job, log_path, used, round(claim._own.ended_at or time(), 3))

@@ -8,10 +8,13 @@ from playwright.sync_api import expect
 
 import raftkv
 from raftkv.client.recipes.base.adapter import run
+from raftkv.jobs.storage.measured import Measurement
 from raftkv_jepsen.machines.process import run_raftkv
 from tests.browser.markup import HOSTILE
 
 HOURS = {"vision": 120, "speech": 60, "search": 30, HOSTILE[0]: 20, "": 10, "ads": 5}
+BUSY = {"vision": 1.0, "speech": 0.1, HOSTILE[0]: 0.5}
+"""Half of these tenants' time is measured."""
 
 
 def test_the_ranking_and_the_chart(shared_cluster, open_page):
@@ -24,6 +27,11 @@ def test_the_ranking_and_the_chart(shared_cluster, open_page):
             begun.history[-1]["when"] = ended.history[-1]["when"] - hours * 3600
             table = jobs._async._table
             run(table.write(run(table.write(job, begun)), ended))
+            if tenant in BUSY:
+                used = {"seconds": 1, "gpu_busy": BUSY[tenant]}
+                begun.history[-1]["amounts"] = job.resources
+                half = begun.history[-1]["when"] + hours * 1800
+                kv.txn().then(*Measurement(begun, job.id, used, half).record(table.prefix, ended)).commit()
     printed = run_raftkv("usage", "--since", "7d", "-o", "json", "--endpoints", shared_cluster.endpoints)
     ranking = [(row["tenant"], round(row["seconds"]["gpu"] / 7200)) for row in json.loads(printed.stdout)["tenants"]]
     assert ranking == list(HOURS.items())
@@ -33,7 +41,13 @@ def test_the_ranking_and_the_chart(shared_cluster, open_page):
     expect(rows.first).to_contain_text(re.compile(r"1\. vision\s*49%\s*240\s*120"))
     expect(rows.nth(3)).to_contain_text(HOSTILE[0])
     expect(page.get_by_role("img", name=re.compile("^gpu hours by day"))).to_be_visible()
+    unused = page.get_by_role("table", name="Unused").locator("tbody tr")
+    expect(unused.first).to_contain_text(re.compile(r"1\. speech\s*90%\s*54\s*120\s*50%"))
+    expect(unused.nth(1)).to_contain_text(f"2. {HOSTILE[0]}")
+    expect(unused.nth(2)).to_contain_text(re.compile(r"3\. vision\s*0%\s*0\s*240\s*50%"))
+    expect(unused.nth(3)).to_have_text(re.compile(r"^search\s*unknown\s*unknown\s*60\s*none$"))
     page.get_by_role("link", name="cpu", exact=True).click()
+    expect(unused.first).to_contain_text("unknown")
     expect(rows.first).to_contain_text("1. speech")
     page.get_by_role("link", name="by owner").click()
     expect(page.get_by_role("columnheader", name="Owner")).to_be_visible()

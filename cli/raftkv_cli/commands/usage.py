@@ -1,4 +1,4 @@
-"""`raftkv usage`: who has used how much of each resource, by tenant, owner or day."""
+"""`raftkv usage`: who has held how much of each resource, by tenant, owner or day, and who has left it unused."""
 
 import time
 from datetime import date
@@ -7,7 +7,9 @@ from typing import Any, Mapping, Sequence
 from raftkv.client.recipes.base.adapter import blocking, run
 from raftkv.client.recipes.base.names import prefix_of
 from raftkv.common.durations import plain_number
+from raftkv.jobs.queries.measured_use import UNKNOWN, UnusedRow, unused
 from raftkv.jobs.queries.usage_report import is_known_queue, queues_with_usage, report
+from raftkv.jobs.storage.measured import RESOURCES
 from raftkv.jobs.storage.usage import Grouping, day_of
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
@@ -34,6 +36,8 @@ def show(call: Call) -> int | None:
     until = date.fromisoformat(call.text("--until")) if "--until" in call.options else None
     if until is not None and until < since:
         raise UsageError(f"--until {until} is before the first day, {since}: give an earlier --since")
+    if call.flag("--unused"):
+        check_unused_options(call)
     names = call.key("--queue").split(b",") if "--queue" in call.options else []
     if not all(name.strip() for name in names):
         raise UsageError("--queue has an empty name: write A,B")
@@ -46,7 +50,10 @@ def show(call: Call) -> int | None:
     by: Grouping = "owner" if call.text("--by") == "owner" else "tenant"
     found = run(report(kv, prefixes, since, until, resource, by))
     shown = {**found, "until": until and until.isoformat(), "queues": [readable(prefix[:-1]) for prefix in prefixes]}
-    call.show(shown, table=by_day(found) if call.text("--by") == "day" else ranking(found, by))
+    if call.flag("--unused"):
+        show_unused(call, shown, run(unused(kv, prefixes, found, until, by)), by)
+    else:
+        call.show(shown, table=by_day(found) if call.text("--by") == "day" else ranking(found, by))
     if not found["tenants"] and call.output != "json":
         days = f"from {since} to {until}" if until else f"since {since}"
         if resource and (others := run(report(kv, prefixes, since, until))["resources"]):
@@ -55,6 +62,38 @@ def show(call: Call) -> int | None:
         else:
             write_message("usage", f"nothing was counted {days}: only ended attempts of jobs with resources count")
     return None
+
+
+def check_unused_options(call: Call) -> None:
+    """Raises UsageError for the options that --unused cannot honour."""
+    if call.text("--by") == "day":
+        raise UsageError("--unused ranks tenants or owners, and not days: give --by owner, or --since and --until")
+    if (resource := call.text("--resource")) and resource not in RESOURCES:
+        raise UsageError(f"the use of {resource!r} is not measured: --unused knows {', '.join(RESOURCES)}")
+
+
+def show_unused(call: Call, shown: Mapping[str, Any], found: Mapping[str, Sequence[UnusedRow]], by: Grouping) -> None:
+    """Prints the ranking for the first resource that was asked for and can be measured."""
+    resource = next(iter(found), call.text("--resource") or RESOURCES[0])
+    tenants = found.get(resource, [])
+    rows = []
+    for rank, row in enumerate(tenants, 1):
+        name, seconds, measured = row["tenant"] or NO_TENANT, row["seconds"], row["measured_seconds"]
+        if (idle := row["unused_seconds"]) is None:
+            rows.append(["-", name, UNKNOWN, UNKNOWN, in_hours(seconds), "none"])
+        else:
+            shares = percent(idle / measured), percent(measured / seconds)
+            rows.append([str(rank), name, in_hours(idle), shares[0], in_hours(seconds), shares[1]])
+    headings = ["rank", by, f"unused {resource} hours", "unused share", f"{resource} hours", "measured share"]
+    document = {name: shown[name] for name in ("since", "until", "queues")} | {"resource": resource, "tenants": tenants}
+    call.show(document, table=(headings, rows))
+    if shown["tenants"] and call.output != "json" and not any(row["measured_seconds"] for row in tenants):
+        write_message("usage", f"no use of {resource} was measured: see docs/reference/sharing.md#measured-use")
+
+
+def percent(share: float) -> str:
+    """Formats a share so that a small part does not show as nothing."""
+    return "<1%" if 0 < share < 0.005 else f"{share:.0%}"
 
 
 def ranking(found: Mapping[str, Any], by: Grouping) -> tuple[list[str], list[list[object]]]:
@@ -81,16 +120,22 @@ def headings(resources: Sequence[str]) -> list[str]:
 
 
 def hours(row: Mapping[str, Any], resources: Sequence[str]) -> list[str]:
-    """Formats the row's hours of each resource. Values below 1 keep two significant digits, so that none shows as 0."""
-    values = (row["seconds"].get(resource, 0) / HOUR_S for resource in resources)
-    return [f"{value:.1f}" if value >= 1 else plain_number(float(f"{value:.2g}")) for value in values]
+    return [in_hours(row["seconds"].get(resource, 0)) for resource in resources]
+
+
+def in_hours(seconds: float) -> str:
+    """Formats seconds as hours. Values below 1 keep two significant digits, so that none shows as 0."""
+    value = seconds / HOUR_S
+    return f"{value:.1f}" if value >= 1 else plain_number(float(f"{value:.2g}"))
 
 
 VERB = Verb(
     description=(
-        "Ranks the tenants by what their jobs have used: amount times hours times workers, for each resource. "
+        "Ranks the tenants by what their jobs have held: amount times hours times workers, for each resource. "
         "An attempt counts when it has finished. Days are whole days in UTC. JSON has the ranking and the days, in "
         "seconds. Exit code 3: a --queue does not exist.\n"
+        "--unused ranks by the hours that jobs have asked for and not used. Only `job work` measures, so the table "
+        "says which share of each row's hours was measured, and the unused share refers to that part.\n"
         "Without --queue, the names of all readable keys except those of jobs are scanned. So give --queue if there "
         "are millions of such keys, or if you log in with a certificate and may not read all keys.\n"
         "For the space and the writers of the store, see `raftkv doctor --usage`."
@@ -101,6 +146,7 @@ VERB = Verb(
         Option("--until", "the last day, in the same form (default: no limit)", "WHEN", convert=day),
         Option("--queue", "these job queues (default: all that you may read)", "NAME,..."),
         Option("--resource", "show only this resource, and rank by it (default: all; by gpu, or else cpu)", "NAME"),
+        Option("--unused", "rank by the hours of gpu, cpu or mem_gb that were measured as unused"),
         Option(
             "--by",
             "rows by tenant, by day, or by owner: the user, unless a job names a tenant (default: tenant)",
@@ -111,6 +157,7 @@ VERB = Verb(
     examples=(
         ("raftkv usage --since 7d", "ranks the tenants of all queues"),
         ("raftkv usage --queue train --by day", "shows each day of one queue"),
+        ("raftkv usage --unused --by owner", "shows whose GPUs were idle"),
         ("raftkv usage --since 2026-01-01 --until 2026-01-31 -o json", "prints a month for a script"),
     ),
     default_output="table",

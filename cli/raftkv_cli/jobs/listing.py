@@ -8,12 +8,15 @@ from time import time
 from typing import Any, Sequence
 
 from raftkv.client.recipes.base.adapter import blocking, run
+from raftkv.common.durations import plain_number
 from raftkv.errors import PermissionDenied
 from raftkv.jobs import tooling
 from raftkv.jobs.model.job import QUEUED, RUNNING, SUBMITTED, Job, State, machine_of
 from raftkv.jobs.model.options import user_resources
+from raftkv.jobs.model.run_time import run_seconds
 from raftkv.jobs.queries.explain import advice_on_silent, why_not_queued
 from raftkv.jobs.queries.machine_search import machines_by_queue
+from raftkv.jobs.queries.measured_use import uses_of, why_unmeasured
 from raftkv_cli.call import Call
 from raftkv_cli.jobs import sweep
 from raftkv_cli.jobs.options import (
@@ -29,6 +32,7 @@ from raftkv_cli.jobs.options import (
     submitted_by,
 )
 from raftkv_cli.output import (
+    CELL_CHARACTERS_MAX,
     at_once,
     clock,
     readable,
@@ -43,6 +47,10 @@ from raftkv_cli.spec import Action, Option, UsageError, age, integer_at_least
 
 ACTIVE_STATES: tuple[State, ...] = (RUNNING, QUEUED, SUBMITTED)
 ACTIVE_HEADINGS = ("queue", "id", "state", "owner", "time", "machine", "resources", "why", "command")
+TERMINAL_HEADINGS = ("id", "state", "attempt", "time", "worker", "progress", "result", "payload", "owner")
+ALWAYS = ("id", "state", "attempt", "payload")
+NEEDED_WIDTH_MAX = 20
+"""A long cell, such as a command, is cut to this many characters before the time or the result is left out."""
 PAYLOAD_SHOWN_MAX = 2_000
 
 
@@ -71,10 +79,25 @@ def list_(call: Call) -> None:
         write_message(call.verb, "without users, --owner selects a --tenant; a local account counts only with --active")
     headings = ("id", "state", "attempt", "worker", "progress", "payload")
     documents = (asdict(job) | {"owner": job.owner} for job in found)
-    if any(job.owner for job in found):  # the last column, so that scripts find the others where they were
+    if call.output != "json" and terminal_width():
+        write_for_people(found)
+    elif any(job.owner for job in found):  # the last column, so that scripts find the others where they were
         call.show(documents, table=((*headings, "owner"), ((*table_row(job), job.owner) for job in found)))
     else:
         call.show(documents, table=(headings, map(table_row, found)))
+
+
+def write_for_people(jobs: Sequence[Job]) -> None:
+    """Writes the list on a terminal: with each job's time and result, and without the columns that no job fills."""
+    now, rows = time(), []
+    for job in jobs:
+        job_id, state, attempt, worker, progress, payload = table_row(job)
+        took = "" if (seconds := run_seconds(job, now)) is None else elapsed(seconds)
+        result = job.result[: 2 * CELL_CHARACTERS_MAX].strip()
+        rows.append((job_id, state, attempt, took, worker, progress, result, payload, job.owner))
+    kept = [place for place, name in enumerate(TERMINAL_HEADINGS) if name in ALWAYS or any(row[place] for row in rows)]
+    headings, *cells = ([row[place] for place in kept] for row in (TERMINAL_HEADINGS, *rows))
+    write_table(headings, cells, optional=("time", "result"), needed_width_max=NEEDED_WIDTH_MAX)
 
 
 def past_time(text: str) -> float:
@@ -192,7 +215,7 @@ def show(call: Call) -> None:
     if silent:
         rows["not answering"] = f"{', '.join(silent)}; {advice_on_silent(silent)}"
     rows |= {"owner": job.owner, "class": job.priority_class, "sigterm": job.sigterm}
-    rows |= description_of(job) | {"result": job.result, "error": job.error}
+    rows |= description_of(job) | {"used": why_unmeasured(job), "result": job.result, "error": job.error}
     for name, text in rows.items():
         if text:
             write_line(f"{name}: {text}")
@@ -227,6 +250,8 @@ def show_logs(job: Job) -> None:
         rank = f", rank {log['rank']}" if job.workers > 1 else ""
         problem = f" (output is missing: {log['problem']})" if "problem" in log else ""
         write_line(f"log of attempt {log['attempt']}{rank}: {log['machine']}:{log['path']}{problem}")
+        for resource, asked, used in uses_of(job, log):
+            write_line(f"  used {resource}{'' if asked is None else f' (asked for {plain_number(asked)})'}: {used}")
         for line in log.get("last_lines", "").splitlines():
             write_line(f"  | {line.expandtabs()}")
 
@@ -249,7 +274,8 @@ LIST = Action(
         Option("--limit", "print only the first NUMBER jobs", "NUMBER", convert=integer_at_least(1)),
         Option("--summary", "print only how many jobs are in each state"),
     ),
-    description="Without --active, it lists the jobs of one queue, by default the oldest first. --label, --sweep, "
+    description="Without --active, it lists the jobs of one queue, by default the oldest first. On a terminal, it "
+    "adds how long each job has run and its result, where they fit. --label, --sweep, "
     "--owner and --state succeeded have no index: the cluster searches the jobs until --limit or --since ends that. "
     "With --after, the jobs come in the order in which they were stored. So pages that begin with --after '' skip no "
     "job while others submit, or after an import. With --state, a job that enters the state meanwhile can be missing.",
@@ -264,5 +290,5 @@ SHOW = Action(
     "print a job, its history, and why it waits",
     (ID,),
     (QUEUE,),
-    examples=(("raftkv job show run-7", "also its command, directory, resources and devices"),),
+    examples=(("raftkv job show run-7", "also its command, directory, resources and devices, and what it has used"),),
 )

@@ -1,9 +1,15 @@
 """`raftkv job watch` and `wait`."""
 
+import re
 import sys
+import threading
+from contextlib import contextmanager, nullcontext
 from dataclasses import asdict
+from typing import Final, Iterator
 
-from raftkv.errors import JobState, NotAcquired
+from raftkv.api.blocking.jobs import Jobs
+from raftkv.errors import JobState, NotAcquired, RaftKVError
+from raftkv.jobs.model.job import QUEUED, RUNNING, SUBMITTED
 from raftkv.jobs.queries.summary import JobSummary
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
@@ -25,6 +31,11 @@ from raftkv_cli.jobs.options import (
 from raftkv_cli.output import is_terminal, write_message
 from raftkv_cli.signals import while_output_is_read
 from raftkv_cli.spec import Action, Failed, Option, UsageError
+
+FIRST_PAUSE_S: Final = 1.0
+"""`wait` explains a job that has not started after this time. The pause then doubles, because each explanation reads
+the queue's workers."""
+PAUSE_S_MAX: Final = 15.0
 
 
 def watch(call: Call) -> None:
@@ -50,11 +61,43 @@ def wait(call: Call) -> None:
         wait_all(call, chosen)
         return
     try:
-        job = jobs_of(call).wait(call.arguments["ID"], call.options.get(WAIT.name))
+        jobs, job_id = jobs_of(call), call.arguments["ID"]
+        with explaining(jobs, job_id) if is_terminal() else nullcontext():
+            job = jobs.wait(job_id, call.options.get(WAIT.name))
     except JobState as error:
         raise Failed(f"{error.message}: {run_again(call, error.details['needed'])}") from None
     call.show(asdict(job), bytes_of(f"{job.result}\n") if job.result else b"")
     check_succeeded(job)
+
+
+@contextmanager
+def explaining(jobs: Jobs, job_id: str) -> Iterator[None]:
+    """During the block, a thread says on stderr why the job waits, and when that reason changes or the job starts."""
+    is_over, writing = threading.Event(), threading.Lock()
+
+    def explain() -> None:
+        pause_s, said = FIRST_PAUSE_S, ""
+        while not is_over.wait(pause_s):
+            pause_s = min(2 * pause_s, PAUSE_S_MAX)
+            try:
+                job = jobs.show(job_id)
+                why = jobs.explain(job_id) if job.state in (SUBMITTED, QUEUED) else ""
+            except RaftKVError:
+                continue  # the wait itself reports an outage
+            text = (
+                f"{job_id} waits: {why}" if why else f"{job_id} is running" if said and job.state == RUNNING else said
+            )
+            with writing:
+                # A reason that differs only in its numbers, such as a remaining time, is not worth another line.
+                if not is_over.is_set() and re.sub(r"\d+", "", text) != re.sub(r"\d+", "", said):
+                    write_message("job", said := text)
+
+    threading.Thread(target=explain, daemon=True).start()
+    try:
+        yield
+    finally:
+        with writing:
+            is_over.set()
 
 
 def wait_all(call: Call, chosen: dict[str, str]) -> None:
@@ -85,6 +128,7 @@ WAIT_FOR_JOBS = Action(
     "wait for a job to finish, and print its result",
     (ID._replace(required=False),),
     (QUEUE, SWEEP, LABEL, WAIT, CONFLICT),
+    "On a terminal, it says on stderr why the job has not started. "
     "With --sweep or --label, it waits for all such jobs, and shows the progress. Exit code 1: a job has not "
     "succeeded. Exit code 3: there is no such job. Exit code 4: a job has not finished within --wait.",
     examples=(

@@ -1,4 +1,4 @@
-"""Maintains `Job.logs`: where the output of each attempt is stored, and its last lines after a failure."""
+"""Maintains `Job.logs`: where the output of each attempt is stored, its last lines after a failure, and its use."""
 
 from typing import Any, Final, Sequence
 
@@ -81,13 +81,28 @@ async def store_log(
         raise refusals[0]
 
 
-async def store_late_lines(claim: AsyncJobClaim, machine: str, path: str, last_lines: str) -> Job:
-    """Add the last lines to the log entry of a claim that may be lost, as after a cancel or a limit.
+async def store_late_report(claim: AsyncJobClaim, machine: str, path: str, last_lines: str) -> Job:
+    """Store the last lines and the measurement of a claim that may be lost, as after a cancel or a limit.
 
     The entry replaces the check of the claim: its path contains the token, so no other job with this id has that entry.
     Returns the job. Raises RaftKVError.
     """
-    return await claim._reporter.table.change(claim.id, lambda job: with_late_lines(job, machine, path, last_lines))
+    table, measurement = claim._reporter.table, claim._own.measurement
+    if measurement is None:
+        return await table.change(claim.id, lambda job: with_late_lines(job, machine, path, last_lines))
+    # Attempts that end without their worker's report are often the idle ones, so the sums must not miss them.
+    written = None
+    while written is None:
+        job = await table.get(claim.id)
+        changed = measurement.noted_in(with_late_lines(job, machine, path, last_lines))
+        record = measurement.record(table.prefix, job)
+        if changed is not job:
+            written = await table.write(job, changed, also=record)
+        else:  # The higher ranks of a large job have no log entry.
+            written = job
+            await table.kv.txn().then(*record).commit()
+    await claim._reporter.on_measurement_stored(claim._own)
+    return written
 
 
 def with_late_lines(job: Job, machine: str, path: str, last_lines: str) -> Job:

@@ -161,6 +161,9 @@ class Job:
             `problem` if output is missing in the file. It has `devices` if the attempt got GPUs, and the worker's
             `directory` if the job names none.
             `leftovers` is a message about the processes that were stopped after the command's exit.
+            Under `raftkv job work`, a finished attempt has `used`, with its `seconds` and with those of these
+            measurements that are known: `cpu_seconds`, the peak `mem_gb`, `gpu_busy` from 0 to 1, and the peak
+            `gpu_mem_gb` of one device. `launcher` names a program, such as docker, that hides CPU time and memory.
         cron: The cron expression of a recurring job.
         zone: The time zone of `cron`.
         missed: "once" or "skip": whether a run is created after times of `cron` were missed.

@@ -22,7 +22,7 @@ No other file spells the name of a table or of a key. entries.py says which of t
 | `paused` | the queue is paused, so no job starts |
 | `bell`, `tended`, `k/`, `v/`, `f/`, `a/` | see idle_workers.py, upkeep/settling.py, leases.py and worker/registry.py |
 | `back/`, `counted/`, `raftkv.failing/` | see worker/registry.py and worker/failing_machines.py |
-| `raftkv.usage/` | what the attempts have used, by day and tenant: see usage.py |
+| `raftkv.usage/` | what the attempts have asked for and used, by day and tenant: see usage.py and measured.py |
 | `raftkv.cron/` | the jobs with `cron`, and when they are checked next: see upkeep/cron.py |
 | `raftkv.retried/ID` | the run of this recurring job that was retried since its last run was made: see runs.py |
 | `raftkv.drained/MACHINE` | the machine starts no job of this queue: see worker/drain.py |
@@ -38,7 +38,7 @@ written then instead: members and clients of earlier releases, which also termin
 """  # noqa: E501 (a row of a table cannot be wrapped)
 
 import re
-from typing import Final, Iterable
+from typing import Final, Iterable, NamedTuple
 
 from raftkv.client.results import KeyValue, RangeResult
 from raftkv.client.sansio.txn import Compare
@@ -77,8 +77,6 @@ SWEEP_TABLE: Final = b"raftkv.sweeps/"
 UNCHECKED_TABLE: Final = b"raftkv.sweeps/failed/"
 LABEL_WAIT_TABLE: Final = b"raftkv.sweeps/waiting/"
 USAGE_TABLE: Final = b"raftkv.usage/"
-USAGE_RECORD_TABLE: Final = b"raftkv.usage/new/"
-USAGE_SUM_TABLE: Final = b"raftkv.usage/day/"
 CRON_JOB_TABLE: Final = b"raftkv.cron/job/"
 CRON_NEW_TABLE: Final = b"raftkv.cron/new/"
 RETRIED_TABLE: Final = b"raftkv.retried/"
@@ -100,6 +98,18 @@ INDEXED: Final = b"raftkv job index"
 ANY_END: Final = b"end"
 CRON_ENTRY: Final = b"raftkv cron job"
 CRON_LEASE_S: Final = 365 * 86_400.0
+
+
+class UsageTables(NamedTuple):
+    """The two tables of one kind of usage. The records sort right behind the sums, so one range has both."""
+
+    sums: bytes
+    records: bytes
+
+
+REQUESTED_TABLES: Final = UsageTables(b"raftkv.usage/day/", b"raftkv.usage/new/")
+MEASURED_TABLES: Final = UsageTables(b"raftkv.usage/unused/day/", b"raftkv.usage/unused/new/")
+"""These sort behind REQUESTED_TABLES, so they are outside of the range that older clients read."""
 
 _CLAIM_NAME: Final = re.compile(rb"[^/]+/(-?[0-9a-f]+)-[0-9a-f]{8}")
 

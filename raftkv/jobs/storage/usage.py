@@ -2,8 +2,9 @@
 
 | key below `NAME/raftkv.usage/` | is |
 |---|---|
-| `new/REVISION-HASH` | the record of an finished attempt that is not in the sums yet. HASH is that of the job's id |
+| `new/REVISION-HASH` | the record of a finished attempt that is not in the sums yet. HASH is that of the job's id |
 | `day/DATE/HASH` | the sums of one tenant on one day in UTC. HASH is that of the tenant |
+| `unused/new/`, `unused/day/` | the same for what `job work` has measured: see measured.py |
 
 If a pool has chosen another tenant than the job's owner (model/tenants.py), the record also has the `owner`. Each such
 owner has sums of its own within the tenant, and HASH covers both names.
@@ -41,7 +42,7 @@ from raftkv.client.sansio.txn import Delete, Get, ModRevision, Operation, Put
 from raftkv.errors import InvalidRequest, RaftKVError
 from raftkv.jobs.model.job import NAME_BYTES_MAX, RUNNING, Job, shortened
 from raftkv.jobs.model.tenants import tenant_of
-from raftkv.jobs.storage.keys import USAGE_RECORD_TABLE, USAGE_SUM_TABLE
+from raftkv.jobs.storage.keys import REQUESTED_TABLES, UsageTables
 from raftkv.wire.commands import prefix_range_end
 
 DAY_S: Final = 86_400
@@ -123,35 +124,45 @@ def record_of(prefix: bytes, old: Job, new: Job) -> tuple[Sequence[Operation], b
         amounts: dict[str, float] = defaultdict(float)
         for name, amount in numbers[:RESOURCES_MAX]:
             amounts[shortened(name, NAME_BYTES_MAX)] += min(amount, AMOUNT_MAX) * old.workers
-        tenant, owner = (shortened(name, 4 * NAME_BYTES_MAX) for name in (tenant_of(old), old.owner))
-        record = _checked(tenant, begin["when"], new.history[-1]["when"], amounts, owner)
+        value = packed_record(old, begin["when"], new.history[-1]["when"], amounts)
     except _UNDECODABLE:
         # Another program has written the document. The attempt still has to finish, so it gets no record.
         return (), False
-    if begin.get("state") != RUNNING or not amounts or record.begin_s >= record.end_s:
+    if begin.get("state") != RUNNING or not value:
         return (), False
     # The revision is unique for one job, but the jobs of a batch share it, so the key also needs the job's id. The
     # first hex digit of the hash selects the one record in 16 that starts a fold.
-    name = _hash(f"{old.revision}/{old.id}")
-    is_due = name.startswith(b"0") or owner != tenant  # older clients see such a record only in the sums (`_names`)
-    return [Put(prefix + USAGE_RECORD_TABLE + b"%d-%s" % (old.revision, name), record.pack())], is_due
+    name = hash_of(f"{old.revision}/{old.id}")
+    # Older clients see a record with an owner only in the sums (`_names`).
+    is_due = name.startswith(b"0") or old.owner != tenant_of(old)
+    return [Put(prefix + REQUESTED_TABLES.records + b"%d-%s" % (old.revision, name), value)], is_due
 
 
-async def fold(kv: ClientOperations, prefix: bytes) -> None:
+def packed_record(running: Job, begin_s: float, end_s: float, amounts: Mapping[str, float]) -> str:
+    """The value of a record for the current attempt of a job, or "" if there is nothing to count."""
+    try:
+        tenant, owner = (shortened(name, 4 * NAME_BYTES_MAX) for name in (tenant_of(running), running.owner))
+        record = _checked(tenant, begin_s, end_s, amounts, owner)
+    except _UNDECODABLE:
+        return ""
+    return record.pack() if amounts and record.begin_s < record.end_s else ""
+
+
+async def fold(kv: ClientOperations, prefix: bytes, tables: UsageTables = REQUESTED_TABLES) -> None:
     """Move some records into the sums. An error, such as a full cluster, is ignored: the next fold continues."""
     start = b""
     with suppress(RaftKVError):
         for _ in range(FOLD_STEPS_MAX):
-            (found,) = await read(kv, page(prefix + USAGE_RECORD_TABLE, start=start, limit=FOLDED_RECORDS_MAX))
+            (found,) = await read(kv, page(prefix + tables.records, start=start, limit=FOLDED_RECORDS_MAX))
             records = [(entry, record) for entry in found.kvs if (record := _unpack_record(entry)) is not None]
             if not records and found.more:
                 # This page has only foreign keys, so skip it.
                 start = after(found.kvs[-1])
-            elif not records or not await _fold_some(kv, prefix, records):
+            elif not records or not await _fold_some(kv, prefix + tables.sums, records):
                 return
 
 
-async def _fold_some(kv: ClientOperations, prefix: bytes, records: Sequence[tuple[KeyValue, _Record]]) -> bool:
+async def _fold_some(kv: ClientOperations, table: bytes, records: Sequence[tuple[KeyValue, _Record]]) -> bool:
     """Fold as much of these records as fits into one transaction. Returns False if another client was faster."""
     added: dict[tuple[date, str, str], list[dict[str, float]]] = {}
     operations: list[Operation] = []
@@ -167,7 +178,7 @@ async def _fold_some(kv: ClientOperations, prefix: bytes, records: Sequence[tupl
         elif rest is not record:
             # Only the first days of this record fit, so the record keeps its remaining days.
             operations.append(Put(entry.key, rest.pack()))
-    keys = [_sums_key(prefix, day, tenant, owner) for day, tenant, owner in added]
+    keys = [_sums_key(table, day, tenant, owner) for day, tenant, owner in added]
     conditions = [ModRevision(entry.key) == entry.mod_revision for entry, _ in records]
     stored = await read(kv, *map(Get, keys)) if keys else []
     for key, found, ((day, tenant, owner), parts) in zip(keys, stored, added.items(), strict=True):
@@ -187,23 +198,23 @@ async def read_usage(
     since: date | str | None = None,
     until: date | str | None = None,
     by: Grouping = "tenant",
+    tables: UsageTables = REQUESTED_TABLES,
 ) -> list[Usage]:
     """The sums of a queue from the day `since` to the day `until`, sorted. Raises InvalidRequest."""
     if by not in ("tenant", "owner"):
         raise InvalidRequest(f"by must be 'tenant' or 'owner', not {by!r}")
     first, last = _as_day("since", since, date.min), _as_day("until", until, date.max)
     # The records sort behind the sums, so one range has both at one revision.
-    found = await kv.range(
-        prefix + USAGE_SUM_TABLE + first.isoformat().encode(), prefix_range_end(prefix + USAGE_RECORD_TABLE)
-    )
-    return await summed(kv, _rows(prefix, found.kvs, by), first, last)
+    sums, records = prefix + tables.sums, prefix + tables.records
+    found = await kv.range(sums + first.isoformat().encode(), prefix_range_end(records))
+    return await summed(kv, _rows(sums, records, found.kvs, by), first, last)
 
 
-def _rows(prefix: bytes, entries: Iterable[KeyValue], by: Grouping) -> Iterator[Usage]:
+def _rows(sums: bytes, records: bytes, entries: Iterable[KeyValue], by: Grouping) -> Iterator[Usage]:
     for entry in entries:
-        if entry.key.startswith(prefix + USAGE_SUM_TABLE):
+        if entry.key.startswith(sums):
             yield from _unpack_sums(entry, by)
-        elif entry.key.startswith(prefix + USAGE_RECORD_TABLE) and (record := _unpack_record(entry)) is not None:
+        elif entry.key.startswith(records) and (record := _unpack_record(entry)) is not None:
             name = record.owner if by == "owner" else record.tenant
             for day, begin_s, end_s in record.days():
                 yield from (Usage(day, name, *used) for used in record.used_between(begin_s, end_s).items())
@@ -244,12 +255,12 @@ def _as_day(name: str, day: date | str | None, default: date) -> date:
         raise InvalidRequest(f"{name} must be a date, or a text such as '2026-01-31', not {day!r}") from None
 
 
-def _sums_key(prefix: bytes, day: date, tenant: str, owner: str) -> bytes:
+def _sums_key(table: bytes, day: date, tenant: str, owner: str) -> bytes:
     names = tenant if owner == tenant else f"{tenant}\0{owner}"
-    return prefix + USAGE_SUM_TABLE + day.isoformat().encode() + b"/" + _hash(names)
+    return table + day.isoformat().encode() + b"/" + hash_of(names)
 
 
-def _hash(text: str) -> bytes:
+def hash_of(text: str) -> bytes:
     """Hash to a fixed length, so that no id or tenant makes a key too long, or makes it look like a recipe's key."""
     from hashlib import blake2b
 

@@ -17,6 +17,7 @@ from typing import Awaitable, Callable, Final, Literal, Mapping, TypeAlias
 
 from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.jobs.model.job import Job
+from raftkv.jobs.storage.measured import Measurement
 
 State: TypeAlias = Literal["claimed", "working", "returned", "cut short", "reporting", "closed"]
 Report: TypeAlias = Callable[[], Awaitable[Job]]
@@ -51,6 +52,8 @@ class ClaimState:
     """When the work finished, in seconds since 1970. It is set only if other requests are made before the report."""
     unsent_text: str | None = None
     """The latest progress while an outage keeps it from being stored. The report that releases the claim stores it."""
+    measurement: Measurement | None = None
+    """What the work has used, until the report that releases the claim has stored it."""
 
     def become(self, state: State, report: Report | None = None) -> None:
         """Change the state if the table allows it. Otherwise the claim is past that state, and nothing changes."""

@@ -42,6 +42,8 @@ from raftkv.jobs.model.job import (
     shortened,
 )
 from raftkv.jobs.model.run_ends import as_unsaved
+from raftkv.jobs.storage import usage
+from raftkv.jobs.storage.keys import MEASURED_TABLES
 from raftkv.jobs.storage.table import Attempt, Change, JobTable, is_claim
 from raftkv.jobs.worker.batching import Batcher
 from raftkv.jobs.worker.claim_state import ClaimState, Report
@@ -222,6 +224,7 @@ class Reporter:
         own = open_claims.get((job_id, token))
         ended_at = time() if own is None or own.ended_at is None else own.ended_at
         began, batcher = known
+        measurement = None if own is None else own.measurement
 
         async def report() -> Job:
             nonlocal began
@@ -252,6 +255,9 @@ class Reporter:
                 if is_failure and own is not None and not attempt.is_stopping:
                     key = self.table.failing_key(machine_of(self.starter.worker))
                     also, self._has_failed = [Put(key, b"", lease=attempt.claim.lease)], True
+                if measurement is not None:
+                    changed = measurement.noted_in(changed)
+                    also += measurement.record(self.table.prefix, changed)
                 unanswered.append(changed)
                 try:
                     written = await self._write_end(attempt, changed, also, batcher if is_first else None, frees_slot)
@@ -263,9 +269,17 @@ class Reporter:
                 if own is None and written is not None:
                     await revoke_if_detached(self.table, job_id, attempt.claim)
             open_claims.pop((job_id, token), None)
+            if own is not None:
+                await self.on_measurement_stored(own)
             return written
 
         return report
+
+    async def on_measurement_stored(self, own: ClaimState) -> None:
+        """Forget a claim's measurement, so that no later write counts it again, and fold the sums if that is due."""
+        measurement, own.measurement = own.measurement, None
+        if measurement is not None and measurement.is_fold_due:
+            await usage.fold(self.table.kv, self.table.prefix, MEASURED_TABLES)
 
     async def _write_end(
         self, attempt: Attempt, changed: Job, also: list[Operation], batcher: Batcher | None, frees_slot: bool

@@ -3,6 +3,8 @@
 import json
 from datetime import UTC, datetime
 
+import pytest
+
 from tests.contract.messages import mentions
 
 
@@ -35,3 +37,30 @@ def test_a_team_is_one_row_or_one_for_each_owner(cli, recording_cluster):
 
     assert rows() == [["TENANT", "GPU"], ["speech", "100%"]]
     assert rows("--by", "owner") == [["OWNER", "GPU"], ["bob", "75%"], ["ann", "25%"]]
+
+
+def test_unused_hours_refer_to_what_was_measured(cli, recording_cluster):
+    day = datetime.now(UTC).date().isoformat()
+    for owner, (asked, measured, idle) in {"ann": (10, 5, 4), "bob": (900, 0, 0), "cy": (1000, 1, 0)}.items():
+        names = {"day": day, "tenant": "speech", "owner": owner}
+        sums = {"day": {"gpu": asked}, "unused/day": {"measured gpu": measured, "unused gpu": idle}}
+        for table, hours in sums.items():
+            value = json.dumps(names | {"seconds": {name: 3600 * amount for name, amount in hours.items()}})
+            recording_cluster.kv.put(f"train/raftkv.usage/{table}/{day}/{owner}", value)
+
+    def rows(*flags):
+        return [line.split() for line in cli("usage", "--unused", *flags).stdout.decode().splitlines()[1:]]
+
+    assert rows() == [["1", "speech", "4.0", "67%", "1910.0", "<1%"]]
+    assert rows("--by", "owner") == [
+        ["1", "ann", "4.0", "80%", "10.0", "50%"],
+        ["2", "cy", "0", "0%", "1000.0", "<1%"],
+        ["-", "bob", "unknown", "unknown", "900.0", "none"],
+    ]
+    recording_cluster.kv.delete_prefix("train/raftkv.usage/unused/")
+    assert "no use of gpu was measured" in cli("usage", "--unused").stderr
+
+
+@pytest.mark.parametrize("flags", [("--by", "day"), ("--resource", "licences")])
+def test_unused_refuses_what_it_cannot_rank(bad_usage, flags):
+    bad_usage("usage", "--unused", *flags)

@@ -51,9 +51,11 @@ from dataclasses import dataclass, field
 from itertools import product
 from typing import Iterable, Iterator, Mapping
 
+from raftkv.client.recipes.base.names import prefix_of
 from raftkv.client.results import KeyValue
 from raftkv.jobs.model.job import Job, unpack_job
-from raftkv.jobs.storage.keys import DOCUMENT_TABLE, MACHINE_FAILURE_TABLE, SET_ASIDE_TABLE, FleetKeys
+from raftkv.jobs.storage.keys import DOCUMENT_TABLE, MACHINE_FAILURE_TABLE, MEASURED_TABLES, SET_ASIDE_TABLE, FleetKeys
+from raftkv.jobs.storage.usage import read_usage
 from tests.sim.fleet.world import (
     BROKEN,
     FAULTY,
@@ -455,13 +457,20 @@ class Oracle:
         return not self._suspected
 
     async def check_usage(self) -> None:
-        """Check the names in the usage of each queue, once all jobs have ended. Raises Broken."""
+        """Check the names in each queue's usage, and that nothing is measured twice, at the end. Raises Broken."""
         for queue, by in product(TEAMS, ("tenant", "owner")) if TENANTS in self._promises else ():
             ran = (one.spec for one in self.jobs.values() if one.gpus and one.ran_until > 0)
             expected = sorted({getattr(spec, by) for spec in ran if spec.queue == queue})
             rows = await self._world.kv.jobs(queue).usage(by=by)
             if (shown := sorted({row.tenant for row in rows if row.resource == "gpu"})) != expected:
                 raise Broken(TENANTS, f"the usage of {queue} by {by} shows {shown}, not {expected}")
+            counted = Counter[str]()
+            for row in rows:
+                counted[row.tenant] += row.seconds * (row.resource == "gpu")
+            for row in await read_usage(self._world.kv, prefix_of(queue), by=by, tables=MEASURED_TABLES):
+                counted[row.tenant] -= row.seconds * (row.resource == "measured gpu")
+            if excess := {name: -seconds for name, seconds in counted.items() if seconds < -0.1}:
+                raise Broken(TENANTS, f"more GPU seconds of {queue} were measured than counted: {excess}")
 
     async def _unused_grants(self) -> dict[tuple[str, str], Broken]:
         world, self._unused_gpus = self._world, 0

@@ -150,7 +150,8 @@ class Process:
     def exit(self, cause: str = "") -> None:
         if not self._ending.done():
             self.cause = STOPPED if self._is_told else cause
-            self._ending.set_result(Ending(code=int(bool(cause)), was_stopped=self._is_told))
+            used = {"seconds": self._world.loop.now - self.began, "gpu_busy": 0.25}
+            self._ending.set_result(Ending(code=int(bool(cause)), was_stopped=self._is_told, used=used))
             self._world.on_exit(self)
 
     def write(self, order: bytes) -> None:

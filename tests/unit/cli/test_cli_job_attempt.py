@@ -14,6 +14,7 @@ from raftkv.wire.commands import ALARM
 from raftkv_cli.jobs.work import attempt as attempt_module
 from raftkv_cli.jobs.work import worker
 from raftkv_cli.jobs.work.attempt import Attempt, Setup
+from raftkv_cli.jobs.work.gpus import Gpus
 from raftkv_cli.jobs.work.supervisor import Ending
 
 
@@ -102,7 +103,7 @@ async def test_a_worker_pauses_while_no_supervisor_starts_but_a_killed_one_count
     kv = cluster.connect()
     jobs, machine = kv.jobs("jobs"), Machine(kv, ["jobs"], name="m:1")
     setup = Setup("m", "m:1", str(tmp_path), tmp_path, {}, 1, "", asyncio.Event(), print)
-    gpus = SimpleNamespace(lost=(), problem="", names_for_job=list, keep_checking=lambda _: asyncio.Event().wait())
+    gpus = Gpus(0, {}, None)
     running = asyncio.create_task(worker.run_jobs(setup, machine, gpus, worker.PoolNotice(kv, ""), None, set(), print))
     try:
         async with asyncio.timeout(60):

@@ -12,11 +12,12 @@ from typing import Callable, Final, Mapping, NamedTuple, Sequence
 import raftkv_cli
 from raftkv.errors import FencingTokenStale, JobNotFound, RaftKVError
 from raftkv.jobs import tooling
-from raftkv.jobs.fleet.logs import store_late_lines, store_log
+from raftkv.jobs.fleet.logs import store_late_report, store_log
 from raftkv.jobs.fleet.machine import Interruption, Started
 from raftkv.jobs.model.job import CANCELLED, RUNNING, Job
 from raftkv_cli.jobs.work import launch
 from raftkv_cli.jobs.work.causes import advice_on_missing_file, cause_of, last_lines
+from raftkv_cli.jobs.work.gpu_meter import GpuSamples
 from raftkv_cli.jobs.work.state import Held, Record
 from raftkv_cli.jobs.work.supervisor import Ending, Order
 from raftkv_cli.supervision.deadlines import RENEWAL_POLL_SECONDS, Deadlines, deadlines_of, update_seconds
@@ -98,8 +99,9 @@ async def can_supervise(setup: Setup) -> bool:
 class Attempt:
     """One attempt of a job. `run` returns only when all its processes have exited, because that frees its devices."""
 
-    def __init__(self, setup: Setup, started: Started) -> None:
+    def __init__(self, setup: Setup, started: Started, gpu_samples: GpuSamples | None = None) -> None:
         self.has_succeeded = False
+        self._gpu_samples = gpu_samples or GpuSamples()
         self._setup = setup
         self._started = started
         self._claim = started.claim
@@ -135,6 +137,8 @@ class Attempt:
             # Tell the claim now that the work has finished. The log entries are stored before the report, and an outage
             # can delay them.
             tooling.note_work_finished(self._claim)
+            if ending.used:
+                tooling.note_used(self._claim, self.log_path, ending.used | self._gpu_samples.result())
         except NotStarted as error:
             self._say(f"is given back: {error}")
             self._setup.pause()
@@ -200,6 +204,8 @@ class Attempt:
             async with asyncio.timeout(1.0):
                 if (line := await supervisor.stdout.readline()).endswith(b"\n"):  # one of 0.7 has no second line
                     ending = ending._replace(leftovers=json.loads(line))
+                if (line := await supervisor.stdout.readline()).endswith(b"\n"):  # one of 0.9 has no third line
+                    ending = ending._replace(used=json.loads(line))
                 await supervisor.wait()
         return ending
 
@@ -279,8 +285,10 @@ class Attempt:
         verdict = verdict_of(event)
         if verdict.kind == "give back":
             self._say(f"was stopped: {verdict.why}")
-            with suppress(FencingTokenStale):  # another machine of the job has given it back first
+            try:
                 await claim.nack()
+            except FencingTokenStale:  # another machine of the job has given it back first
+                await self._store_late_report("")
             return
         cause = verdict.why
         result = await asyncio.to_thread(self._record.result)
@@ -294,7 +302,11 @@ class Attempt:
             except FencingTokenStale:  # usually another machine of the job has reported its failure first
                 await self._report_claim_ended(ending)
         else:
-            await claim.complete(result)
+            try:
+                await claim.complete(result)
+            except FencingTokenStale:
+                await self._store_late_report("")
+                raise
             self.has_succeeded = True
             self._say("succeeded")
 
@@ -314,21 +326,26 @@ class Attempt:
 
         The job is given back if the claim is still valid.
         """
-        claim, reason = self._claim, ""
+        claim = self._claim
         if ending.was_overdue:  # print this first, because the cluster may be unreachable
             self._say("was stopped: its lease was not renewed in time (--ttl)")
         # Call `nack` before reading the reason from the history, because it also records a limit that has run out.
         with suppress(FencingTokenStale, JobNotFound):
             await claim.nack()
-        try:
-            job = await store_late_lines(claim, self._setup.machine, self.log_path, last_lines(ending.tail))
-            reason = why_ended(claim.job, job)
-        except JobNotFound:
-            reason = "it was removed"
-        except RaftKVError as error:
-            self._say(f"the last lines of its output were not stored: {error.message}")
+        reason = await self._store_late_report(last_lines(ending.tail))
         if not ending.was_overdue:
             self._say(f"was stopped: {reason or 'its claim has ended'}")
+
+    async def _store_late_report(self, lines: str) -> str:
+        """Stores the last lines and the measurement after the claim has ended. Returns why it has, or ""."""
+        try:
+            job = await store_late_report(self._claim, self._setup.machine, self.log_path, lines)
+        except JobNotFound:
+            return "it was removed"
+        except RaftKVError as error:
+            self._say(f"the last lines of its output and its measured use were not stored: {error.message}")
+            return ""
+        return why_ended(self._claim.job, job)
 
     async def _store_log(self, lines: str = "", problem: str = "", leftovers: str = "") -> None:
         try:

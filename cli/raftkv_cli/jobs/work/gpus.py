@@ -211,8 +211,23 @@ def _names_in(variable: str) -> list[str]:
 async def list_gpus(environment: Mapping[str, str]) -> Listing | None:
     """Runs nvidia-smi. Returns None if it is not installed."""
     try:
+        text, code = await ask_nvidia_smi(QUERY, environment)
+    except FileNotFoundError:
+        return None
+    except NoAnswer as error:
+        return Listing(complaints=[str(error)])
+    return _parsed(text.splitlines(), code)
+
+
+class NoAnswer(Exception):
+    """nvidia-smi is installed, but it cannot be started, or it hangs."""
+
+
+async def ask_nvidia_smi(query: Sequence[str], environment: Mapping[str, str]) -> tuple[str, int]:
+    """Returns the output and the exit code of a query. Raises FileNotFoundError and NoAnswer."""
+    try:
         process = await asyncio.create_subprocess_exec(
-            *QUERY,
+            *query,
             env=environment,
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
@@ -220,19 +235,19 @@ async def list_gpus(environment: Mapping[str, str]) -> Listing | None:
             start_new_session=True,  # otherwise Ctrl-C would kill it, and the GPUs would count as lost
         )
     except FileNotFoundError:
-        return None
+        raise
     except OSError as error:
-        return Listing(complaints=[f"it cannot be started: {error.strerror}"])
+        raise NoAnswer(f"it cannot be started: {error.strerror}") from None
     try:
         output = await asyncio.wait_for(process.communicate(), NVIDIA_SMI_SECONDS)
     except TimeoutError:
-        return Listing(complaints=[f"it has not answered within {NVIDIA_SMI_SECONDS:g} seconds"])
+        raise NoAnswer(f"it has not answered within {NVIDIA_SMI_SECONDS:g} seconds") from None
     finally:
         if process.returncode is None:
             with suppress(ProcessLookupError, TimeoutError):  # a process that hangs in the driver survives SIGKILL
                 process.kill()
                 await asyncio.wait_for(process.wait(), 1.0)
-    return _parsed(b"\n".join(output).decode(errors="replace").splitlines(), process.returncode or 0)
+    return b"\n".join(output).decode(errors="replace"), process.returncode or 0
 
 
 def _parsed(lines: Iterable[str], code: int) -> Listing:

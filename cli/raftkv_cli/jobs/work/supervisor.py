@@ -19,6 +19,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from raftkv.common.processes import read_process
+from raftkv_cli.jobs.work.meter import Meter
 from raftkv_cli.jobs.work.stopping import supervisor_for
 from raftkv_cli.supervision.adoption import adopt_orphans
 from raftkv_cli.supervision.deadlines import CLOCK_POLL_SECONDS, Deadlines
@@ -75,10 +76,12 @@ class Ending(NamedTuple):
     """The command was stopped because its leases were not renewed before the deadline."""
     leftovers: str = ""
     """A message about the processes that were stopped after the command's own exit."""
+    used: dict[str, float | str] | None = None
+    """The result of the `Meter`, or None if the command was not started."""
 
     def lines(self) -> str:
-        """`leftovers` has a second line, because a worker of 0.7 that runs during an upgrade accepts no more fields."""
-        return f"{json.dumps(self[:-1])}\n{json.dumps(self.leftovers)}"
+        """The last two fields have a line each, because an older worker that runs during an upgrade accepts no more."""
+        return "\n".join(map(json.dumps, (self[:-2], self.leftovers, self.used)))
 
 
 class Orders:
@@ -193,6 +196,7 @@ def supervise(order: Order, signals: int) -> Ending:
     if lease_clock() >= orders.deadlines.stop_at:
         return Ending(was_stopped=True, was_overdue=True)
     is_adopting, kills = adopt_orphans(), MemoryKills(order.memory_events_path)
+    meter = Meter()
     reading, writing = os.pipe()
     try:
         child = subprocess.Popen(
@@ -211,6 +215,7 @@ def supervise(order: Order, signals: int) -> Ending:
     with suppress(OSError):  # there is no record, or its disk is full
         os.write(order.record_descriptor, f"{child.pid} {identity_of(child.pid)}\n".encode())
     output = Output(reading, order.log_path)
+    meter.start()
     supervisor = supervisor_for(order.sigterm, child.pid, is_adopting=is_adopting)
     was_stopped, had_kill, is_late = False, False, False
     leftovers: StopReport | None = None
@@ -238,13 +243,14 @@ def supervise(order: Order, signals: int) -> Ending:
             supervisor.stop(min(graces))
         if supervisor.is_stopping:
             supervisor.kill_if_due(orders.kill_at)
+    used = meter.result()
     output.finish()
     assert child.returncode is not None, "the command is a child of this process"
     advice = "the command must wait for those that it needs" if child.returncode >= 0 else ""  # a killed one could not
     # The log file does not get these messages, because programs parse it as the job's output.
     messages = leftovers.take_messages(advice) if leftovers else []
     tail = output.tail.decode(errors="replace")
-    return Ending(child.returncode, "", was_stopped, had_kill, tail, output.problem, is_late, "; ".join(messages))
+    return Ending(child.returncode, "", was_stopped, had_kill, tail, output.problem, is_late, "; ".join(messages), used)
 
 
 def reap_children(command: "subprocess.Popen[bytes]") -> bool:

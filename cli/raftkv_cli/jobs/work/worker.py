@@ -32,6 +32,7 @@ from raftkv_cli.connection.settings import Settings
 from raftkv_cli.exit_codes import Failed, UsageError
 from raftkv_cli.jobs.work import guards, hardware, launch, state
 from raftkv_cli.jobs.work.attempt import Attempt, Setup, can_supervise
+from raftkv_cli.jobs.work.gpu_meter import GpuMeter
 from raftkv_cli.jobs.work.gpus import Gpus
 from raftkv_cli.stop_signals import STOPPING, should_count
 from raftkv_cli.supervision.adoption import prctl
@@ -201,6 +202,7 @@ async def run_jobs(
 ) -> None:
     """Runs the machine, and tells it which of its GPUs are lost. Keeps the logs of its running jobs in `written`."""
     paused = asyncio.Event()
+    meter = GpuMeter(gpus.uuids, os.environ)
 
     def pause() -> None:
         machine.set_paused(PAUSED)
@@ -223,18 +225,20 @@ async def run_jobs(
 
     async def run_job(started: Started) -> None:
         with_notice = setup._replace(notice_seconds=await notice.seconds(), pause=pause)
-        attempt = Attempt(with_notice, replace(started, devices=gpus.names_for_job(started.devices)))
-        written.add(attempt.log_path)
-        try:
-            await attempt.run()
-        finally:
-            written.discard(attempt.log_path)
+        with meter.sampling(started.devices) as samples:
+            attempt = Attempt(with_notice, replace(started, devices=gpus.names_for_job(started.devices)), samples)
+            written.add(attempt.log_path)
+            try:
+                await attempt.run()
+            finally:
+                written.discard(attempt.log_path)
         # The job holds its devices until this function returns, so no other job gets one that has just been lost.
         if started.devices and not attempt.has_succeeded and not setup.stopping.is_set():
             await side_by_side(gpus.check(on_change), setup.stopping.wait())
 
     machine.set_lost_devices(gpus.lost, gpus.problem)
-    await side_by_side(machine.run(run_job, idle_timeout, on_replaced), gpus.keep_checking(on_change), keep_resuming())
+    loops = gpus.keep_checking(on_change), meter.keep_sampling(), keep_resuming()
+    await side_by_side(machine.run(run_job, idle_timeout, on_replaced), *loops)
 
 
 async def end_old_jobs(setup: Setup, grace_seconds: float) -> list[state.Record]:

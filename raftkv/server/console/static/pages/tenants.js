@@ -1,4 +1,4 @@
-// Who has used how much: a ranking of the tenants, and a chart of the days.
+// Who has held how much: a ranking of the tenants, a chart of the days, and a ranking by what they have left unused.
 
 import { html } from "../vendor/htm-preact.js";
 import { useData } from "../api.js";
@@ -13,9 +13,16 @@ const NAMED = 4; // so many tenants have a colour of their own, and the next col
 const COLUMNS_MAX = 6;
 const CHART_HEIGHT = 100;
 
+const MEANINGS = {
+  gpu: "A GPU counts as used while any kernel runs on it.",
+  cpu: "Cores count as used with their CPU time.",
+  mem_gb: "Memory counts as used up to an attempt's peak.",
+};
+
 const large = new Intl.NumberFormat([], { maximumFractionDigits: 1 });
 const small = new Intl.NumberFormat([], { maximumSignificantDigits: 2 });
 const hours = (seconds = 0) => (seconds >= HOUR_S ? large : small).format(seconds / HOUR_S);
+const percent = (share) => (share > 0 && share < 0.005 ? "<1%" : `${Math.round(100 * share)}%`);
 const sum = (numbers) => numbers.reduce((total, number) => total + number, 0);
 const nameOf = (tenant) => tenant || "(none)";
 const used = (row, resource) => (Object.hasOwn(row.seconds, resource) ? row.seconds[resource] : 0);
@@ -58,7 +65,30 @@ function Report({ by, data, resource }) {
     <${Days} data=${data} resource=${resource} ranking=${ranking.filter((row) => used(row, resource))} />
     <section class="list"><${Table} label="Ranking" columns=${columns} rows=${ranking} id=${(row) => `:${row.tenant}`} /></section>
     <p class="quiet">Amount times hours times workers, of the attempts that have ended.
-      ${!data.complete && " The member is still looking for queues."}</p>`;
+      ${!data.complete && " The member is still looking for queues."}</p>
+    ${Object.hasOwn(data.unused, resource) && html`<${Unused} by=${by} rows=${data.unused[resource]} resource=${resource} />`}`;
+}
+
+/** The member has sorted the rows. Those of which nothing was measured come last, and get no rank. */
+function Unused({ by, rows, resource }) {
+  const isKnown = (row) => row.unused_seconds !== null;
+  const unknown = html`<span class="quiet">unknown</span>`;
+  const share = (row) => html`<${Meter} used=${row.unused_seconds} capacity=${row.measured_seconds}
+    text=${percent(row.unused_seconds / row.measured_seconds)} />`;
+  const columns = [
+    { title: by === "owner" ? "Owner" : "Tenant", long: true, cell: (row) => (isKnown(row) ? `${row.rank}. ` : "") + nameOf(row.tenant) },
+    { title: "Unused share", cell: (row) => (isKnown(row) ? share(row) : unknown) },
+    { title: `Unused ${resource} hours`, number: true, cell: (row) => (isKnown(row) ? hours(row.unused_seconds) : unknown) },
+    { title: `${resource} hours`, number: true, cell: (row) => hours(row.seconds) },
+    { title: "Measured share", number: true, cell: (row) => (isKnown(row) ? percent(row.measured_seconds / row.seconds) : "none") },
+  ];
+  return html`
+    <section class="list">
+      <h2>Unused ${resource}</h2>
+      <${Table} label="Unused" columns=${columns} rows=${rows.map((row, index) => ({ ...row, rank: index + 1 }))} id=${(row) => `:${row.tenant}`} />
+    </section>
+    <p class="quiet">Only <code>raftkv job work</code> measures its attempts, so the unused hours and their share refer to the
+      measured part. ${MEANINGS[resource]}</p>`;
 }
 
 /** A bar for each day, with a part for each of the first tenants. */
