@@ -178,7 +178,9 @@ if not TYPE_CHECKING:
             return errors
         value = getattr(import_module(_HOME[name]) if name in _HOME else errors, name, None)
         if value is None or not (name in _HOME or (isinstance(value, type) and issubclass(value, errors.RaftKVError))):
-            raise AttributeError(f"module 'raftkv' has no attribute {name!r}")
+            from raftkv.common.guesses import with_advice
+
+            raise with_advice(AttributeError(f"module 'raftkv' has no attribute {name!r}"), "module", name)
         globals()[name] = value
         return value
 

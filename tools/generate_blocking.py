@@ -191,7 +191,8 @@ class Twin:
             bases = ["Blocking"]
         elif bases in ([], ["PickledByArguments"]):
             bases.append("BlockingHold")
-        parts = [f"class {node.name.removeprefix('Async')}({', '.join(bases)}):", blocking(self.raw(node.body[0]))]
+        parts = [f"@{ast.unparse(each)}" for each in node.decorator_list]
+        parts += [f"class {node.name.removeprefix('Async')}({', '.join(bases)}):", blocking(self.raw(node.body[0]))]
         is_base = any(node.name in each for each in self.forwarded.values())
         if (takes_client or "PickledByArguments" in bases) and not is_base:
             parts += [f"    _recipe = {node.name}"]

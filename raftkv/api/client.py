@@ -16,11 +16,13 @@ from raftkv.client.options import (
     make_options,
 )
 from raftkv.client.tls import Tls
+from raftkv.common.guesses import advises_on_arguments, advises_on_names
 
 T = TypeVar("T")
 P = ParamSpec("P")
 
 
+@advises_on_names("client")
 class AsyncClient(AsyncBaseClient):
     """A client for asyncio. `raftkv.connect` makes one, with the same arguments.
 
@@ -53,6 +55,7 @@ class AsyncClient(AsyncBaseClient):
         MissingExtra: The endpoints are those of etcd, and gRPC is not installed.
     """
 
+    @advises_on_arguments
     def __init__(
         self,
         endpoints: str | Sequence[str] = DEFAULT_ENDPOINTS,

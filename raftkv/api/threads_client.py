@@ -20,6 +20,7 @@ from raftkv.client.options import (
 from raftkv.client.process import fork
 from raftkv.client.process.signal_safe_lock import SignalSafeLock
 from raftkv.client.tls import Tls
+from raftkv.common.guesses import advises_on_arguments, advises_on_names
 from raftkv.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
+@advises_on_names("client")
 class Client(BaseClient):
     """A blocking, thread-safe client: `with raftkv.Client("a:2379,b:2379") as kv:`.
 
@@ -70,6 +72,7 @@ class Client(BaseClient):
         1
     """
 
+    @advises_on_arguments
     def __init__(
         self,
         endpoints: str | Sequence[str] = DEFAULT_ENDPOINTS,

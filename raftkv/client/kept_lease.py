@@ -23,6 +23,7 @@ from raftkv.client.sansio import tracing
 from raftkv.client.sansio.lease_schedule import Renewal
 from raftkv.client.sansio.requests import draw, draw_lease_id, lease_grant, leased_txn
 from raftkv.client.sansio.txn import CreateRevision, Delete, Txn
+from raftkv.common.guesses import advises_on_names
 from raftkv.common.units import Revision
 from raftkv.errors import (
     InvalidRequest,
@@ -72,6 +73,7 @@ class AsyncLeaseClient(Protocol):
     async def lease_revoke(self, lease_id: int, *, timeout: float | None = None) -> int: ...
 
 
+@advises_on_names("kept lease")
 class AsyncKeptLease:
     """A lease that is kept alive while its `async with` block runs. `kv.lease` makes one.
 

@@ -8,6 +8,7 @@ it.
 import sys
 from typing import Any, Callable, Final, NamedTuple, TypeAlias
 
+from raftkv.common.guesses import advises_on_names
 from raftkv.common.units import NodeId, Revision
 from raftkv.errors import LeaseNotFound, ProtocolError
 from raftkv.wire.commands import DELETE_RANGE, PUT, RANGE, TXN, Answer, KeyValueItems
@@ -177,6 +178,7 @@ class Member(NamedTuple):
     learner: bool = False
 
 
+@advises_on_names("granted lease")
 class GrantedLease(NamedTuple):
     """The result of `lease_grant`. Nothing renews this lease automatically.
 
@@ -189,6 +191,7 @@ class GrantedLease(NamedTuple):
     ttl: float
 
 
+@advises_on_names("lease info")
 class LeaseInfo(NamedTuple):
     """The state of a lease, as the leader reports it to `lease_ttl`.
 

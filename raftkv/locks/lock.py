@@ -35,6 +35,7 @@ from raftkv.client.recipes.base.waiting import Deadline, wait_keys
 from raftkv.client.results import KeyValue, RangeResult
 from raftkv.client.sansio.requests import Bytes, as_bytes
 from raftkv.client.sansio.txn import CreateRevision, Delete, Put, Txn, missing
+from raftkv.common.guesses import advises_on_names
 from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, LockLost, NotAcquired, RaftKVError
 from raftkv.wire.commands import Command
@@ -218,6 +219,7 @@ class LockQueue:
         return False
 
 
+@advises_on_names("lock")
 class AsyncLock(AsyncAcquirable):
     """A fair lock with a fencing token; made by `kv.lock(name)`.
 

@@ -8,6 +8,7 @@ from raftkv.client.engine_choice import Factory, remember
 from raftkv.client.options import Options
 from raftkv.client.process.pickling import PickledByArguments, check_login
 from raftkv.client.sansio.requests import Bytes, LiveLease, as_seconds
+from raftkv.common.guesses import advises_on_arguments
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 class Recipes(Verbs):
     """The methods of a client that create recipes, such as locks and queues."""
 
+    @advises_on_arguments
     def lock(
         self,
         name: Bytes,

@@ -8,6 +8,7 @@ from raftkv.client.recipes.base.adapter import Blocking, run, run_or_abandon
 from raftkv.client.recipes.base.hold import Hold
 from raftkv.client.recipes.base.holding import AsyncAcquirable, AsyncFencedRecipe, AsyncParticipant
 from raftkv.client.recipes.base.waiting import own_timeout
+from raftkv.common.guesses import advises_on_arguments
 from raftkv.common.units import Revision
 
 
@@ -148,6 +149,7 @@ class Acquirable(FencedRecipe):
     def acquire(self, timeout: float | None = None, *, blocking: bool = True) -> Revision: ...
 
     @own_timeout
+    @advises_on_arguments
     def acquire(self, timeout: float | None = None, *, blocking: bool = True) -> Revision:
         """Acquire the lock, or a share of the semaphore, and wait for it if necessary.
 

@@ -16,6 +16,7 @@ from raftkv.client.sansio.lease_schedule import Renewal
 from raftkv.client.sansio.requests import draw, draw_lease_id, lease_grant, leased_txn
 from raftkv.client.sansio.txn import CreateRevision, Delete, Txn
 from raftkv.client.threads.lease_keepalive import ANY_FAILURE, Event, clock
+from raftkv.common.guesses import advises_on_names
 from raftkv.common.units import Revision
 from raftkv.errors import (
     InvalidRequest,
@@ -65,6 +66,7 @@ class LeaseClient(Protocol):
     def lease_revoke(self, lease_id: int, *, timeout: float | None = None) -> int: ...
 
 
+@advises_on_names("kept lease")
 class KeptLease:
     """A lease that is kept alive while its `with` block runs. `kv.lease` makes one.
 

@@ -7,9 +7,11 @@ from typing import Any, Callable, Iterable, cast
 from raftkv.api.blocking.holding import Acquirable
 from raftkv.client.recipes.base.adapter import run
 from raftkv.client.sansio.requests import Bytes
+from raftkv.common.guesses import advises_on_names
 from raftkv.locks.lock import AsyncLock, Holder
 
 
+@advises_on_names("lock")
 class Lock(Acquirable):
     """A fair lock with a fencing token; made by `kv.lock(name)`.
 

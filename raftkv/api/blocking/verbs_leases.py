@@ -7,6 +7,7 @@ from raftkv.client.results import GrantedLease, LeaseInfo, granted_lease, lease_
 from raftkv.client.sansio import requests
 from raftkv.client.sansio.requests import LeaseId, as_lease_id
 from raftkv.client.sansio.retry import LEADER_READ
+from raftkv.common.guesses import advises_on_arguments
 from raftkv.wire.commands import Answer, Command
 from raftkv.wire.layouts import LeasesAnswer, NumberAnswer, view
 
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
 class LeaseVerbs(VerbsBase):
     """Leases."""
 
+    @advises_on_arguments
     def lease(self, ttl: "float | timedelta", *, timeout: float | None = None, shared_id: int = 0) -> "KeptLease":
         """Make a lease that is kept alive for as long as its `with` block runs.
 

@@ -7,6 +7,7 @@ from raftkv.client.results import DEV_MODE, ComparedValue, KeyValue, RangeResult
 from raftkv.client.sansio import requests
 from raftkv.client.sansio.requests import PAGE_KEYS, Bytes, Pager, SortBy, as_bytes
 from raftkv.client.sansio.retry import READ, STALE_READ
+from raftkv.common.guesses import advises_on_arguments
 from raftkv.common.units import Revision
 from raftkv.wire import builders
 from raftkv.wire.commands import Command
@@ -199,6 +200,7 @@ class ReadVerbs(VerbsBase):
         )
         return self._range(command, stale, timeout)
 
+    @advises_on_arguments
     def get_prefix(self, prefix: Bytes, *, stale: bool = False, timeout: float | None = None) -> list[KeyValue]:
         """Read all keys with a prefix, at one revision. Use `scan` if they may not fit in memory.
 

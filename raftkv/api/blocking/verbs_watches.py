@@ -7,6 +7,7 @@ from raftkv.client.process.clock import monotonic
 from raftkv.client.results import KeyValue, WaitResult, range_result, wait_result
 from raftkv.client.sansio import requests
 from raftkv.client.sansio.requests import Bytes, Until, as_bytes
+from raftkv.common.guesses import advises_on_arguments
 from raftkv.common.units import Revision
 from raftkv.errors import DeadlineExceeded, RaftKVError
 from raftkv.wire.commands import Answer, Command
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
 class WatchVerbs(VerbsBase):
     """Watches and waits."""
 
+    @advises_on_arguments
     def watch(
         self,
         key: Bytes | None = None,

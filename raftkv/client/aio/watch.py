@@ -33,6 +33,7 @@ from raftkv.client.sansio.watch_state import (
     is_transient,
     rest_of_batch,
 )
+from raftkv.common.guesses import advises_on_names
 from raftkv.common.shielded import shielded
 from raftkv.common.units import Revision
 from raftkv.errors import ClientClosed, RaftKVError
@@ -45,6 +46,7 @@ CLOSE_TIMEOUT_S: Final = 1.0
 RESTART_S: Final = 0.1
 
 
+@advises_on_names("watch")
 class AsyncWatch:
     """A stream of the changes to a key or a range of keys, as returned by `kv.watch`.
 

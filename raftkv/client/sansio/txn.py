@@ -11,6 +11,7 @@ from typing import Any, Callable, Final, Generic, Sequence, TypeAlias, TypeVar
 from raftkv.client.sansio import requests
 from raftkv.client.sansio.debug_log import warn
 from raftkv.client.sansio.requests import Bytes, Guard, LeaseId, SortBy, as_bytes
+from raftkv.common.guesses import advises_on_names
 from raftkv.common.units import Revision
 from raftkv.errors import TooManyOperations
 from raftkv.wire import builders
@@ -308,6 +309,7 @@ class _CommitReminder:
             warn("a transaction was used as a condition, but never sent: write `if txn.commit():` for its outcome")
 
 
+@advises_on_names("txn")
 class Txn(Generic[Result_co]):
     """A transaction under construction, as `kv.txn()` returns it.
 

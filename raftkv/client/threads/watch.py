@@ -31,6 +31,7 @@ from raftkv.client.sansio.watch_state import (
 )
 from raftkv.client.threads.connection import BlockingConnection, ConnectionLost
 from raftkv.client.threads.dispatcher import NativeDispatcher
+from raftkv.common.guesses import advises_on_names
 from raftkv.common.units import Revision
 from raftkv.errors import ClientClosed, RaftKVError
 from raftkv.wire.protocol import SLOW_ID
@@ -38,6 +39,7 @@ from raftkv.wire.protocol import SLOW_ID
 POLL_S_MIN: Final = 0.001  # so that `poll(0)` still reads what has already arrived
 
 
+@advises_on_names("watch")
 class Watch(ABC):
     """A stream of the changes to a key or a range of keys, as returned by `kv.watch`.
 

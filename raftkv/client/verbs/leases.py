@@ -8,6 +8,7 @@ from raftkv.client.sansio import requests
 from raftkv.client.sansio.requests import LeaseId, as_lease_id
 from raftkv.client.sansio.retry import LEADER_READ
 from raftkv.client.verbs.base import AsyncVerbsBase
+from raftkv.common.guesses import advises_on_arguments
 from raftkv.wire.commands import Answer, Command
 from raftkv.wire.layouts import LeasesAnswer, NumberAnswer, view
 
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
 class AsyncLeaseVerbs(AsyncVerbsBase):
     """Leases."""
 
+    @advises_on_arguments
     def lease(self, ttl: "float | timedelta", *, timeout: float | None = None, shared_id: int = 0) -> "AsyncKeptLease":
         """Make a lease that is kept alive for as long as its `with` block runs.
 

@@ -8,6 +8,7 @@ from raftkv.client.results import KeyValue, WaitResult, range_result, wait_resul
 from raftkv.client.sansio import requests
 from raftkv.client.sansio.requests import Bytes, Until, as_bytes
 from raftkv.client.verbs.base import AsyncVerbsBase
+from raftkv.common.guesses import advises_on_arguments
 from raftkv.common.units import Revision
 from raftkv.errors import DeadlineExceeded, RaftKVError
 from raftkv.wire.commands import Answer, Command
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
 class AsyncWatchVerbs(AsyncVerbsBase):
     """Watches and waits."""
 
+    @advises_on_arguments
     def watch(
         self,
         key: Bytes | None = None,

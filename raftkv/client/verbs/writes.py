@@ -19,6 +19,7 @@ from raftkv.client.sansio import own_entries, requests, tracing
 from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.client.sansio.requests import PAGE_KEYS, Bytes, LeaseId, Pager, as_bytes, as_lease_id
 from raftkv.client.sansio.retry import LEADER_READ, READ, STALE_READ
+from raftkv.common.guesses import advises_on_arguments
 from raftkv.common.units import Revision
 from raftkv.errors import DeadlineExceeded, FencingTokenStale, InvalidRequest, PreconditionFailed
 from raftkv.wire.commands import (
@@ -77,6 +78,7 @@ class AsyncWrites:
     _void_reasons: tuple[Iterable[str], ...] = ()
     """The reasons of each guard that the client itself can invalidate (recipes/base/claim_watch.py)."""
 
+    @advises_on_arguments
     async def put(
         self,
         key: Bytes,
@@ -176,6 +178,7 @@ class AsyncWrites:
         ttl_s = requests.as_key_ttl(ttl)
         return (await put_key(self._submit_within(timeout), as_bytes(key), None, ttl=ttl_s)).succeeded
 
+    @advises_on_arguments
     async def delete(self, key: Bytes, *, if_revision: Revision | None = None, timeout: float | None = None) -> int:
         """Delete a key.
 
@@ -360,6 +363,7 @@ class AsyncWrites:
 
     # Conditional writes.
 
+    @advises_on_arguments
     def txn(self) -> "Txn[Coroutine[Any, Any, TxnResult]]":
         """Begin a transaction: comparisons, operations for when all of them hold, and operations for when they do not.
 

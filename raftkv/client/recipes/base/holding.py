@@ -48,6 +48,7 @@ from raftkv.client.recipes.base.waiting import Deadline, OutageLog, check_reacha
 from raftkv.client.sansio.requests import Bytes, as_integer, as_timeout
 from raftkv.client.sansio.txn import CreateRevision, Delete
 from raftkv.client.sansio.txn import Lease as LeaseOf
+from raftkv.common.guesses import advises_on_arguments
 from raftkv.common.units import Revision
 from raftkv.errors import (
     ClientClosed,
@@ -567,6 +568,7 @@ class AsyncAcquirable(AsyncFencedRecipe):
     def acquire(self, timeout: float | None = None, *, blocking: bool = True) -> Coroutine[Any, Any, Revision]: ...
 
     @own_timeout
+    @advises_on_arguments
     def acquire(self, timeout: float | None = None, *, blocking: bool = True) -> Coroutine[Any, Any, Revision]:
         """Acquire the lock, or a share of the semaphore, and wait for it if necessary.
 

@@ -1,0 +1,118 @@
+"""Adds advice to the errors that the names and arguments of redis-py and python-etcd3 cause.
+
+A wrong guess raises the exception that Python raises anyway, with a longer message. Both decorators return the type
+that they get, so type checkers still reject the guess. The advice is in other_clients.py, which is imported at the
+first wrong guess.
+"""
+
+import sys
+from functools import wraps
+from typing import Any, Callable, Final, Iterable, TypeVar, cast
+
+Class = TypeVar("Class", bound=type)
+Method = TypeVar("Method", bound=Callable[..., Any])
+
+CO_COROUTINE: Final = 0x80
+"""The constant of `inspect`, whose import would delay the command line."""
+
+
+def advice_for(subject: str, names: Iterable[str]) -> str:
+    """Return the sentences that continue the error for these names of a subject in the table, or ""."""
+    try:
+        from raftkv.common.other_clients import ADVICE
+    except ImportError:  # `hasattr` must also work while the interpreter exits
+        return ""
+    wanted = set(names)
+    return "".join(f". {text}" for known, text in ADVICE[subject].items() if wanted.intersection(known.split()))
+
+
+def with_advice(error: AttributeError, subject: str, name: str) -> AttributeError:
+    """Add the advice for a missing attribute to its error, and return that."""
+    if not name.startswith("_") and (advice := advice_for(subject, [name])):
+        error.args = (f"{error}{advice}",)
+        # Python would search `obj` for a similar name, and suggest `get` for `set`. It fills in only unset fields.
+        error.name = name
+        error.obj = None
+    return error
+
+
+def advises_on_names(subject: str) -> Callable[[Class], Class]:
+    """Decorate a class, so that its objects answer the wrong names of this subject in the table."""
+
+    def decorate(cls: Any) -> Any:
+        def missing(self: Any, name: str) -> Any:
+            """Raise AttributeError, with advice for a name of redis-py or python-etcd3."""
+            if inherited := _inherited(cls, self, "__getattr__"):
+                return inherited(name)
+            try:
+                # Python has discarded the first error, which can be that of a property. Only a second try shows it.
+                return self.__getattribute__(name)
+            except AttributeError as error:
+                if not hasattr(type(self), name):
+                    with_advice(error, subject, name)
+                raise
+
+        _add_method(cls, "__getattr__", missing)
+        if subject == "client":
+            # `in` falls back to `__getitem__`. With `__contains__`, the client would be a `collections.abc.Container`.
+            _refuse_operator(cls, "__getitem__", "is not subscriptable or iterable")
+            _refuse_operator(cls, "__setitem__", "does not support item assignment")
+            _refuse_operator(cls, "__delitem__", "does not support item deletion")
+        return cls
+
+    return decorate
+
+
+def _refuse_operator(cls: type, name: str, problem: str) -> None:
+    def refuse(self: object, *args: object) -> object:
+        """Raise TypeError, with the method to call instead."""
+        if inherited := _inherited(cls, self, name):
+            return inherited(*args)
+        raise TypeError(f"{type(self).__name__!r} object {problem}{advice_for('client', [name])}")
+
+    _add_method(cls, name, refuse)
+
+
+def _inherited(cls: type, self: object, name: str) -> Any:
+    """The method that a subclass has from a base class after `cls`, and that ours must not hide. Or None."""
+    return getattr(super(cls, self), name, None)
+
+
+def _add_method(cls: type, name: str, method: Callable[..., Any]) -> None:
+    method.__name__ = name
+    method.__qualname__ = f"{cls.__qualname__}.{name}"
+    setattr(cls, name, method)
+
+
+def advises_on_arguments(method: Method) -> Method:
+    """Decorate a method, so that it answers the wrong arguments that the table has under its name.
+
+    It is not for generators, because `inspect` would no longer recognize them.
+    """
+    code = method.__code__
+
+    # This is a plain function also for a coroutine function. So the call still raises, and not only its `await`.
+    @wraps(method)
+    def call(*args: Any, **options: Any) -> Any:
+        try:
+            return method(*args, **options)
+        except TypeError as error:
+            # An error from the method's body has a further frame.
+            if error.__traceback__ is not None and error.__traceback__.tb_next is None:
+                surplus = ["*"] if len(args) > code.co_argcount else []
+                if advice := advice_for(f"{code.co_name}()", [*options, *surplus]):
+                    error.args = (str(error).partition(". Did you mean")[0] + advice,)
+            raise
+
+    if code.co_flags & CO_COROUTINE:
+        if sys.version_info >= (3, 12):
+            from inspect import markcoroutinefunction
+
+            markcoroutinefunction(call)
+        elif sys.implementation.name == "cpython":
+            # On 3.11, `inspect` reads only this flag. The interpreter ignores it: an instruction makes the coroutine.
+            marked: Any = call
+            marked.__code__ = marked.__code__.replace(co_flags=marked.__code__.co_flags | CO_COROUTINE)
+        else:
+            return method
+    return cast(Method, call)
