@@ -45,6 +45,8 @@ class Plan(NamedTuple):
     text: str = ""
     code: int = exit_codes.OK
     """The exit code after printing `text`."""
+    warning: str = ""
+    """Printed on stderr after the verb has run, so that an error stays the only line there."""
 
 
 def entry() -> int:
@@ -100,6 +102,8 @@ def main(argv: Sequence[str]) -> int:
             assert plan.verb.run is not None, "the function of the verb, or of its action"
             with nullcontext() if plan.verb.parses_itself else signals_as_exceptions(), call.opened:
                 code = plan.verb.run(call) or exit_codes.OK
+            if plan.warning:
+                write_message(name, plan.warning)
         sys.stdout.flush()
         return code
     except Terminated as ended:
@@ -158,9 +162,9 @@ def check_file_reference(typed_verb: str, value: str) -> None:
         write_message("put", f"@FILE is taken as text; for the content of the file, use {PUT_FILE}")
 
 
-def unknown_verb(typed: str, following: Sequence[str]) -> UsageError:
+def unknown_verb(typed: str, following: Sequence[str], *, follows_help: bool) -> UsageError:
     """Returns the error for an unknown verb, with advice on what to use instead."""
-    from raftkv_cli.parsing.other_tools import UNKNOWN_VERB_ADVICE, VERB_ALIASES
+    from raftkv_cli.parsing.other_tools import ENDPOINTS, UNKNOWN_VERB_ADVICE, VERB_ALIASES
 
     name = typed.lower()
     if name == "kv" and following and following[0] in UNKNOWN_VERB_ADVICE:
@@ -178,7 +182,19 @@ def unknown_verb(typed: str, following: Sequence[str]) -> UsageError:
         or suggestion(name, [verb for verb in known if len(verb) == len(name) == 3])
         or suggestion(name, ("get", "watch", "status", "health", "version"))
     )
+    if follows_help and (following or not advice):  # redis-cli's -h HOST
+        advice = f"; -h shows the help, and {ENDPOINTS} names a member"
     return UsageError(f"unknown verb {quoted(typed)}{advice}")
+
+
+def unknown_action(verb: Verb, word: str | None) -> UsageError:
+    """Returns the error for an action that is unknown, or missing if `word` is None."""
+    from raftkv_cli.parsing.other_tools import UNKNOWN_ACTION_ADVICE
+
+    if word is not None and (advice := UNKNOWN_ACTION_ADVICE.get(verb.name, {}).get(word.lower())):
+        return UsageError(f"unknown action {quoted(word)}: use {advice}")
+    problem = "ACTION is missing" if word is None else f"unknown action {quoted(word)}{suggestion(word, verb.actions)}"
+    return UsageError(f"{problem}: {', '.join(verb.actions)}")
 
 
 def make_plan(before: ParsedArgs) -> Plan:
@@ -192,7 +208,7 @@ def make_plan(before: ParsedArgs) -> Plan:
         return overview_plan(asked=from_help or HELP.name in before.options)
     name = before.arguments[0]
     if name not in VERBS:
-        raise unknown_verb(name, before.rest)
+        raise unknown_verb(name, before.rest, follows_help=HELP.name in before.options)
     verb = load_verb(name)
     command = command_of(verb, before.rest)
     if HELP.name in before.options:
@@ -212,11 +228,7 @@ def make_plan(before: ParsedArgs) -> Plan:
     if command is not verb:
         arguments, rest = bind_action(command, after)
     elif verb.actions and (after.arguments or verb.run is None):
-        word = next(iter(after.arguments), None)
-        problem = (
-            "ACTION is missing" if word is None else f"unknown action {quoted(word)}{suggestion(word, verb.actions)}"
-        )
-        raise UsageError(f"{problem}: {', '.join(verb.actions)}")
+        raise unknown_action(verb, next(iter(after.arguments), None))
     else:
         wanted = [
             each._replace(required=False) if each.replaced_by in after.options else each for each in verb.arguments
@@ -226,7 +238,13 @@ def make_plan(before: ParsedArgs) -> Plan:
     options = {**before.options, **after.options}
     settings = cluster_settings(options) if verb.uses_cluster else Settings()
     output = str(options.get("--output", verb.default_output))
-    return Plan(command, Call(arguments, options, output, settings, tuple(rest), name))
+    warning = ""
+    # Before the verb, or beside --run-limit, --timeout can only be meant for the request.
+    if command.name == "job submit" and "--timeout" in after.options and "--run-limit" not in options:
+        from raftkv_cli.parsing.other_tools import SUBMIT_TIMEOUT_WARNING
+
+        warning = SUBMIT_TIMEOUT_WARNING
+    return Plan(command, Call(arguments, options, output, settings, tuple(rest), name), warning=warning)
 
 
 def command_of(verb: Verb, words: Sequence[str]) -> Verb:

@@ -38,7 +38,7 @@ from raftkv_cli.jobs.options import (
     submitted_by,
     text_of,
 )
-from raftkv_cli.jobs.submit_checks import warn_if_unrunnable
+from raftkv_cli.jobs.submit_checks import warn_if_unrunnable, warn_of_fractional_gpu
 from raftkv_cli.output import shortened, write_json, write_line, write_message
 from raftkv_cli.parsing.local_time import local_time
 from raftkv_cli.parsing.parse import without_conflict
@@ -203,6 +203,8 @@ def submit(call: Call) -> None:
         warn_of_shared_sweep(call, jobs, found)
     elif call.text("--id") and (foreign := next((job for job in found if somebody_else(call, job)), None)):
         write_message("job", f"warning: job {foreign.id} was submitted by {submitted_by(foreign)}: use another --id")
+    if found:  # all jobs of one call have the same resources
+        warn_of_fractional_gpu(found[0])
     if waiting := next((job for job in found if job.state in ("submitted", "queued")), None):
         warn_if_unrunnable(call, waiting)
 

@@ -1,5 +1,6 @@
-"""The warnings of `raftkv job submit`: no known runner could run a job, or the workers' pool will refuse it."""
+"""The warnings of `raftkv job submit`: no known runner could run a job, its pool will refuse it, or it splits a GPU."""
 
+import math
 import re
 from contextlib import suppress
 from difflib import get_close_matches
@@ -35,6 +36,18 @@ NOT_IN_SLURM: Final = (
 GIB_OF_UNIT: Final = {"k": 2**-20, "m": 2**-10, "g": 1, "t": 2**10}
 
 Resources = Mapping[str, Any]
+
+
+def warn_of_fractional_gpu(job: Job) -> None:
+    """Warns on standard error if a job asks for a part of a GPU, because workers and dispatchers round that up."""
+    amount = job.resources.get("gpu")
+    if isinstance(amount, float) and (devices := math.ceil(amount)) != amount:
+        taken = "a whole device" if devices == 1 else f"{devices} whole devices"
+        write_message(
+            "job",
+            f"warning: {pairs({'gpu': amount})} is rounded up, so a job takes {taken}; to let jobs share one, see "
+            '"Share a GPU" in docs/workers.md#share-a-gpu',
+        )
 
 
 def warn_if_unrunnable(call: Call, job: Job) -> None:

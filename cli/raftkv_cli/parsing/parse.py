@@ -247,15 +247,13 @@ def find_long_option(word: str, table: Mapping[str, Option]) -> tuple[Option | N
 
 def unknown_option(word: str, table: Mapping[str, Option], verb: str, may_be_data: bool) -> str:
     """Returns the message for a word that names no option."""
-    from raftkv_cli.parsing.other_tools import SUBMIT_ADVICE, option_advice
+    from raftkv_cli.parsing.other_tools import option_advice
 
     name = word.partition("=")[0].split()[0]
     if name in table:
         return f"{name} and the text after it are one word: quote them separately"
     if advice := option_advice(verb, name):
         return f"unknown option {name}: use {advice}"
-    if name in SUBMIT_ADVICE and "--here" in table:
-        return f"unknown option {name}; did you mean {SUBMIT_ADVICE[name]}?"
     advice = suggestion(name, table)
     if may_be_data or not is_quotable(name):
         return f"unknown option, not shown because it may be a value{advice}"
@@ -318,11 +316,31 @@ def parse_action(verb: Verb, action: Action, words: Sequence[str]) -> ParsedArgs
     # The options of other actions are parsed too, so that the message can say more than "unknown option".
     own = {option.name: option for option in (*verb.options, *verb_options(action))}
     others = {option.name: option._replace(convert=str) for option in all_options(verb) if option.name not in own}
+    if action.name == "job submit":
+        own |= {name: with_submit_advice(own[name]) for name in ("--timeout", "--output")}
     parsed = parse_args(words, [*own.values(), *others.values()], takes_command=action.takes_command, verb=action)
     if HELP.name not in parsed.options and (wrong := [name for name in parsed.options if name in others]):
+        from raftkv_cli.parsing.other_tools import job_option_advice
+
         users = ", ".join(name for name, one in verb.actions.items() if wrong[0] in option_table(one.options))
-        raise UsageError(f"{wrong[0]} is not an option of {parsed.arguments[0]}, but of {users}")
+        problem = f"{wrong[0]} is not an option of {parsed.arguments[0]}, but of {users}"
+        advice = job_option_advice(action.name, wrong[0])
+        raise UsageError(f"{problem}: use {advice}" if advice else problem)
     return parsed
+
+
+def with_submit_advice(option: Option) -> Option:
+    """Returns a global option whose errors say what `job submit` has for the meaning that other tools give it."""
+
+    def convert(text: str) -> object:
+        try:
+            return option.convert(text)
+        except ValueError as error:
+            from raftkv_cli.parsing.other_tools import SUBMIT_VALUE_ADVICE
+
+            raise ValueError(f"{error}; {SUBMIT_VALUE_ADVICE[option.name]}") from None
+
+    return option._replace(convert=convert)
 
 
 def bind_action(action: Action, parsed: ParsedArgs) -> tuple[dict[str, str], list[str]]:
