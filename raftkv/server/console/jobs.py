@@ -53,7 +53,7 @@ from raftkv.jobs.storage.search import hints_for
 from raftkv.jobs.storage.selection import order_of
 from raftkv.jobs.storage.table import JobTable
 from raftkv.jobs.upkeep.cron import next_run_text
-from raftkv.server.console import queue_items
+from raftkv.server.console import failures, queue_items
 from raftkv.server.console.call import (
     COUNT_TIMEOUT_S,
     PAGE_S,
@@ -62,11 +62,11 @@ from raftkv.server.console.call import (
     from_id,
     page,
     readable,
-    split_kind,
     to_id,
 )
 from raftkv.server.console.catalog import JOBS, QUEUE, Name
 from raftkv.server.console.locks import count_names, find_names
+from raftkv.server.console.queue_ids import queue_of
 from raftkv.wire.commands import Command, prefix_range_end
 from raftkv.wire.hints import may_match
 
@@ -83,14 +83,20 @@ RUN_AGAIN: Final = '"Run again" queues it with all its attempts.'  # "Run again"
 
 
 async def list_queues(call: RouteCall) -> Json:
-    """The queues by name, each with the number of its jobs by state."""
+    """The queues by name, each with the number of its jobs by state, and on request with its recent failures."""
     catalog = call.console.catalog
     is_complete = await catalog.open(JOBS)
     after = Name(call.after, QUEUE) if call.after else None
     names, last = await find_names(call, catalog.queues(after))
-    items = [item for item in await asyncio.gather(*(_queue(call, name.name) for name in names)) if item is not None]
-    is_complete &= all(item["counts"] is not None for item in items)
-    return page(items, last and last.name, count_names(call, JOBS)) | {"complete": is_complete}
+    rows = await asyncio.gather(*(_queue(call, name.name) for name in names))
+    items = {name.name: row for name, row in zip(names, rows, strict=True) if row is not None}
+    is_complete &= all(item["counts"] is not None for item in items.values())
+    if call.query.get("failures") == "true":
+        job_queues = [name for name, item in items.items() if item["kind"] == "jobs"]
+        found = await failures.summaries(call, job_queues)
+        is_complete &= len(found) == len(job_queues)
+        items = {name: item | {"failures": found.get(name)} for name, item in items.items()}
+    return page(items.values(), last and last.name, count_names(call, JOBS)) | {"complete": is_complete}
 
 
 async def _queue(call: RouteCall, name: bytes) -> Json | None:
@@ -154,7 +160,7 @@ async def show_queue(call: RouteCall, queue_id: str) -> Json:
     For a job queue, the answer also says whether it is paused, and which machines it has stopped giving jobs to ("set
     aside") after repeated failures.
     """
-    name = _queue_of(queue_id)[1]
+    name = queue_of(queue_id)[1]
     found = await _queue(call, name)
     if found is None:
         raise KeyNotFound(f"there is no queue {readable(name)!r}")
@@ -170,17 +176,9 @@ async def show_queue(call: RouteCall, queue_id: str) -> Json:
     return found
 
 
-def _queue_of(queue_id: str) -> tuple[str, bytes]:
-    """The kind and the name of a queue. Raises InvalidRequest."""
-    kind, name = split_kind(from_id(queue_id), "jobs", "queue")
-    if not name:
-        raise InvalidRequest("this is not the id of a queue")
-    return kind, name
-
-
 async def list_(call: RouteCall, queue_id: str) -> Json:
     """The jobs: queued ones in the order in which they will run, all others newest first."""
-    kind, name = _queue_of(queue_id)
+    kind, name = queue_of(queue_id)
     if kind == "queue":
         return await queue_items.list_(call, name)
     state = call.query.get("state") or None
@@ -207,7 +205,7 @@ async def list_(call: RouteCall, queue_id: str) -> Json:
     total = None
     if table is not None and not (found.search or found.sweep):
         total = await call.count((prefix + table, prefix_range_end(prefix + table)))
-    reasons = await _short_reasons(call, prefix, found.active)
+    reasons = await reasons_by_row(call, prefix, found.active)
     tenants = await _expected_tenants(call, prefix, found.active)
     rows = (row | {"why": reasons.get(row["id"])} | tenants.get(row["id"], {}) for row in found.rows)
     return page(rows, following, total) | {"complete": is_complete}
@@ -229,7 +227,7 @@ async def _expected_tenants(call: RouteCall, prefix: bytes, jobs: Sequence[Job])
     return {}
 
 
-async def _short_reasons(call: RouteCall, prefix: bytes, jobs: Sequence[Job]) -> dict[str, str]:
+async def reasons_by_row(call: RouteCall, prefix: bytes, jobs: Sequence[Job]) -> dict[str, str]:
     """What holds up these jobs, in the words of `raftkv job list --active`, by the ids of their rows."""
     cut = partial(shortened, bytes_max=PAYLOAD_LISTED)
     reasons = {job.id: why_not_queued(job, _in_utc, cut) for job in jobs if job.state == SUBMITTED}
@@ -397,7 +395,7 @@ def _row(job: Job) -> Json:
 
 async def show(call: RouteCall, queue_id: str, job_id: str) -> Json:
     """One job, with its history."""
-    kind, name = _queue_of(queue_id)
+    kind, name = queue_of(queue_id)
     if kind == "queue":
         return await queue_items.show(call, name, from_id(job_id))
     document = await call.kv.get_kv(name + b"/" + DOCUMENT_TABLE + from_id(job_id))
@@ -446,7 +444,7 @@ async def _why(call: RouteCall, prefix: bytes, job: Job) -> str | None:
 
 async def read_log(call: RouteCall, queue_id: str, job_id: str) -> Json:
     """Fetch the end of a job's log from its worker. This is a POST, because asking the worker writes a key."""
-    prefix = _queue_of(queue_id)[1] + b"/"
+    prefix = queue_of(queue_id)[1] + b"/"
     table = JobTable(call.kv, prefix)
     job, offset = await table.get(from_id(job_id).decode(errors="replace")), call.body.get("offset", 0)
     log = next((log for log in job.logs if log["path"] == call.body.get("path")), None)
@@ -469,7 +467,7 @@ async def read_log(call: RouteCall, queue_id: str, job_id: str) -> Json:
 
 async def change(call: RouteCall, queue_id: str, job_id: str) -> Json:
     """Cancel, retry or release a job. Returns the updated job."""
-    kind, name = _queue_of(queue_id)
+    kind, name = queue_of(queue_id)
     action = call.body.get("action")
     if action not in ACTIONS:
         raise InvalidRequest(f"action must be one of {', '.join(ACTIONS)}")

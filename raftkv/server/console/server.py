@@ -11,7 +11,20 @@ from aiohttp import web
 from raftkv.errors import InvalidAuthToken, InvalidRequest, NoQuorum, RaftKVError
 from raftkv.server.api.local import LocalApi
 from raftkv.server.api.reports import MemberReports
-from raftkv.server.console import celery, cluster, events, job_usage, jobs, keys, locks, pools, runs, workers
+from raftkv.server.console import (
+    celery,
+    cluster,
+    events,
+    failures,
+    job_usage,
+    jobs,
+    keys,
+    locks,
+    pools,
+    runs,
+    sweeps,
+    workers,
+)
 from raftkv.server.console.call import Json, RouteCall
 from raftkv.server.console.files import file_response
 from raftkv.server.console.responses import HEADERS, error_response, json_response, method_response, not_found_response
@@ -43,6 +56,8 @@ ROUTES: Final[dict[str, Mapping[str, Route]]] = {
     "locks/*": {"GET": locks.show},
     "queues": {"GET": jobs.list_queues},
     "queues/*": {"GET": jobs.show_queue},
+    "queues/*/failures": {"GET": failures.list_},
+    "queues/*/sweeps/*": {"GET": sweeps.show},
     "queues/*/jobs": {"GET": jobs.list_},
     "queues/*/jobs/*": {"GET": jobs.show, "POST": jobs.change},
     "queues/*/jobs/*/log": {"POST": jobs.read_log},

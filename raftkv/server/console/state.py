@@ -8,8 +8,12 @@ from raftkv.server.api.local import LocalApi
 from raftkv.server.api.reports import MemberReports
 from raftkv.server.console.catalog import Catalog
 from raftkv.server.console.celery_prefixes import CeleryPrefixes
+from raftkv.server.console.kept import Kept
+from raftkv.server.console.sweep_jobs import Sweep
 
 SLOW_MAX: Final = 50  # At most this many slow reads keep running after their requests have stopped waiting.
+FAILURE_SEARCHES_KEPT: Final = 32
+SWEEPS_KEPT: Final = 16
 
 T = TypeVar("T")
 
@@ -34,6 +38,8 @@ class ConsoleState:
         # These are the watches that the console itself has opened. They are subtracted when it shows how many clients
         # watch a key.
         self.page_watches: set[PageWatches] = set()
+        self.failure_searches: Kept[Any] = Kept(FAILURE_SEARCHES_KEPT)  # The values are private to failures.py.
+        self.sweeps: Kept[Sweep] = Kept(SWEEPS_KEPT)
         self._slow: dict[Hashable, asyncio.Task[Any]] = {}
 
     async def within(self, timeout_s: float, name: Hashable, work: Callable[[], Coroutine[Any, Any, T]]) -> T | None:

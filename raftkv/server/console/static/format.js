@@ -36,6 +36,16 @@ export function duration(seconds) {
   return hours < 48 ? `${hours} h` : `${Math.floor(hours / 24)} days`;
 }
 
+/** A duration with two units, so that similar ones can be compared: "0.4 s", "12 min 5 s", "26 h 3 min". */
+export function exactDuration(seconds) {
+  if (seconds == null) return UNKNOWN;
+  if (seconds < 9.95) return `${seconds.toFixed(1)} s`;
+  const whole = Math.round(seconds);
+  if (whole < 60) return `${whole} s`;
+  if (whole < 3600) return `${Math.floor(whole / 60)} min ${whole % 60} s`;
+  return `${count(Math.floor(whole / 3600))} h ${Math.floor((whole % 3600) / 60)} min`;
+}
+
 export const date = (time) => dates.format(time * 1000);
 
 /** Amounts of resources: "2 gpu, 64 mem". */
@@ -45,6 +55,15 @@ export const amounts = (resources) =>
 /** The resources of a job or a machine, without the one by which raftkv marks those of `job work`. */
 export const userResources = (resources) =>
   Object.fromEntries(Object.entries(resources ?? {}).filter(([name]) => !/^raftkv\.(runs|sigterm)$/.test(name)));
+
+/** "gpu=2, cpu=8". */
+export const pairs = (values) => Object.entries(values ?? {}).map(([name, value]) => `${name}=${value}`).join(", ");
+
+/** The resources of a job, and on how many machines it needs them. */
+export function needsOf({ resources, workers = 1 }) {
+  const each = pairs(userResources(resources));
+  return workers === 1 ? each : each ? `${workers}\u00a0×\u00a0${each}` : `${workers} workers`;
+}
 
 // Keys and names are bytes; their id is URL-safe base64 without padding.
 

@@ -33,6 +33,8 @@ const SHAPES = {
   celery: "M2.5 4h11v8.5h-11zM2.5 4.5 8 9l5.5-4.5",
   back: "M9.5 3.5 5 8l4.5 4.5",
   next: "M6.5 3.5 11 8l-4.5 4.5",
+  ascending: "M8 13V3M4 7l4-4 4 4",
+  descending: "M8 3v10M4 9l4 4 4-4",
   copy: "M5.5 5.5h8v8h-8zM10.5 5.5v-3h-8v8h3",
 };
 
@@ -80,6 +82,9 @@ export function State({ name, children }) {
   const [shape, look] = LOOKS[name] ?? ["dot", "quiet"];
   return html`<span class="state ${look}"><${Icon} name=${shape} />${children ?? String(name).replaceAll("_", " ")}</span>`;
 }
+
+/** A text of at most two lines. */
+export const Cut = ({ text }) => text && html`<span class="cut">${text}</span>`;
 
 // Times.
 
@@ -165,12 +170,14 @@ export const Empty = ({ title, children, command }) =>
  * A table whose rows lead to their details. Narrow ones become cards.
  *
  * `columns`: {title, cell(row), number: aligned to the right, extra: left out where there is little room}. `href(row)`:
- * where a row leads. `version(row)`: a row with another one than before is highlighted.
+ * where a row leads. `version(row)`: a row with another one than before is highlighted. A column with `sort`, which is
+ * {href, order}, has a link that sorts by it. `order` is "ascending" or "descending" if the rows are sorted by it now.
  */
 export function Table({ label, columns, rows, id = (row) => row.id, href, selected, version }) {
-  return html`<table aria-label=${label}>
+  return html`<table aria-label=${label} class=${columns.some((column) => column.sort) ? "sortable" : null}>
     <thead><tr>
-      ${columns.map((column) => html`<th scope="col" class=${classOf(column)}>${column.title}</th>`)}
+      ${columns.map((column) => html`<th scope="col" class=${classOf(column)} aria-sort=${column.sort?.order}>
+        ${column.sort ? html`<${SortLink} title=${column.title} ...${column.sort} />` : column.title}</th>`)}
     </tr></thead>
     <tbody>
       ${rows.map((row) => html`
@@ -178,6 +185,9 @@ export function Table({ label, columns, rows, id = (row) => row.id, href, select
     </tbody>
   </table>`;
 }
+
+const SortLink = ({ title, href, order }) =>
+  html`<a href=${href} title="Sort by this column">${title}<${Icon} name=${order ?? "ascending"} /></a>`;
 
 const classOf = ({ number, extra, long }) => [number && "number", extra && "extra", long && "long"].filter(Boolean).join(" ");
 
@@ -201,8 +211,11 @@ function Row({ row, columns, href, version, isSelected }) {
   </tr>`;
 }
 
-/** A list from a route, with what to show while it is empty, and its pages. */
-export function List({ path, query = {}, empty, noun, nouns, ...table }) {
+/**
+ * A list from a route, with what to show while it is empty, and its pages. `above(data)`: what stands above the rows,
+ * also while there are none. Its `data` is undefined until the route has answered.
+ */
+export function List({ path, query = {}, above, empty, noun, nouns, ...table }) {
   // The `after` of each page up to the current one; another search begins at the first page.
   const search = `${path}${parameters(query)}`;
   const [place, setPlace] = useState({ search, pages: [""] });
@@ -219,9 +232,10 @@ export function List({ path, query = {}, empty, noun, nouns, ...table }) {
     const timer = setTimeout(refresh, INCOMPLETE_MS);
     return () => clearTimeout(timer);
   }, [data]);
-  if (error) return html`<${Failure} error=${error} />`;
-  if (!data || isSearching) return html`<${Loading} />`;
-  if (data.items.length === 0 && pages.length === 1) return data.complete === false ? html`<${Loading} />` : empty;
+  const below = (content) => html`${above?.(data)}${content}`;
+  if (error) return below(html`<${Failure} error=${error} />`);
+  if (!data || isSearching) return below(html`<${Loading} />`);
+  if (data.items.length === 0 && pages.length === 1) return below(data.complete === false ? html`<${Loading} />` : empty);
   const showPage = (to) => {
     setPlace({ search, pages: to });
     document.querySelector("main").scrollIntoView();
@@ -229,7 +243,7 @@ export function List({ path, query = {}, empty, noun, nouns, ...table }) {
   const isWhole = pages.length === 1 && !next;
   const isGrowing = data.complete === false ? ". Looking for more …" : "";
   const total = data.total == null ? "" : `, ${count(data.total)} in all`;
-  return html`<${Table} rows=${data.items} ...${table} />
+  return below(html`<${Table} rows=${data.items} ...${table} />
     <nav class="pages" aria-label="Pages">
       <span>${isWhole ? counted(data.items.length, noun, nouns) : `Page ${pages.length}${total}`}${isGrowing}</span>
       ${!isWhole && html`
@@ -237,7 +251,7 @@ export function List({ path, query = {}, empty, noun, nouns, ...table }) {
           <${Icon} name="back" />Previous</button>
         <button type="button" disabled=${!next || isOld} onClick=${() => showPage([...pages, next])}>
           Next<${Icon} name="next" /></button>`}
-    </nav>`;
+    </nav>`);
 }
 
 export const Loading = () => html`<p class="loading" role="status">Loading …</p>`;

@@ -2,9 +2,11 @@
 
 import { html, useEffect, useState } from "../vendor/htm-preact.js";
 import { change, useChanges, useData } from "../api.js";
-import { count, date, duration, idOfText, textOfId, userResources } from "../format.js";
-import { Ago, ChangeButton, Command, Detail, Empty, Facts, Icon, List, Message, Search, Split, State, quoted, raftkv } from "../parts.js";
+import { count, date, duration, idOfText, needsOf, pairs, textOfId, userResources } from "../format.js";
+import { Ago, ChangeButton, Command, Cut, Detail, Empty, Facts, List, Message, Search, Split, State, quoted, raftkv } from "../parts.js";
 import { link, replace } from "../router.js";
+import { FailureList, FailureScope, FailureTab, QueueFailures } from "./failures.js";
+import { Sweep, SweepFilter } from "./sweep.js";
 
 const wordsOf = (state) => (state === "other" ? "submitted or ended" : state.replaceAll("_", " "));
 
@@ -13,12 +15,11 @@ const Counts = ({ counts }) =>
   html`<span class="counts">${counts == null ? "counting …" : Object.entries(counts).filter(([, number]) => number)
     .map(([state, number]) => html`<${State} name=${state}>${count(number)} ${wordsOf(state)}<//>`)}</span>`;
 
-const Cut = ({ text }) => text && html`<span class="cut">${text}</span>`;
-
 const QUEUES = [
   { title: "Name", long: true, cell: (row) => row.name },
   { title: "Kind", extra: true, cell: (row) => (row.kind === "jobs" ? "jobs" : "items") },
   { title: "Contents", cell: (row) => html`<${Counts} counts=${row.counts} />` },
+  { title: "Recent failures", cell: (row) => html`<${QueueFailures} queue=${row} />` },
 ];
 
 const STATES = {
@@ -27,20 +28,13 @@ const STATES = {
   queue: ["waiting", "running", "failed"],
 };
 const WAITING = ["submitted", "queued", "waiting"];
-
-const pairs = (values) => Object.entries(values ?? {}).map(([name, value]) => `${name}=${value}`).join(", ");
-
-/** The resources of a job, and on how many machines it needs them. */
-function needsOf({ resources, workers = 1 }) {
-  const each = pairs(userResources(resources));
-  return workers === 1 ? each : each ? `${workers}\u00a0×\u00a0${each}` : `${workers} workers`;
-}
+const SWEEPS_LINKED = 12;
 
 /** Why a job waits, and what its last attempt has reported. */
 const Situation = ({ row }) =>
   html`<div>${row.why}<${Cut} text=${row.error || (!row.why && row.progress)} /></div>`;
 
-/** `toSweep(name)`: the link that narrows the list to a sweep; null if it is narrowed already. */
+/** `toSweep(name)`: the link to the comparison of a sweep; null if the list has only the jobs of one sweep. */
 const columnsOf = (kind, toSweep) => [
   { title: "Job", long: true, cell: (row) => html`<code>${row.job}</code>` },
   { title: "Payload", long: true, cell: (row) => html`<div><${Cut} text=${row.summary} />
@@ -83,20 +77,18 @@ function All({ query: { search = "" } }) {
     <h1>Jobs and queues</h1>
     <div class="list">
       <div class="tools"><${Search} label="Search queues" value=${search} onChange=${find} /></div>
-      <${List} path="queues" query=${{ search }} empty=${empty} noun="queue" label="Queues" columns=${QUEUES}
-        version=${(row) => JSON.stringify(row.counts)} href=${(row) => link(["queues", row.id])} /></div>`;
+      <${List} path="queues" query=${{ search, failures: "true" }} empty=${empty} noun="queue" label="Queues" columns=${QUEUES}
+        version=${(row) => JSON.stringify(row.counts)} href=${(row) => link(["queues", row.id])} /></div>
+    ${data?.items.length > 0 && html`<${FailureScope} />`}`;
 }
 
-function Queue({ queue, job, query: { state = "", search = "", sweep = "" } }) {
+/** `show` is "failures" for the recent failures, or "all" for the plain list of a sweep instead of its comparison. */
+function Queue({ queue, job, query: { state = "", search = "", sweep = "", show = "", sort = "", order = "" } }) {
   const [kind, name] = textOfId(queue).split(/:(.*)/s);
   const { data: found } = useData(`queues/${queue}`);
-  const view = { state, search, sweep };
-  const linkWith = (changes) => link(["queues", queue], { ...view, ...changes });
-  const columns = columnsOf(kind, sweep ? null : (one) => linkWith({ sweep: one }));
-  const find = (text) => replace(linkWith({ search: text }));
-  const empty = state || search || sweep
-    ? html`<${Empty} title="Nothing found.">No job ${sweep && "of this sweep "}has this state and text.<//>`
-    : html`<${Empty} title="This queue is empty.">New jobs appear here at once.<//>`;
+  const view = { state, search, sweep, show, sort, order };
+  const list = { queue, view, selected: job, href: (row) => link(["queues", queue, row.id], view) };
+  const isComparison = sweep && !show && kind !== "queue";
   const detail = job && html`<${Detail} key=${job} path=${`queues/${queue}/jobs/${job}`} back=${link(["queues", queue], view)}
     title=${(data) => data.job} kind=${() => (kind === "queue" ? "Item" : "Job")} show=${Job} />`;
   return html`
@@ -107,21 +99,45 @@ function Queue({ queue, job, query: { state = "", search = "", sweep = "" } }) {
       <p>So other machines get the jobs for a while. Command after a repair:
         <${Command} text=${raftkv(`job reinstate ${quoted(found.set_aside[0])} --queue ${quoted(found.name)}`)} /></p><//>`}
     <${Split} detail=${detail}>
-      <div class="tools">
-        <${Search} label="Search jobs" value=${search} onChange=${find} />
-        ${sweep && html`<a class="filter" href=${linkWith({ sweep: "" })} title="Show the jobs of all sweeps">
-          sweep ${sweep}<${Icon} name="cross" /></a>`}
-        <nav class="tabs" aria-label="States">
-          <a href=${linkWith({ state: "" })} aria-current=${state ? null : "true"}>all</a>
-          ${(STATES[kind] ?? []).map((one) => html`
-            <a href=${linkWith({ state: one })} aria-current=${one === state ? "true" : null}>
-              ${wordsOf(one)} ${!sweep && found?.counts?.[one] > 0 && html`<b>${count(found.counts[one])}</b>`}</a>`)}
-        </nav>
-      </div>
-      <${List} path=${`queues/${queue}/jobs`} query=${view} empty=${empty} noun=${kind === "queue" ? "item" : "job"}
-        label="Jobs" columns=${columns} selected=${job}
-        version=${(row) => `${row.state} ${row.attempts}`} href=${(row) => link(["queues", queue, row.id], view)} />
+      ${isComparison ? html`<${Sweep} key=${sweep} ...${list} />` : html`<${Jobs} kind=${kind} counts=${found?.counts} ...${list} />`}
     <//>`;
+}
+
+/** The jobs of a queue by state, or its recent failures. */
+function Jobs({ kind, counts, ...list }) {
+  const { queue, view, selected, href } = list;
+  const { state, search, sweep } = view;
+  const showsFailures = view.show === "failures";
+  const linkWith = (changes) => link(["queues", queue], { ...view, show: sweep && "all", ...changes });
+  const toSweep = sweep ? null : (one) => link(["queues", queue], { state, sweep: one });
+  const find = (text) => replace(linkWith({ search: text }));
+  const empty = state || search || sweep
+    ? html`<${Empty} title="Nothing found.">No job ${sweep && "of this sweep "}has this state and text.<//>`
+    : html`<${Empty} title="This queue is empty.">New jobs appear here at once.<//>`;
+  return html`
+    <div class="tools">
+      <${Search} label="Search jobs" value=${search} onChange=${find} />
+      ${sweep && html`<${SweepFilter} queue=${queue} view=${view} />`}
+      <nav class="tabs" aria-label="States">
+        <a href=${linkWith({ state: "" })} aria-current=${state || showsFailures ? null : "true"}>all</a>
+        ${(STATES[kind] ?? []).map((one) => html`
+          <a href=${linkWith({ state: one })} aria-current=${one === state ? "true" : null}>
+            ${wordsOf(one)} ${!sweep && counts?.[one] > 0 && html`<b>${count(counts[one])}</b>`}</a>`)}
+        ${kind === "jobs" && !sweep && html`<${FailureTab} queue=${queue} isCurrent=${showsFailures} />`}
+      </nav>
+    </div>
+    ${showsFailures ? html`<${FailureList} ...${list} />` : html`
+      <${List} path=${`queues/${queue}/jobs`} query=${{ state, search, sweep }} empty=${empty} noun=${kind === "queue" ? "item" : "job"}
+        label="Jobs" columns=${columnsOf(kind, toSweep)} selected=${selected} href=${href}
+        above=${(data) => toSweep && html`<${SweepLinks} rows=${data?.items ?? []} toSweep=${toSweep} />`}
+        version=${(row) => `${row.state} ${row.attempts}`} />`}`;
+}
+
+/** Links to the comparisons of the first sweeps among these rows. */
+function SweepLinks({ rows, toSweep }) {
+  const sweeps = [...new Set(rows.map((row) => row.sweep).filter(Boolean))].slice(0, SWEEPS_LINKED);
+  return sweeps.length > 0 && html`<nav class="strip sweeps" aria-label="Sweeps"><span class="quiet">Compare a sweep of this page:</span>
+    ${sweeps.map((one) => html`<a href=${toSweep(one)}>${one}</a>`)}</nav>`;
 }
 
 const When = ({ time }) => html`${date(time)} (<${Ago} time=${time} />)`;
@@ -153,6 +169,7 @@ const Job = ({ data, path }) =>
       ["Log", data.link && html`<${Address} text=${data.link} />`],
       ["Attempts", data.attempts_max ? `${count(data.attempts)} of ${count(data.attempts_max)}` : count(data.attempts)],
       ["Priority", data.priority ? count(data.priority) : null],
+      ["Sweep", data.sweep && html`<a href=${link(["queues", path.split("/")[1]], { sweep: data.sweep })}>${data.sweep}</a>`],
       ["Labels", pairs(data.labels)],
       ["Resources", pairs(userResources(data.resources))],
       ["Directory", data.directory],
