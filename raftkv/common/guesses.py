@@ -54,8 +54,8 @@ def advises_on_names(subject: str) -> Callable[[Class], Class]:
 
         _add_method(cls, "__getattr__", missing)
         if subject == "client":
-            # `in` falls back to `__getitem__`. With `__contains__`, the client would be a `collections.abc.Container`.
-            _refuse_operator(cls, "__getitem__", "is not subscriptable or iterable")
+            _refuse_operator(cls, "__getitem__", "is not subscriptable")
+            _keep_uniterable(cls)
             _refuse_operator(cls, "__setitem__", "does not support item assignment")
             _refuse_operator(cls, "__delitem__", "does not support item deletion")
         return cls
@@ -71,6 +71,19 @@ def _refuse_operator(cls: type, name: str, problem: str) -> None:
         raise TypeError(f"{type(self).__name__!r} object {problem}{advice_for('client', [name])}")
 
     _add_method(cls, name, refuse)
+
+
+def _keep_uniterable(cls: Any) -> None:
+    """Let `iter` go on raising TypeError, which `__getitem__` would prevent. Prefect's `map` relies on that error."""
+
+    def init_subclass(subclass: Any, **options: object) -> None:
+        super(cls, subclass).__init_subclass__(**options)
+        # The None below must not hide the method of a base class that comes after `cls`.
+        if subclass.__iter__ is None and (inherited := _inherited(cls, subclass, "__iter__")):
+            subclass.__iter__ = inherited
+
+    cls.__iter__ = None
+    cls.__init_subclass__ = classmethod(init_subclass)
 
 
 def _inherited(cls: type, self: object, name: str) -> Any:

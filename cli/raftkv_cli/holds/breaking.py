@@ -6,9 +6,6 @@ acquisition, because a client reuses its lease for one lock after another.
 
 from contextlib import suppress
 
-from raftkv.client.recipes.base.adapter import blocking, run
-from raftkv.client.recipes.base.key_queue import newest_entries
-from raftkv.client.recipes.base.paging import read
 from raftkv.errors import PermissionDenied
 from raftkv.wire.own_records import own_record
 from raftkv_cli import exit_codes
@@ -34,8 +31,8 @@ def break_hold(call: Call) -> int:
         raise UsageError("--break cannot be combined with a command")
     name, token = call.key("NAME"), call.number(BREAK.name)
     client = call.client
-    for prefix in (name + b"/", name + b"/m/"):
-        if what := own_record_with(call, prefix, token):
+    for each in (name, name + b"/m"):
+        if what := own_record_with(call, each, token):
             raise Failed(
                 f"{readable(name)} is not a lock: token {token} belongs to {what}, and nothing was changed; "
                 "stop that process instead, or use `raftkv job cancel` for a job"
@@ -49,11 +46,10 @@ def break_hold(call: Call) -> int:
     return exit_codes.NOT_FOUND
 
 
-def own_record_with(call: Call, prefix: bytes, token: int) -> str:
-    """Says which of raftkv's own records below the prefix has this token, or returns "" if none has."""
-    (found,) = run(read(blocking(call.client), newest_entries(prefix, 1, before=token + 1)))
-    for entry in found.kvs:
-        if entry.create_revision == token and (record := own_record(entry.key)):
+def own_record_with(call: Call, name: bytes, token: int) -> str:
+    """Says which of raftkv's own records below the name has this token, or returns "" if none has."""
+    for entry in call.client.lock(name).queue():
+        if entry.token == token and (record := own_record(entry.key)):
             with suppress(PermissionDenied):  # A user with rights on one lock's name alone has a lock there.
                 if not record.evidence or call.client.get_kv(record.evidence) is not None:
                     return record.what

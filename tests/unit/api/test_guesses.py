@@ -32,7 +32,6 @@ GUESSES = {
     "kv.put('a', 'SECRET', ex=3, nx=True)": (TypeError, "put_if_absent"),
     "kv.delete('a', 'b')": (TypeError, "delete_prefix"),
     "kv['a']": (TypeError, "kv.get(key)"),
-    "'a' in kv": (TypeError, "is not None"),
     "kv['a'] = 'SECRET'": (TypeError, "kv.put("),
     "del kv['a']": (TypeError, "kv.delete("),
     "kv.lock('a', blocking_timeout=3)": (TypeError, "timeout=seconds"),
@@ -125,6 +124,8 @@ def test_introspection_finds_no_alias(cls):
     kv = cls("a:1")
     kinds = {*collections.abc.__all__} - {"ByteString"}  # it is deprecated
     assert [name for name in kinds if isinstance(kv, getattr(collections.abc, name))] == ["Hashable"]
+    with pytest.raises(TypeError, match="not iterable"):
+        iter(kv)
     assert copy.copy(kv).endpoints == copy.deepcopy(kv).endpoints == pickle.loads(pickle.dumps(kv)).endpoints
     assert "endpoints" in inspect.signature(cls.__init__).parameters
     assert [*inspect.signature(kv.put).parameters][:3] == ["key", "value", "lease"]
@@ -155,6 +156,9 @@ def test_subclasses_keep_their_own_names(cls):
         def __getitem__(self, key):
             return f"item {key}"
 
+        def __iter__(self):
+            return iter("ab")
+
     class Own(cls):
         def set(self):
             return "own"
@@ -170,7 +174,7 @@ def test_subclasses_keep_their_own_names(cls):
 
     for bases in ((cls, Mixin), (Mixin, cls)):
         mixed = type("Mixed", bases, {})("a:1")
-        assert (mixed.set, mixed["a"]) == ("mixed set", "item a")
+        assert (mixed.set, mixed["a"], [*mixed], "a" in mixed) == ("mixed set", "item a", ["a", "b"], True)
     own = Own("a:1")
     assert own.set() == "own" and not hasattr(own, "delete")
     with pytest.raises(AttributeError, match=r"'not_there'$"):
