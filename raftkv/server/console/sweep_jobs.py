@@ -15,11 +15,11 @@ from raftkv.client.sansio.txn import Get, Range
 from raftkv.common.units import Revision
 from raftkv.jobs.model.job import RUNNING, Job
 from raftkv.jobs.model.run_time import run_seconds
+from raftkv.jobs.queries.differences import GAP, cut, differences
 from raftkv.jobs.queries.failures import cause_of
 from raftkv.jobs.storage.keys import DOCUMENT_TABLE
 from raftkv.jobs.storage.reading import JobReader
 from raftkv.jobs.storage.search import hints_for, search
-from raftkv.server.console.differences import GAP, cut, differences
 from raftkv.wire.commands import prefix_range_end
 from raftkv.wire.hints import Hints, may_match
 

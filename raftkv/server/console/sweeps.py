@@ -8,10 +8,10 @@ from typing import Any, Callable, Final, Sequence, TypeAlias
 
 from raftkv.errors import InvalidRequest
 from raftkv.jobs.model.job import ENDED, STATES, replaced
+from raftkv.jobs.queries.differences import cut
 from raftkv.jobs.storage.keys import DOCUMENT_TABLE
 from raftkv.jobs.storage.reading import DOCUMENTS_READ, JobReader
 from raftkv.server.console.call import Json, RouteCall, from_id, page, readable, to_id
-from raftkv.server.console.differences import cut
 from raftkv.server.console.jobs import reasons_by_row
 from raftkv.server.console.queue_ids import job_queue_of
 from raftkv.server.console.sweep_jobs import (

@@ -3,8 +3,8 @@
 import pytest
 
 from raftkv import NewJob
+from raftkv.jobs.queries.differences import DIFFERENT_LETTERS_MAX, differences
 from raftkv.server.console import sweep_jobs
-from raftkv.server.console.differences import DIFFERENT_LETTERS_MAX, differences
 from raftkv.server.console.sweep_jobs import read_sweep
 from tests.support.ended_jobs import End, finish
 
