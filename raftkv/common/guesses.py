@@ -76,7 +76,7 @@ def _refuse_operator(cls: type, name: str, problem: str) -> None:
 def _keep_uniterable(cls: Any) -> None:
     """Let `iter` go on raising TypeError, which `__getitem__` would prevent. Prefect's `map` relies on that error."""
 
-    def init_subclass(subclass: Any, **options: object) -> None:
+    def init_subclass(subclass: Any, /, **options: object) -> None:
         super(cls, subclass).__init_subclass__(**options)
         # The None below must not hide the method of a base class that comes after `cls`.
         if subclass.__iter__ is None and (inherited := _inherited(cls, subclass, "__iter__")):

@@ -1,9 +1,5 @@
-"""What jobs did, in a real browser: the recent failures on the overview, and the comparison of a sweep of 200.
+"""What jobs did, in a real browser: the recent failures on the overview, and the comparison of a sweep of 200."""
 
-With SCREENSHOTS=FOLDER in the environment, the tests save their pages there, at two widths and in both themes.
-"""
-
-import os
 import re
 
 import pytest
@@ -12,12 +8,12 @@ from playwright.sync_api import expect
 import raftkv
 from raftkv.client.recipes.base.adapter import run
 from raftkv.server.console.sweep_jobs import JOBS_MAX
+from tests.browser.looks import PHONE, check_looks
 from tests.browser.markup import HOSTILE
 from tests.support.ended_jobs import End, finish
 from tests.support.processes.console import to_id
 
 MONTH_S = 30 * 86_400
-PHONE = 390
 COMMAND = "python train.py --config configs/asr.yaml --lr {} --epochs 30 --seed {} --out /data/runs/asr"
 RATES = ("1e-4", "3e-4", "0.001", "0.003", "0.01", "0.03", "0.1", "0.3")
 SWEEP = f"#/queues/{to_id('jobs:train')}?sweep=asr"
@@ -48,18 +44,6 @@ def kv(shared_cluster):
         large = (raftkv.NewJob(f"{HOSTILE[2]} {number}<b>", labels={"sweep": "grid"}) for number in range(JOBS_MAX + 1))
         kv.jobs("large").submit_all(large)
         yield kv
-
-
-def check_looks(page, name):
-    """The page fits a desktop and a phone, and no text of a user has become an element."""
-    assert page.locator("main img, main script, svg[onload], td b").count() == 0
-    for width in (PHONE, 1280):
-        page.set_viewport_size({"width": width, "height": 800})
-        assert page.evaluate("document.documentElement.scrollWidth") <= width
-        assert page.locator(".list").evaluate("list => list.scrollWidth <= list.clientWidth")
-        for theme in ("dark", "light") if "SCREENSHOTS" in os.environ else ():
-            page.emulate_media(color_scheme=theme)
-            page.screenshot(path=f"{os.environ['SCREENSHOTS']}/{name}-{width}-{theme}.png")
 
 
 def column(page, title):
@@ -97,7 +81,7 @@ def test_what_was_not_searched_is_not_shown_as_free_of_failures(shared_cluster, 
             if queue["name"] == "train":
                 queue["failures"] = None
             elif queue["name"] == "archive" and queue["failures"]:
-                queue["failures"] |= {"newest_jobs": 50_000, "covers_older_clients": False}
+                queue["failures"] |= {"newest_jobs": 50_000}
         route.fulfill(json=answer)
 
     page, overview = open_page(shared_cluster.nodes[0]), re.compile("failures=true")
@@ -105,7 +89,7 @@ def test_what_was_not_searched_is_not_shown_as_free_of_failures(shared_cluster, 
     try:
         page.get_by_role("link", name="Jobs", exact=True).click()
         expect(failures_of(page, "train")).to_have_text("not searched yet")
-        expect(failures_of(page, "archive")).to_have_text(re.compile(r"none found.*50,000 newest jobs.*0\.3\.1"))
+        expect(failures_of(page, "archive")).to_have_text(re.compile(r"none found.*50,000 newest jobs"))
         check_looks(page, "overview-with-gaps")
     finally:
         page.unroute_all(behavior="ignoreErrors")

@@ -1,6 +1,7 @@
 """The jobs of `raftkv job work` in the console: their output, and why they wait."""
 
 import asyncio
+import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
@@ -9,6 +10,7 @@ from playwright.sync_api import expect
 import raftkv
 from raftkv.jobs.fleet.logs import store_log
 from raftkv.jobs.storage.keys import FleetKeys
+from tests.browser.looks import check_looks
 from tests.contract.processes.job_site import Site
 from tests.support.processes.console import to_id
 from tests.support.waiting import wait_until
@@ -46,6 +48,9 @@ def test_the_output_comes_from_the_worker_as_text(shared_cluster, open_page, tmp
         expect(output).to_have_text("<i>one", timeout=20_000)
         (tmp_path / "go").touch()
         expect(output).to_have_text("<i>one\n<b>two", timeout=20_000)
+        used = page.get_by_role("table", name="Used by attempt 1")
+        expect(used).to_contain_text(re.compile(r"cpu\s*1\s*[\d.]+ cores"), timeout=20_000)
+        check_looks(page, "job", is_whole=True)
     finally:
         site.close()
         kv.close()

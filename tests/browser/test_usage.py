@@ -10,6 +10,7 @@ import raftkv
 from raftkv.client.recipes.base.adapter import run
 from raftkv.jobs.storage.measured import Measurement
 from raftkv_jepsen.machines.process import run_raftkv
+from tests.browser.looks import check_looks
 from tests.browser.markup import HOSTILE
 
 HOURS = {"vision": 120, "speech": 60, "search": 30, HOSTILE[0]: 20, "": 10, "ads": 5}
@@ -42,13 +43,14 @@ def test_the_ranking_and_the_chart(shared_cluster, open_page):
     expect(rows.nth(3)).to_contain_text(HOSTILE[0])
     expect(page.get_by_role("img", name=re.compile("^gpu hours by day"))).to_be_visible()
     unused = page.get_by_role("table", name="Unused").locator("tbody tr")
-    expect(unused.first).to_contain_text(re.compile(r"1\. speech\s*90%\s*54\s*120\s*50%"))
+    expect(unused.first).to_contain_text(re.compile(r"1\. speech\s*54\s*90%\s*120\s*50%"))
     expect(unused.nth(1)).to_contain_text(f"2. {HOSTILE[0]}")
-    expect(unused.nth(2)).to_contain_text(re.compile(r"3\. vision\s*0%\s*0\s*240\s*50%"))
+    expect(unused.nth(2)).to_contain_text(re.compile(r"3\. vision\s*0\s*0%\s*240\s*50%"))
     expect(unused.nth(3)).to_have_text(re.compile(r"^search\s*unknown\s*unknown\s*60\s*none$"))
+    check_looks(page, "usage", is_whole=True)
     page.get_by_role("link", name="cpu", exact=True).click()
     expect(unused.first).to_contain_text("unknown")
     expect(rows.first).to_contain_text("1. speech")
     page.get_by_role("link", name="by owner").click()
-    expect(page.get_by_role("columnheader", name="Owner")).to_be_visible()
+    expect(page.get_by_role("columnheader", name="Owner")).to_have_count(2)
     expect(rows.first).to_contain_text("1. speech")

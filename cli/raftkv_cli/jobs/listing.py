@@ -80,18 +80,30 @@ def list_(call: Call) -> None:
     headings = ("id", "state", "attempt", "worker", "progress", "payload")
     documents = (asdict(job) | {"owner": job.owner} for job in found)
     if call.output != "json" and terminal_width():
-        write_for_people(found)
+        write_for_people(found, is_sweep="sweep" in (labels(call) or ()))
     elif any(job.owner for job in found):  # the last column, so that scripts find the others where they were
         call.show(documents, table=((*headings, "owner"), ((*table_row(job), job.owner) for job in found)))
     else:
         call.show(documents, table=(headings, map(table_row, found)))
 
 
-def write_for_people(jobs: Sequence[Job]) -> None:
-    """Writes the list on a terminal: with each job's time and result, and without the columns that no job fills."""
+def write_for_people(jobs: Sequence[Job], *, is_sweep: bool) -> None:
+    """Writes the list on a terminal: with each job's time and result, and without the columns that no job fills.
+
+    The commands of a sweep would be cut where they differ, so their common part is written once, above the table.
+    """
     now, rows = time(), []
-    for job in jobs:
-        job_id, state, attempt, worker, progress, payload = table_row(job)
+    payloads: Sequence[str] = [job.payload[:PAYLOAD_SHOWN_MAX] for job in jobs]
+    if is_sweep and len({*payloads}) > 1:
+        import asyncio
+
+        from raftkv.jobs.queries.differences import differences
+
+        common, payloads = asyncio.run(differences(payloads))
+        if common:
+            write_line(f"each payload is: {common}")
+    for job, payload in zip(jobs, payloads, strict=True):
+        job_id, state, attempt, worker, progress, _ = table_row(job)
         took = "" if (seconds := run_seconds(job, now)) is None else elapsed(seconds)
         result = job.result[: 2 * CELL_CHARACTERS_MAX].strip()
         rows.append((job_id, state, attempt, took, worker, progress, result, payload, job.owner))

@@ -2,7 +2,8 @@
 
 A job's entry in the index by state is created when the job fails. The members keep keys in the order of their creation,
 so the newest entries are the latest failures, however long ago their jobs were submitted. Each step of the search has a
-bound, and the result says which of the bounds were reached.
+bound, and the result says which of the bounds were reached. Clients up to version 0.3.1 write no entries, so their
+failures are found only after older_clients/indexes.py has repaired the index.
 """
 
 from math import isfinite
@@ -12,13 +13,9 @@ from raftkv.client.recipes.base.paging import read
 from raftkv.client.results import KeyValue, RangeResult
 from raftkv.client.sansio.requests import range_
 from raftkv.client.sansio.txn import Get, Range
-from raftkv.common.units import Revision
-from raftkv.errors import Compacted
 from raftkv.jobs.model.job import TIMED_OUT, Job
-from raftkv.jobs.older_clients.indexes import unpack_checkpoint
-from raftkv.jobs.older_clients.marks import is_marked, may_lack_entry
 from raftkv.jobs.storage.entries import entries_prefix, entry_key, id_of_entry
-from raftkv.jobs.storage.keys import COUNTER_KEY, DOCUMENT_TABLE, STATE_CHECKPOINT_KEY
+from raftkv.jobs.storage.keys import COUNTER_KEY
 from raftkv.jobs.storage.reading import DOCUMENTS_READ, JobReader
 from raftkv.jobs.storage.sweep_failures import FAILURES
 from raftkv.wire.commands import prefix_range_end
@@ -30,10 +27,6 @@ SORTED_ENTRIES_MAX: Final = 50_000
 
 A member needs memory for each key that it keeps in the order of creation.
 """
-SCANNED_JOBS_MAX: Final = 2_000
-SCANNED_REVISIONS_MAX: Final = 5_000
-"""The changes of older clients are searched if the queue's jobs or the revisions since its checkpoint are this few."""
-UNMARKED_JOBS_MAX: Final = 500
 TEXT_LETTERS_MAX: Final = 200
 
 
@@ -57,19 +50,13 @@ class RecentFailures(NamedTuple):
     """Whether the search stopped at FAILURES_MAX, before it reached the failures that are too old."""
     newest_jobs: int | None
     """The search has covered only this many of the jobs that were submitted last. None means all jobs."""
-    covers_older_clients: bool
-    """Whether the search has covered the changes of clients up to version 0.3.1, which write no entries."""
 
 
 async def recent_failures(table: JobReader, since: float) -> RecentFailures:
     """Find the jobs that have failed or timed out after the Unix time `since`, and are still in that state."""
     tables = [entries_prefix(table.prefix, state) for state in FAILURES]
-    counter, checkpoint, documents, *counted = await read(
-        table.kv,
-        Get(table.prefix + COUNTER_KEY),
-        Get(table.prefix + STATE_CHECKPOINT_KEY),
-        *(Range(prefix=prefix, count_only=True) for prefix in (table.prefix + DOCUMENT_TABLE, *tables)),
-    )
+    counts = (Range(prefix=prefix, count_only=True) for prefix in tables)
+    counter, *counted = await read(table.kv, Get(table.prefix + COUNTER_KEY), *counts)
     entries: list[KeyValue] = []
     newest_jobs, is_cut = None, False
     for prefix, stored in zip(tables, counted, strict=True):
@@ -84,10 +71,9 @@ async def recent_failures(table: JobReader, since: float) -> RecentFailures:
         is_cut |= newest.more
     entries.sort(key=lambda entry: entry.create_revision, reverse=True)
     found, is_past_since = await _failures_of(table, entries[:FAILURES_MAX], since)
-    unindexed, is_covered = await _of_older_clients(table, checkpoint, documents.count, since)
-    failures = sorted((found | unindexed).values(), key=lambda failure: failure.ended, reverse=True)
+    failures = sorted(found.values(), key=lambda failure: failure.ended, reverse=True)
     has_unread = (is_cut or len(entries) > FAILURES_MAX) and not is_past_since
-    return RecentFailures(failures[:FAILURES_MAX], has_unread or len(failures) > FAILURES_MAX, newest_jobs, is_covered)
+    return RecentFailures(failures, has_unread, newest_jobs)
 
 
 def _newest_orders(counter: RangeResult) -> tuple[int, int | None]:
@@ -131,43 +117,6 @@ def _id_in(table: JobReader, entry: KeyValue) -> str:
     """The job id in a key of the index by state, or "" for a key of another program."""
     prefixes = (entries_prefix(table.prefix, state) for state in FAILURES)
     return next(id_of_entry(entry.key[len(prefix) :]) for prefix in prefixes if entry.key.startswith(prefix))
-
-
-async def _of_older_clients(
-    table: JobReader, checkpoint: RangeResult, jobs: int, since: float
-) -> tuple[dict[str, Failure], bool]:
-    """The failures after `since` that may lack an entry by id, and whether all of them were found.
-
-    older_clients/indexes.py finds them at any cost. This function gives up if the member would have to scan many jobs.
-    """
-    first_unindexed = unpack_checkpoint(checkpoint).revision + 1
-    if jobs > SCANNED_JOBS_MAX and not await _has_short_history(table, first_unindexed, checkpoint.revision):
-        return {}, False
-
-    async def unmarked_first(limit: int) -> RangeResult:
-        prefix = table.prefix + DOCUMENT_TABLE
-        command = range_(
-            prefix=prefix, limit=limit, sort_by="value", descending=True, counted=False, min_mod=first_unindexed
-        )
-        return await table.read_with_scan_timeout(command, SCANNED_JOBS_MAX)
-
-    if all(is_marked(document.value) for document in (await unmarked_first(1)).kvs):
-        return {}, True
-    documents = await unmarked_first(UNMARKED_JOBS_MAX)
-    changed = filter(None, map(table.job_of, filter(may_lack_entry, documents.kvs)))
-    found = {job.id: failure for job in changed if (failure := _failure_since(job, since))}
-    return found, not documents.more or is_marked(documents.kvs[-1].value)
-
-
-async def _has_short_history(table: JobReader, first: Revision, last: Revision) -> bool:
-    """Whether a member can find the changes since the revision `first` in a few events of its history."""
-    if first == 1 or last - first > SCANNED_REVISIONS_MAX:
-        return False
-    try:
-        await read(table.kv, Range(table.paused_key, revision=first))
-    except Compacted:
-        return False
-    return True
 
 
 def cause_of(job: Job) -> str:

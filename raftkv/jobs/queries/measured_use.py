@@ -54,7 +54,7 @@ def why_unmeasured(job: Job) -> str:
     is_expected = job.has_ended and job.has_run and not job.resources.keys().isdisjoint(RESOURCES)
     if not is_expected or any("used" in log for log in job.logs):
         return ""
-    return f"{UNKNOWN}; only `raftkv job work` measures an attempt, when all its processes have exited"
+    return f"{UNKNOWN}; only raftkv job work measures an attempt, when all its processes have exited"
 
 
 def _rounded(number: float) -> str:

@@ -86,5 +86,4 @@ def _summary(found: RecentFailures) -> Json:
         "within_s": RECENT_S,
         "may_have_more": found.may_have_more,
         "newest_jobs": found.newest_jobs,
-        "covers_older_clients": found.covers_older_clients,
     }

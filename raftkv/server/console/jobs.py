@@ -40,6 +40,7 @@ from raftkv.jobs.placement.pool_of_queue import pool_of_queue
 from raftkv.jobs.placement.pool_order import demand_of
 from raftkv.jobs.placement.records import kind_of
 from raftkv.jobs.queries.explain import advice_on_silent, reason, short_reasons, silent_workers, why_not_queued
+from raftkv.jobs.queries.measured_use import uses_of, why_unmeasured
 from raftkv.jobs.storage.entries import INDEXED_STATES
 from raftkv.jobs.storage.keys import (
     CLAIM_TABLE,
@@ -412,7 +413,8 @@ async def show(call: RouteCall, queue_id: str, job_id: str) -> Json:
         "priority_class": job.priority_class or None,
         "run_limit_s": job.run_limit or None,
         "directory": job.directory,
-        "logs": job.logs,
+        "logs": [{**log, "uses": [use._asdict() for use in uses_of(job, log)]} for log in job.logs],
+        "why_unmeasured": why_unmeasured(job) or None,
         "why": await _why(call, name + b"/", job),
         "waits_for": list(job.waits_for) if job.state == SUBMITTED else [],
         "history": [

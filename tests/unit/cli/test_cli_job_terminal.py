@@ -82,3 +82,9 @@ def test_wait_says_each_new_reason_once_and_only_on_a_terminal(cli, recording_cl
     assert cli("job", "wait", "a", "--wait", "30")[:2] == (0, b"done\n")
     first, second, third = said
     assert ("a waits: " in first, "hold" in first, "worker" in second, third) == (True, True, True, "a is running")
+
+
+def test_a_sweep_shows_where_its_commands_differ(listed):
+    common, _, *rows = listed(80, "--sweep", "lr")
+    assert (common, [row.split()[-1] for row in rows]) == (f"each payload is: {COMMAND}…", ["0.1", "0.003", "1e-4"])
+    assert listed(0, "--sweep", "lr") == listed(0)

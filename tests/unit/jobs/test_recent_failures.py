@@ -7,7 +7,6 @@ from raftkv.client.process.clock import time
 from raftkv.client.sansio.txn import Put
 from raftkv.jobs.queries import failures
 from raftkv.jobs.storage.entries import STATE_ENTRY, entry_key
-from raftkv.jobs.storage.listing import Listing
 from raftkv.server.store.mvcc.mvcc import Mvcc
 from tests.support.ended_jobs import End, finish
 
@@ -24,7 +23,7 @@ def ids(found):
 
 
 def is_exhaustive(found):
-    return not found.may_have_more and found.newest_jobs is None and found.covers_older_clients
+    return not found.may_have_more and found.newest_jobs is None
 
 
 async def add(jobs, count, **end):
@@ -85,26 +84,13 @@ async def test_of_very_many_failed_jobs_only_the_newest_are_searched(jobs, monke
     assert 10 <= found.newest_jobs <= len(found.failures) <= 21
 
 
-async def test_the_changes_of_older_clients_and_keys_of_other_programs(kv, jobs):
-    unindexed, retried = await jobs.submit("x", job_id="unindexed"), await jobs.submit("x", job_id="retried")
-    await finish(jobs, End(retried))
+async def test_stale_entries_of_older_clients_and_keys_of_other_programs_are_skipped(kv, jobs):
+    failed, retried = await jobs.submit("x", job_id="failed"), await jobs.submit("x", job_id="retried")
+    await finish(jobs, End(failed), End(retried))
     await kv.put("jobs/j/retried", retried.pack())
-    await fail_as_an_older_client(kv, jobs, unindexed)
     for key in ("jobs/is/failed/notes", f"jobs/is/failed/{7:020}/gone", "jobs/j/other"):
         await kv.put(key, "{}")
-    assert is_exhaustive(found := await search(jobs)) and ids(found) == ["unindexed"]
-
-
-async def test_older_clients_in_a_large_queue_are_covered_only_after_a_recent_checkpoint(kv, jobs, monkeypatch):
-    monkeypatch.setattr(failures, "SCANNED_JOBS_MAX", 200)
-    job, *_ = await jobs.submit_all([NewJob("x")] * 201)
-    assert not (await search(jobs)).covers_older_clients
-    repair = Listing(jobs._table).repair
-    await repair.save(await repair.snapshot())
-    await fail_as_an_older_client(kv, jobs, job)
-    assert is_exhaustive(found := await search(jobs)) and ids(found) == [job.id]
-    await kv.compact((await kv.get_kv(jobs._table.job_key(job.id))).mod_revision)
-    assert not (await search(jobs)).covers_older_clients
+    assert is_exhaustive(found := await search(jobs)) and ids(found) == ["failed"]
 
 
 @pytest.mark.slow
@@ -113,7 +99,6 @@ async def test_older_clients_in_a_large_queue_are_covered_only_after_a_recent_ch
 )
 async def test_the_cost_does_not_grow_with_the_kept_jobs(jobs, answered, monkeypatch, kept):
     """It counts the requests, and the keys that the store visits for them once it has counted and sorted the queue."""
-    monkeypatch.setattr(failures, "SCANNED_JOBS_MAX", 100)
     visited = []
     for name, count in (("scan", lambda found: len(found[0])), ("scan_keys", lambda found: found[0]), ("get", bool)):
         original = getattr(Mvcc, name)

@@ -14,11 +14,10 @@ const failuresOf = (queue) => link(["queues", queue], { show: "failures" });
 const totalOf = ({ counts }) => counts.failed + counts.timed_out;
 
 /** What the search has left out, as short phrases. */
-const gapsOf = ({ may_have_more, newest_jobs, covers_older_clients }) =>
+const gapsOf = ({ may_have_more, newest_jobs }) =>
   [
     may_have_more && `among ${SEARCHED}`,
     newest_jobs != null && `among the ${count(newest_jobs)} newest jobs`,
-    !covers_older_clients && "without those that raftkv 0.3.1 or older has recorded",
   ].filter(Boolean);
 
 export const FailureScope = () =>

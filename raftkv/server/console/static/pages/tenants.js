@@ -77,14 +77,14 @@ function Unused({ by, rows, resource }) {
     text=${percent(row.unused_seconds / row.measured_seconds)} />`;
   const columns = [
     { title: by === "owner" ? "Owner" : "Tenant", long: true, cell: (row) => (isKnown(row) ? `${row.rank}. ` : "") + nameOf(row.tenant) },
-    { title: "Unused share", cell: (row) => (isKnown(row) ? share(row) : unknown) },
     { title: `Unused ${resource} hours`, number: true, cell: (row) => (isKnown(row) ? hours(row.unused_seconds) : unknown) },
+    { title: "Unused share", cell: (row) => (isKnown(row) ? share(row) : unknown) },
     { title: `${resource} hours`, number: true, cell: (row) => hours(row.seconds) },
     { title: "Measured share", number: true, cell: (row) => (isKnown(row) ? percent(row.measured_seconds / row.seconds) : "none") },
   ];
   return html`
-    <section class="list">
-      <h2>Unused ${resource}</h2>
+    <section class="list unused">
+      <h2>Asked for and not used</h2>
       <${Table} label="Unused" columns=${columns} rows=${rows.map((row, index) => ({ ...row, rank: index + 1 }))} id=${(row) => `:${row.tenant}`} />
     </section>
     <p class="quiet">Only <code>raftkv job work</code> measures its attempts, so the unused hours and their share refer to the
