@@ -19,7 +19,7 @@ COLUMN_WIDTH_MIN = 8  # a column is not made narrower, whatever the terminal
 BOLD, RED, GREEN = "1", "31", "32"
 STATE_HEADINGS = ("STATE", "ROLE", "HEALTH")
 STATE_COLOURS = {
-    **dict.fromkeys(("failed", "timed_out", "unreachable", "not ready"), RED),
+    **dict.fromkeys(("failed", "failed (dead)", "timed_out", "unreachable", "not ready"), RED),
     **dict.fromkeys(("leader", "running", "succeeded", "healthy", "held"), GREEN),
 }
 """The colours of cells in the columns that STATE_HEADINGS names."""

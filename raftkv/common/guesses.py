@@ -7,7 +7,8 @@ first wrong guess.
 
 import sys
 from functools import wraps
-from typing import Any, Callable, Final, Iterable, TypeVar, cast
+from types import ModuleType
+from typing import Any, Callable, Final, Iterable, NoReturn, TypeVar, cast
 
 Class = TypeVar("Class", bound=type)
 Method = TypeVar("Method", bound=Callable[..., Any])
@@ -34,6 +35,17 @@ def with_advice(error: AttributeError, subject: str, name: str) -> AttributeErro
         error.name = name
         error.obj = None
     return error
+
+
+def advise_on_call(module_name: str) -> None:
+    """Let a call of this submodule of raftkv raise Python's TypeError with the advice for its name."""
+
+    class Module(ModuleType):
+        def __call__(self, *args: object, **options: object) -> NoReturn:
+            advice = advice_for("module", [module_name.rpartition(".")[2]])
+            raise TypeError(f"'module' object is not callable{advice}")
+
+    sys.modules[module_name].__class__ = Module
 
 
 def advises_on_names(subject: str) -> Callable[[Class], Class]:

@@ -31,8 +31,8 @@ def break_hold(call: Call) -> int:
         raise UsageError("--break cannot be combined with a command")
     name, token = call.key("NAME"), call.number(BREAK.name)
     client = call.client
-    for each in (name, name + b"/m"):
-        if what := own_record_with(call, each, token):
+    for entry in (*client.lock(name).queue(), *client.lock(name + b"/m").queue()):
+        if entry.token == token and (what := own_record_at(call, entry.key)):
             raise Failed(
                 f"{readable(name)} is not a lock: token {token} belongs to {what}, and nothing was changed; "
                 "stop that process instead, or use `raftkv job cancel` for a job"
@@ -46,13 +46,12 @@ def break_hold(call: Call) -> int:
     return exit_codes.NOT_FOUND
 
 
-def own_record_with(call: Call, name: bytes, token: int) -> str:
-    """Says which of raftkv's own records below the name has this token, or returns "" if none has."""
-    for entry in call.client.lock(name).queue():
-        if entry.token == token and (record := own_record(entry.key)):
-            with suppress(PermissionDenied):  # A user with rights on one lock's name alone has a lock there.
-                if not record.evidence or call.client.get_kv(record.evidence) is not None:
-                    return record.what
+def own_record_at(call: Call, key: bytes) -> str:
+    """Says which of raftkv's own records an entry of a lock's queue really is, or returns "" if it is none."""
+    if record := own_record(key):
+        with suppress(PermissionDenied):  # A user with rights on one lock's name alone has a lock there.
+            if not record.evidence or call.client.get_kv(record.evidence) is not None:
+                return record.what
     return ""
 
 

@@ -105,7 +105,7 @@ def write_for_people(jobs: Sequence[Job], *, is_sweep: bool) -> None:
     for job, payload in zip(jobs, payloads, strict=True):
         job_id, state, attempt, worker, progress, _ = table_row(job)
         took = "" if (seconds := run_seconds(job, now)) is None else elapsed(seconds)
-        result = job.result[: 2 * CELL_CHARACTERS_MAX].strip()
+        result = (job.result or (job.error if job.has_ended else ""))[: 2 * CELL_CHARACTERS_MAX].strip()
         rows.append((job_id, state, attempt, took, worker, progress, result, payload, job.owner))
     kept = [place for place, name in enumerate(TERMINAL_HEADINGS) if name in ALWAYS or any(row[place] for row in rows)]
     headings, *cells = ([row[place] for place in kept] for row in (TERMINAL_HEADINGS, *rows))

@@ -354,8 +354,9 @@ class Machine:
         offers = []
         for queue, jobs in self._queues.items():
             entries, failures, record = islice(found, 3)
-            if not record.kvs:  # Somebody has deleted it. Without it, this machine would get no offer.
-                self._published.pop(queue, None)
+            if not record.kvs and queue in self._published:  # Without it, this machine would get no offer.
+                del self._published[queue]
+                warn("the record of this machine in queue %s is gone, so it is written again", queue)
             jobs._job_worker.starter.has_failures = bool(failures.kvs)
             offers += [_Offered(queue, offer, entry) for entry in entries.kvs if (offer := unpack_offer(entry))]
         return sorted(offers, key=lambda one: one.offer.precedence)

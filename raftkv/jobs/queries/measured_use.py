@@ -27,9 +27,14 @@ class Use(NamedTuple):
 
 
 def uses_of(job: Job, log: Mapping[str, Any]) -> list[Use]:
-    """The resources that the attempt of a log entry has asked for or used. Empty if the entry has no measurement."""
+    """The resources that the attempt of a log entry has asked for or used.
+
+    The list is empty if a measurement may still come, or if `why_unmeasured` speaks for the whole job.
+    """
     try:
-        used, asked = log["used"], used_by(job.resources)
+        if "used" not in log and not (job.has_ended and _is_measured(job)):
+            return []
+        used, asked = log.get("used", {}), used_by(job.resources)
         amounts, texts = amounts_used(used, asked), {}
         if "gpu" in amounts:
             memory = f", peak {_rounded(used['gpu_mem_gb'])} GiB" if "gpu_mem_gb" in used else ""
@@ -37,10 +42,10 @@ def uses_of(job: Job, log: Mapping[str, Any]) -> list[Use]:
         if "cpu" in amounts:
             texts["cpu"] = f"{_rounded(amounts['cpu'])} cores ({_rounded(used['cpu_seconds'])} s of CPU time)"
         if "mem_gb" in amounts:
-            texts["mem_gb"] = f"peak {_rounded(amounts['mem_gb'])} GiB"
+            texts["mem_gb"] = f"peak at least {_rounded(amounts['mem_gb'])} GiB"
         if "launcher" in used:
             texts["cpu"] = texts["mem_gb"] = f"{UNKNOWN}, because the job has run {used['launcher']}"
-    except (LookupError, TypeError, ValueError):  # Nothing was measured, or another program has written the document.
+    except (LookupError, TypeError, ValueError):  # Another program has written the document.
         return []
     return [
         Use(name, asked.get(name), texts.get(name, UNKNOWN))
@@ -52,9 +57,13 @@ def uses_of(job: Job, log: Mapping[str, Any]) -> list[Use]:
 def why_unmeasured(job: Job) -> str:
     """Explains why a job that has run with resources and finished has no measurement. Otherwise returns ""."""
     is_expected = job.has_ended and job.has_run and not job.resources.keys().isdisjoint(RESOURCES)
-    if not is_expected or any("used" in log for log in job.logs):
+    if not is_expected or _is_measured(job):
         return ""
-    return f"{UNKNOWN}; only raftkv job work measures an attempt, when all its processes have exited"
+    return f"{UNKNOWN}; only `job work` of a version after 0.9.0 measures an attempt, once its processes have exited"
+
+
+def _is_measured(job: Job) -> bool:
+    return any("used" in log for log in job.logs)
 
 
 def _rounded(number: float) -> str:

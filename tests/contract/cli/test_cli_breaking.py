@@ -51,6 +51,7 @@ def test_own_records_are_refused_but_a_lock_with_such_a_name_is_not(cli, recordi
     for verb in ("lock", "elect", "semaphore"):
         code, output, error = cli(verb, name, "--break", token)
         assert (code, output, "is not a lock" in error, kv.count(key)) == (1, b"", True, 1)
+    assert cli("lock", name, "--queue", "-o", "json").stdout == b"[]\n"
     if evidence:
         kv.delete(evidence)
         assert cli("lock", name, "--break", token).code == 0

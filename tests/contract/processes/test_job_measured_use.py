@@ -40,6 +40,7 @@ def wait_for_children():
 PROGRAMS = {
     "children": "fork(lambda: hold(100), 4); wait_for_children()",
     "shared": "data = b'x' * (200 << 20); fork(wait_for_samples, 4); wait_for_children()",
+    "late": "wait_for_samples(); wait_for_samples(); fork(lambda: hold(50), 4); wait_for_children()",
     "brief": "b'x' * (300 << 20); wait_for_samples()",
     "daemon": "fork(lambda: (os.setsid(), fork(lambda: (burn(0.5), open('burnt', 'w')))))\n"
     "while not os.path.exists('burnt'): time.sleep(0.05)",
@@ -56,6 +57,7 @@ def test_cpu_time_and_memory_are_those_of_all_processes_or_else_unknown(site):
     used = {name: site.ended(name).logs[0]["used"] for name in (*PROGRAMS, "launcher")}
     assert 0.39 < used["children"]["mem_gb"] < 0.45
     assert 0.19 < used["shared"]["mem_gb"] < 0.25
+    assert 0.19 < used["late"]["mem_gb"] < 0.25
     assert 0.29 < used["brief"]["mem_gb"] < 0.35
     assert 0.5 <= used["daemon"]["cpu_seconds"] < 1
     assert set(used["ignoring"]) == {"seconds", "mem_gb"}
@@ -122,9 +124,10 @@ def test_workers_are_not_listed_as_locks(site, kv):
 
 def test_two_jobs_share_a_gpu_as_the_manual_says(site, project):
     page = (project / "docs/workers.md").read_text()
-    offered, asked = re.findall(r"--resources (\S*gpu3=\d)", page)
+    offered, asked = re.findall(r"--resources (gpu3=\d)", page)
+    (devices,) = re.findall(r"CUDA_VISIBLE_DEVICES=(\S+) raftkv job work", page)
     (prefix,) = re.findall(r"-- (env CUDA_VISIBLE_DEVICES=3) python evaluate.py", page)
-    site.worker(gpus=f"3,{offered.partition(',')[2]}", CUDA_VISIBLE_DEVICES="0,1,2,3")
+    site.worker(gpus=f"3,{offered}", CUDA_VISIBLE_DEVICES=devices)
     hold = 'echo "$CUDA_VISIBLE_DEVICES" > $RAFTKV_JOB_ID; exec sleep 600'
     for name in ("first", "second", "third"):
         words = ("--id", name, "--queue", site.queue, "--directory", str(site.folder), "--resources", asked)

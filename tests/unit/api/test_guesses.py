@@ -31,6 +31,7 @@ GUESSES = {
     "kv.put('a', 'SECRET', ex=3)": (TypeError, "ttl="),
     "kv.put('a', 'SECRET', ex=3, nx=True)": (TypeError, "put_if_absent"),
     "kv.delete('a', 'b')": (TypeError, "delete_prefix"),
+    "raftkv.client(host='a', port=1)": (TypeError, "HOST:PORT"),
     "kv['a']": (TypeError, "kv.get(key)"),
     "kv['a'] = 'SECRET'": (TypeError, "kv.put("),
     "del kv['a']": (TypeError, "kv.delete("),

@@ -13,8 +13,8 @@ from raftkv_cli.supervision.supervisor import Supervisor
 
 FIRST_PAUSE_SECONDS: Final = 0.1
 """The pause doubles with each sample, so that short jobs get several samples and long jobs cost little."""
-PAUSE_SECONDS_MAX: Final = 10.0
-IDLE_FACTOR: Final = 200
+PAUSE_SECONDS_MAX: Final = 1.0
+IDLE_FACTOR: Final = 100
 """A pause is at least this many times as long as its sample's CPU time, which grows with the job's memory."""
 SAMPLES_MIN: Final = 3
 LAUNCHERS: Final = frozenset({"docker", "docker-compose", "nerdctl", "kubectl", "srun", "sbatch", "systemd-run"})
@@ -53,7 +53,9 @@ class Meter:
             found["cpu_seconds"] = round(children.ru_utime + children.ru_stime, 3)
         if self._samples >= SAMPLES_MIN and not self._misses_memory:
             # ru_maxrss is only that of the largest process, but it does not miss a peak between two samples.
-            found["mem_gb"] = round(max(self._peak_bytes, 1024 * children.ru_maxrss) / GIB, 4)
+            # A small value is that of this process, of which the command was a copy before its exec.
+            is_own = children.ru_maxrss <= resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+            found["mem_gb"] = round(max(self._peak_bytes, 0 if is_own else 1024 * children.ru_maxrss) / GIB, 6)
         return found
 
     def _keep_sampling(self) -> None:

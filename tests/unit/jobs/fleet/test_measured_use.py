@@ -165,7 +165,7 @@ def test_a_fault_at_any_request_measures_no_attempt_twice(monkeypatch, fault):
     [
         (
             {"seconds": 16, "cpu_seconds": 2.4, "mem_gb": 0.0042, "gpu_busy": 0.0, "gpu_mem_gb": 40.04},
-            ["0% busy, peak 40 GiB", "0.15 cores (2.4 s of CPU time)", "peak 0.0042 GiB"],
+            ["0% busy, peak 40 GiB", "0.15 cores (2.4 s of CPU time)", "peak at least 0.0042 GiB"],
         ),
         ({"seconds": 0, "cpu_seconds": 0}, ["unknown"] * 3),
         (
@@ -179,3 +179,9 @@ def test_a_fault_at_any_request_measures_no_attempt_twice(monkeypatch, fault):
 def test_what_is_unknown_is_not_shown_as_zero(used, expected):
     asking = Job("a", "x", resources={"gpu": 1, "cpu": 4, "mem_gb": 2})
     assert [use.used for use in uses_of(asking, {"used": used})] == expected
+
+
+def test_a_rank_without_a_measurement_is_unknown_once_the_job_has_finished():
+    logs = [{"used": USED}, {}]
+    shown = [uses_of(Job("a", "x", state, logs=logs), logs[1]) for state in ("running", "succeeded")]
+    assert shown == [[], [("cpu", 1, "unknown")]]
