@@ -112,7 +112,7 @@ def _add_method(cls: type, name: str, method: Callable[..., Any]) -> None:
 def advises_on_arguments(method: Method) -> Method:
     """Decorate a method, so that it answers the wrong arguments that the table has under its name.
 
-    It is not for generators, because `inspect` would no longer recognize them.
+    It is not for generators, because `inspect` would not recognize the wrapper as one.
     """
     code = method.__code__
 
