@@ -139,6 +139,6 @@ def _keep_former_name(module: ModuleType, former: str) -> None:
         elif isinstance(value, type) and value.__module__ == module.__name__:
             members = dict(vars(value))
             value.__module__ = former
-            if "__firstlineno__" in members:  # Since Python 3.13, that assignment deletes it, and `inspect` needs it.
+            if "__firstlineno__" in members:  # That assignment deletes it, and `inspect` needs it.
                 value.__firstlineno__ = members["__firstlineno__"]  # type: ignore[attr-defined]
             values += members.values()

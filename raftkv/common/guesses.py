@@ -130,14 +130,7 @@ def advises_on_arguments(method: Method) -> Method:
             raise
 
     if code.co_flags & CO_COROUTINE:
-        if sys.version_info >= (3, 12):
-            from inspect import markcoroutinefunction
+        from inspect import markcoroutinefunction
 
-            markcoroutinefunction(call)
-        elif sys.implementation.name == "cpython":
-            # On 3.11, `inspect` reads only this flag. The interpreter ignores it: an instruction makes the coroutine.
-            marked: Any = call
-            marked.__code__ = marked.__code__.replace(co_flags=marked.__code__.co_flags | CO_COROUTINE)
-        else:
-            return method
+        markcoroutinefunction(call)
     return cast(Method, call)

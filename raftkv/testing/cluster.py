@@ -213,7 +213,6 @@ class Cluster:
         patch(pickling, "_make", refusals.remake)  # pickles then name `remake` as their constructor
         self._earlier_threads = set(threading.enumerate())
         factories: dict[object, _MemoryFactory] = {}  # a client shares its factory with the client of `kv.start`
-        # Not `dict.copy`: a garbage collection during it can remove a client, which corrupts the copy in Python 3.11.
         for kv in [each() for each in list(engine_choice.clients.values())]:
             if not hasattr(kv, "_kv_engine") or kv is None or kv._is_closed:  # its constructor may have failed
                 continue

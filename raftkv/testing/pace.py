@@ -10,6 +10,7 @@ working only while it sleeps, or waits for a stream or a subprocess.
 
 import asyncio
 import gc
+import sys
 import threading
 import time
 from concurrent.futures import Future
@@ -18,8 +19,6 @@ from functools import partial
 from queue import Queue
 from types import FrameType
 from typing import Any, Final, Iterator
-
-from raftkv.common.thread_frames import innermost_frames
 
 monotonic: Final = partial(time.monotonic)
 """The machine's clock. freezegun replaces every name in every module that refers to the function itself."""
@@ -98,14 +97,14 @@ class Pace:
         """Whether a thread has exited, or has checked its condition in this round and goes on waiting."""
         if self._waiting.get(thread) == self._round or not thread.is_alive():
             return True
-        frames = innermost_frames()
+        frames = sys._current_frames()
         return _waits_for_a_thread(frames.get(thread.ident or 0), frames)
 
     def others_wait(self) -> bool:
         """Whether all other threads of the program are waiting."""
         others = set(threading.enumerate()) - self._unrelated - {threading.current_thread()}
         unknown = [thread for thread in others if self._waiting.get(thread) != self._round]
-        frames = innermost_frames() if unknown else {}
+        frames = sys._current_frames() if unknown else {}
         return all(_waits_for_a_thread(frames.get(thread.ident or 0), frames) for thread in unknown)
 
 

@@ -15,7 +15,6 @@ import torch.distributed as dist
 
 from raftkv.client.process import fork
 from raftkv.client.process.private_names import require
-from raftkv.common.thread_frames import innermost_frames
 
 RPC_POLL_S: Final = 0.5
 
@@ -54,7 +53,7 @@ def release_after_rpc(init_rpc: FrameType, release: Callable[[], None]) -> None:
 
 
 def _is_running(call: FrameType, thread: int) -> bool:
-    frame = innermost_frames().get(thread)
+    frame = sys._current_frames().get(thread)
     while frame is not None and frame is not call:
         frame = frame.f_back
     return frame is call

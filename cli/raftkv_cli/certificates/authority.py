@@ -76,7 +76,7 @@ class Authority:
 def _builder(
     subject: x509.Name, key: ec.EllipticCurvePrivateKey, end: datetime, *, is_ca: bool
 ) -> x509.CertificateBuilder:
-    # Python 3.13 and later verify strictly: they need the key usage and the key identifiers.
+    # Python verifies strictly: it needs the key usage and the key identifiers.
     usage = x509.KeyUsage(
         digital_signature=True,
         key_cert_sign=is_ca,

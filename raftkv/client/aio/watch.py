@@ -124,7 +124,6 @@ class AsyncWatch:
         if feed.state.began:
             return
         try:
-            # Not asyncio.wait_for: before Python 3.12 it loses a cancellation that arrives together with the result.
             async with self._owner.time_limit(self._timeout_s):
                 await shielded(feed.began)
         except TimeoutError:

@@ -7,19 +7,19 @@ streams of the channel hang. So the caller's thread only uses queues, whose oper
 The threads stay at most one response ahead of the caller, so gRPC's flow control slows etcd down for a slow consumer.
 """
 
+import queue
 import threading
 from queue import SimpleQueue
 from typing import Any, Callable, Iterator
 
 from raftkv.client.process import fork
-from raftkv.common.timed_queue import TimedQueue
 
 
 class Stream:
     """`start` begins the call and returns it. The caller must call `end`."""
 
     def __init__(self, start: Callable[[], Any]) -> None:
-        self._responses: TimedQueue[Any] = TimedQueue()  # the last item is None or an exception
+        self._responses: queue.SimpleQueue[Any] = queue.SimpleQueue()  # the last item is None or an exception
         self._room: SimpleQueue[None] = SimpleQueue()
         self._ended: SimpleQueue[None] = SimpleQueue()
         fork.new_thread("raftkv-stream", self._run, start).start()
@@ -45,7 +45,7 @@ class Stream:
 
         Raises queue.Empty after the timeout, and the error with which the call has failed or could not begin.
         """
-        response = self._responses.get(timeout_s)
+        response = self._responses.get(timeout=None if timeout_s is None else max(timeout_s, 0.0))
         if isinstance(response, Exception):
             raise response
         self._room.put(None)

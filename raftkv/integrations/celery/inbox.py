@@ -1,9 +1,9 @@
 """Hands messages from the client's background thread to the thread that consumes."""
 
+import queue
 import socket
 from contextlib import suppress
 
-from raftkv.common.timed_queue import TimedQueue
 from raftkv.integrations.celery.receiver import Delivery
 
 
@@ -14,7 +14,7 @@ class Inbox:
     """
 
     def __init__(self) -> None:
-        self._queue: TimedQueue[Delivery | BaseException] = TimedQueue()
+        self._queue: queue.SimpleQueue[Delivery | BaseException] = queue.SimpleQueue()
         self._reader, self._writer = socket.socketpair()
         self._reader.setblocking(False)
         self._is_signalled = False
@@ -28,14 +28,18 @@ class Inbox:
 
     def get(self, timeout: float | None) -> Delivery | BaseException:
         """Return the next item, waiting up to `timeout` seconds. Raises Empty."""
-        return self._queue.get(timeout)
+        return self._queue.get(timeout=None if timeout is None else max(timeout, 0.0))
 
     def take_all(self) -> list[Delivery | BaseException]:
         """Remove and return all items, without waiting."""
         if self._is_signalled:
             self._reader.recv(16)
             self._is_signalled = False
-        return self._queue.take_all()
+        items = []
+        with suppress(queue.Empty):  # Another thread has taken the last one.
+            for _ in range(self._queue.qsize()):
+                items.append(self._queue.get_nowait())  # noqa: PERF401 (the items before an error are kept)
+        return items
 
     def put_back(self, items: list[Delivery | BaseException]) -> None:
         for item in items:

@@ -34,7 +34,7 @@ class SinkState(Enum):
     DISCONNECTED = auto()  # The client's reads are not executed, but its writes are.
 
 
-# Python 3.11 reads a module's constant much faster than a member of an Enum, and every group is checked.
+# Python reads a module's constant faster than a member of an Enum, and every group is checked.
 SINK_READY: Final = SinkState.READY
 SINK_STALLED: Final = SinkState.STALLED
 SINK_DISCONNECTED: Final = SinkState.DISCONNECTED

@@ -19,7 +19,6 @@ import time
 from collections import deque
 from typing import Callable, Sequence
 
-from raftkv.common.timed_queue import TimedQueue
 from raftkv.common.units import Index, Term
 from raftkv.errors import DiskFailure, NoSpace
 from raftkv.server.raft.messages import Entry, HardState, SnapshotMeta
@@ -160,7 +159,7 @@ class WalJournal:
         self._checked = ("", 0, 0)  # The path, device and inode of the newest log file when it was last checked.
         self._check_at = 0.0  # When the next call of `check_files` is due, by time.perf_counter.
         self._observe_sync_seconds = observe_sync_seconds
-        self._queue: TimedQueue[Save | Compaction | _ThreadCommand] = TimedQueue()
+        self._queue: queue.SimpleQueue[Save | Compaction | _ThreadCommand] = queue.SimpleQueue()
         # The number of requests that were queued for the journal's thread and are not yet reported as done. While it is
         # above 0, only that thread uses the WAL.
         self._in_thread = 0
@@ -346,8 +345,8 @@ class WalJournal:
         items: list[Save | Compaction | _ThreadCommand] = []
         while not items:
             try:
-                items.append(self._queue.get(RETRY_FULL_DISK_SECONDS if self._disk_full else WATCH_SECONDS))
-                items += self._queue.take_all()
+                items.append(self._queue.get(timeout=RETRY_FULL_DISK_SECONDS if self._disk_full else WATCH_SECONDS))
+                items += [self._queue.get_nowait() for _ in range(self._queue.qsize())]
             except queue.Empty:
                 if self._disk_full:
                     break

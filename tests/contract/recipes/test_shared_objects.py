@@ -41,7 +41,7 @@ async def test_each_task_sees_and_releases_its_own(kv, kind):
     shared = MOST[kind][0](kv)
 
     async def hold():
-        token = await asyncio.wait_for(shared.acquire(), 50)  # Python 3.11 runs it in another task
+        token = await asyncio.wait_for(shared.acquire(), 50)
         await barrier.wait()
         assert shared.token == token
         await barrier.wait()

@@ -21,7 +21,6 @@ from weakref import WeakSet, ref
 
 from raftkv.client.sansio import own_entries
 from raftkv.client.sansio.debug_log import warn
-from raftkv.common.thread_frames import innermost_frames
 from raftkv.common.units import Revision
 
 HOLDS_MAX: Final = 10_000
@@ -113,7 +112,7 @@ def _work_item() -> object:
 
 def running_work_items() -> Iterator[Any]:
     """The calls that any thread runs now for a ThreadPoolExecutor."""
-    for innermost in innermost_frames().values():
+    for innermost in sys._current_frames().values():
         for frame in stack(innermost):
             if frame.f_code.co_qualname == "_WorkItem.run" and (item := frame.f_locals.get("self")) is not None:
                 yield item

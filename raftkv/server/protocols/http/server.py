@@ -204,7 +204,7 @@ def _new_server(
     async def handle(request: web.BaseRequest) -> web.StreamResponse:
         if isinstance(request.protocol, _Connection):
             request.protocol.used_at = math.inf
-        # This lets other tasks run. On Python 3.12 and newer, pipelined requests would otherwise starve the event loop.
+        # This lets other tasks run. Pipelined requests would otherwise starve the event loop.
         await asyncio.sleep(0)
         received = received_by(request)
         try:
