@@ -8,9 +8,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import comb
 from statistics import median
-from typing import NamedTuple, TypeVar
-
-Result = TypeVar("Result")
+from typing import NamedTuple
 
 
 class Ratio(NamedTuple):
@@ -28,7 +26,7 @@ def note(text: str) -> None:
     print(f"[{time.strftime('%H:%M:%S')}] {text}", file=sys.stderr, flush=True)
 
 
-def in_turn(
+def in_turn[Result](
     what: str, rounds: int, measurements: Mapping[str, Callable[[], Result]], unit: str = "/s"
 ) -> dict[str, list[Result]]:
     """Run each measurement once per round. Every other round reverses the order, so that a drift favors none."""

@@ -15,7 +15,6 @@ from typing import (
     NamedTuple,
     Protocol,
     Sequence,
-    TypeVar,
 )
 
 from raftkv.errors import RaftKVError, WatchCompacted
@@ -25,7 +24,6 @@ if TYPE_CHECKING:
     from raftkv_jepsen.clients.elections import Election
     from raftkv_jepsen.clients.users import Users
 
-T = TypeVar("T")
 
 SESSIONS: Final = "exactly-once sessions"
 NUMBERS: Final = "increment and append"
@@ -54,7 +52,7 @@ def error_of(error: RaftKVError) -> ClientError:
     )
 
 
-async def asked(call: Awaitable[T]) -> T:
+async def asked[T](call: Awaitable[T]) -> T:
     """The answer of the library. Raises ClientError."""
     try:
         return await call

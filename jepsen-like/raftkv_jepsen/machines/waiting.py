@@ -5,9 +5,7 @@ error names the condition and the last state.
 """
 
 import time
-from typing import Callable, TypeVar
-
-T = TypeVar("T")
+from typing import Callable
 
 DEADLINE_S = 20.0
 POLL_INTERVAL_S = 0.02
@@ -17,7 +15,7 @@ class DeadlinePassed(AssertionError):
     """A condition did not come true in time."""
 
 
-def wait_until(
+def wait_until[T](
     condition: Callable[[], T | None],
     what: str,
     *,

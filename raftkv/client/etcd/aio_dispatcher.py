@@ -59,7 +59,7 @@ class AsyncEtcdDispatcher(BaseEtcdDispatcher):
         """Open a Watch stream and send these requests. It stays open until it fails or its reader cancels it."""
         has_ended = asyncio.Event()
 
-        async def kept_open() -> AsyncGenerator[Any, None]:
+        async def kept_open() -> AsyncGenerator[Any]:
             for request in requests:
                 yield request
             await has_ended.wait()
@@ -91,7 +91,7 @@ class AsyncEtcdDispatcher(BaseEtcdDispatcher):
             call = self._start(step)
             return [response async for response in call] if step.rpc.streams else await call
 
-    async def _watch(self, address: str, requests: list[Any], timeout_s: float) -> AsyncGenerator[Any, None]:
+    async def _watch(self, address: str, requests: list[Any], timeout_s: float) -> AsyncGenerator[Any]:
         stream = self.open_stream(address, requests, timeout_s)
         try:
             with self.cancellation_as_error():

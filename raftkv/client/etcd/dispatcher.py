@@ -81,7 +81,7 @@ class BaseEtcdDispatcher(ABC):
         """Send one RPC and return its response. Raises grpc.RpcError and ClientClosed."""
 
     @abstractmethod
-    def _watch(self, address: str, requests: list[Any], timeout_s: float) -> AsyncGenerator[Any, None]:
+    def _watch(self, address: str, requests: list[Any], timeout_s: float) -> AsyncGenerator[Any]:
         """Yield the responses of a Watch stream. Closing the generator closes the stream.
 
         Raises grpc.RpcError and ClientClosed.

@@ -100,7 +100,7 @@ class EtcdDispatcher(BaseEtcdDispatcher):
         finally:
             stream.end()
 
-    async def _watch(self, address: str, requests: list[Any], timeout_s: float) -> AsyncGenerator[Any, None]:
+    async def _watch(self, address: str, requests: list[Any], timeout_s: float) -> AsyncGenerator[Any]:
         stream = self.open_watch(address, requests, timeout_s)
         try:
             for response in iter(stream.next, None):

@@ -27,13 +27,11 @@ from typing import (
     Collection,
     Coroutine,
     Final,
-    Generic,
     Iterator,
     Mapping,
     NoReturn,
     Sequence,
     TypeAlias,
-    TypeVar,
     cast,
 )
 
@@ -69,7 +67,6 @@ HandlerResult: TypeAlias = str | bytes | float | Mapping[Any, object] | Sequence
 """What a handler returns. It is not `object`, so that type checkers refuse coroutines and generators."""
 
 
-C = TypeVar("C", bound=AbstractContextManager[object])
 """The claim of the blocking client. It wraps an AsyncJobClaim."""
 
 
@@ -199,7 +196,7 @@ def _attach(slots: Slots, worker: JobWorker, call: WorkCall) -> None:
         call.batcher = Batcher(worker.table, worker.starter, slots, lambda: call.is_stopped)
 
 
-def work(
+def work[C: AbstractContextManager[object]](
     worker: JobWorker,
     jobs: object,
     claim_class: Callable[[AsyncJobClaim, object], C],
@@ -227,7 +224,7 @@ def work(
             call.client.close()
 
 
-class _Threads(Generic[C]):
+class _Threads[C: AbstractContextManager[object]]:
     """The slots of the blocking client. One thread is the claimer, and each job has a thread."""
 
     def __init__(

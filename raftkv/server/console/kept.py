@@ -1,14 +1,12 @@
 """Keeps the results of searches between the requests of a page, which reloads its data up to once a second."""
 
 import asyncio
-from typing import Final, Generic, Hashable, TypeVar
+from typing import Final, Hashable
 
 KEPT_S: Final = 120.0
 
-T = TypeVar("T")
 
-
-class Kept(Generic[T]):
+class Kept[T]:
     """Values by name. Each is dropped KEPT_S seconds after it was put, or when it is the oldest of too many."""
 
     def __init__(self, values_max: int) -> None:

@@ -8,7 +8,7 @@ scope cannot wait at all.
 from contextlib import suppress
 from functools import wraps
 from types import TracebackType
-from typing import Any, Awaitable, Callable, Coroutine, Final, Generator, Generic, ParamSpec, Protocol, TypeVar
+from typing import Any, Awaitable, Callable, Coroutine, Final, Generator, Protocol
 
 from raftkv.client.recipes.base.adapter import is_blocking
 from raftkv.client.recipes.base.operations import ClientOperations
@@ -31,11 +31,7 @@ class Releasable(Protocol):
     ) -> None: ...
 
 
-P = ParamSpec("P")
-H = TypeVar("H", bound=Releasable)
-
-
-class Block(Coroutine[Any, Any, H], Generic[H]):
+class Block[H: Releasable](Coroutine[Any, Any, H]):
     """The result of calling a method with `begins_block`: both a coroutine and an asynchronous context manager.
 
     It has to be a real coroutine, because programs pass it to asyncio.create_task.
@@ -67,7 +63,7 @@ class Block(Coroutine[Any, Any, H], Generic[H]):
         await self._held.__aexit__(kind, error, trace)
 
 
-def begins_block(method: Callable[P, Coroutine[Any, Any, H]]) -> Callable[P, Block[H]]:
+def begins_block[**P, H: Releasable](method: Callable[P, Coroutine[Any, Any, H]]) -> Callable[P, Block[H]]:
     """Decorate a method that acquires something, so that both `await method()` and `async with method()` work."""
 
     @wraps(method)

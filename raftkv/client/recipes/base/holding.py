@@ -17,7 +17,6 @@ from typing import (
     Literal,
     NoReturn,
     Self,
-    TypeVar,
     cast,
     overload,
 )
@@ -69,8 +68,6 @@ if TYPE_CHECKING:
 
 TTL_S: Final = 10.0
 
-T = TypeVar("T")
-
 
 async def enter_lease(
     kv: ClientOperations,
@@ -113,7 +110,7 @@ async def enter_lease(
         fail_acquisition(error, "a lease")
 
 
-async def acquire_on_lease(
+async def acquire_on_lease[T](
     kv: ClientOperations,
     ttl: float,
     given: Any,

@@ -45,7 +45,7 @@ class KeyDict(dict[bytes, bytes]):
         raise KeyError(key)
 
     def get(self, key: Any, default: Any = None) -> Any:
-        return self[key] if key in self else default  # noqa: SIM401 (this is `get`)
+        return self[key] if key in self else default
 
     def copy(self) -> "KeyDict":
         return KeyDict(self)

@@ -13,7 +13,7 @@ from raftkv.server.protocols.etcd.server import EtcdServer
 from raftkv.wire.etcd.statuses import INTERNAL, Status
 
 Unary: TypeAlias = Callable[[EtcdServer, RpcCall, Any], Awaitable[Reply]]
-ServerStreaming: TypeAlias = Callable[[EtcdServer, RpcCall, Any], AsyncGenerator[Reply, None]]
+ServerStreaming: TypeAlias = Callable[[EtcdServer, RpcCall, Any], AsyncGenerator[Reply]]
 
 
 def unary(answer: Unary) -> Callable[[EtcdServer, RpcCall], RpcHandler]:

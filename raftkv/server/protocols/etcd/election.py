@@ -74,9 +74,7 @@ async def leader(server: EtcdServer, call: RpcCall, request: pb.LeaderRequest) -
     return recipes.leader_response(found, server.header_ids(), view(Header, answer).revision)
 
 
-async def observe(
-    server: EtcdServer, call: RpcCall, request: pb.LeaderRequest
-) -> AsyncGenerator[pb.LeaderResponse, None]:
+async def observe(server: EtcdServer, call: RpcCall, request: pb.LeaderRequest) -> AsyncGenerator[pb.LeaderResponse]:
     """Stream the elected leader, each value that it proclaims, and then the next leader."""
     sent = (0, 0)  # create revision and mod revision of the last response
     while True:
@@ -99,7 +97,7 @@ async def observe(
 
 async def _leader_values(
     server: EtcdServer, call: RpcCall, name: bytes
-) -> AsyncGenerator[tuple[KeyValueItems, Revision], None]:
+) -> AsyncGenerator[tuple[KeyValueItems, Revision]]:
     """Yield each value of the election winner's key until it is deleted, with a revision for the response header.
 
     If the election has no winner, wait for the next one.

@@ -25,7 +25,7 @@ async def check(server: EtcdServer, call: RpcCall, request: pb.HealthCheckReques
 
 async def watch(
     server: EtcdServer, call: RpcCall, request: pb.HealthCheckRequest
-) -> AsyncGenerator[pb.HealthCheckResponse, None]:
+) -> AsyncGenerator[pb.HealthCheckResponse]:
     """Stream the health status: first the current one, then each change."""
     if request.service == THE_WHOLE_SERVER:
         yield _response(server)

@@ -168,7 +168,7 @@ async def move_leader(server: EtcdServer, call: RpcCall, request: rpc.MoveLeader
 
 async def snapshot(
     server: EtcdServer, call: RpcCall, request: rpc.SnapshotRequest
-) -> AsyncGenerator[rpc.SnapshotResponse, None]:
+) -> AsyncGenerator[rpc.SnapshotResponse]:
     """Stream a backup, once a quorum has confirmed that this member is current.
 
     The stream pauses while the client is not reading its responses.

@@ -22,7 +22,7 @@ PART_BYTES: Final = 1024 * 1024
 
 async def range_stream(
     server: EtcdServer, call: RpcCall, request: rpc.RangeRequest
-) -> AsyncGenerator[rpc.RangeStreamResponse, None]:
+) -> AsyncGenerator[rpc.RangeStreamResponse]:
     """Stream a range in several responses. The range is read in pages, all at the revision of the first page."""
     check_command(range_command(request), server.api.limits)
     # Only ascending order by key is supported. Any other sort target is refused even if `sort_order` is NONE, because

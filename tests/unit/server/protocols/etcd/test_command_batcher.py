@@ -240,7 +240,7 @@ def test_a_coroutine_responds_fails_and_is_cancelled(run: Run) -> None:
 
 def test_a_stream_pauses_while_the_client_does_not_read(run: Run) -> None:
     async def scenario() -> None:
-        async def count(server: EtcdServer, call: RpcCall, request: Any) -> AsyncGenerator[rpc.StatusResponse, None]:
+        async def count(server: EtcdServer, call: RpcCall, request: Any) -> AsyncGenerator[rpc.StatusResponse]:
             for number in range(4):
                 yield rpc.StatusResponse(leader=number)
 
