@@ -5,9 +5,9 @@
 #   docker build -t raftkv:local \
 #     --build-arg BASE_IMAGE=my-base --build-arg WHEELS=dist/wheels .   needs none, see docs/reference/operations.md
 #
-# The base provides python3 (3.11 or newer) with venv; both stages use the same one, because the environment's interpreter
-# is a link into it. 3.11 is the version that the tests run on.
-ARG BASE_IMAGE=python:3.11-slim-bookworm
+# The base provides python3 (3.13 or newer) with venv; both stages use the same one, because the environment's interpreter
+# is a link into it. 3.14 is the version that the tests run on.
+ARG BASE_IMAGE=python:3.14-slim-bookworm
 
 FROM ${BASE_IMAGE} AS build
 # The classic builder leaves this stage behind: docker image prune --filter label=raftkv.stage=build

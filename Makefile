@@ -1,4 +1,4 @@
-# Two commands matter: `make run` and `make test`. Both need Python 3.11 to 3.15 and PyPI; with 3.15, also a C compiler.
+# Two commands matter: `make run` and `make test`. Both need Python 3.13 to 3.15 and PyPI.
 # `make help` lists the targets that have a `##` comment. The others are in tools/*.mk.
 PYTHON ?= $(shell tools/choose_python.sh)
 VENV := .venv
@@ -49,14 +49,12 @@ clean: ## remove what was built, the virtual environment included
 	rm -rf $(VENV) build dist *.egg-info .coverage .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-# The pip that comes with Python 3.11 takes twice as long to choose among the files of a package.
 $(VENV)/.made-in:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "raftkv needs Python 3.11 or newer;" \
-		"name one: make PYTHON=python3.12 ..."; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 13))' || { echo "raftkv needs Python 3.13 or newer;" \
+		"name one: make PYTHON=python3.14 ..."; exit 1; }
 	@$(PYTHON) -c 'import sys; sys.exit(sys.platform not in ("linux", "darwin"))' || { echo "members need Linux," \
 		"or macOS for development: run make there, in WSL or in a container"; exit 1; }
 	@$(PYTHON) -m venv --clear $(VENV)
-	@$(BIN)/pip install $(PIP_OPTIONS) 'pip>=25.1'
 	@$(BIN)/python tools/check_compiler.py
 	@pwd -P > $@
 

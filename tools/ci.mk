@@ -62,12 +62,12 @@ test-short-torch: torch network-tools
 	$(TORCH_PYTEST) $(PARALLEL) --tier slow -m "not crowd" tests/pytorch
 
 # What a signal handler can interrupt, what a stack frame holds and what an annotation means change with the interpreter.
-# test-newest adds the replica and all recipes. NEWEST=python3.13 chooses another Python than 3.14.
+# test-newest adds the replica and all recipes. NEWEST=python3.13 chooses another Python than 3.15.
 test-interpreter:
 	@$(MAKE) test-newest ON_NEWEST="-m interpreter"
+	@$(MAKE) test-newest ON_NEWEST="-m interpreter" NEWEST=$(OLDEST)
 test-newest: newest
 	@if test -x $(OTHER)/bin/pytest; then $(MAKE) test-other; \
-	elif test -x $(BIN)/$(notdir $(NEWEST)); then echo "$(NEWEST) runs all other tests, too"; \
 	else echo "no $(NEWEST) here or on conda-forge: only $$($(BIN)/python -V) is tested"; fi
 
 test-other:

@@ -12,19 +12,26 @@ browser:
 promtool: $(DEV)
 	@tools/install_packages.sh promtool
 
-NEWEST ?= python3.14
+NEWEST ?= python3.15
 OTHER := $(VENV)/$(notdir $(NEWEST))
 newest: $(DEV)
 	@tools/other_python.sh $(NEWEST)
 
-# torch is a gigabyte on disk that nothing else needs: it stays beside the virtual environment's own packages.
+# The oldest Python that raftkv supports. It is that of Debian 13, and the last one for which torchft has a build.
+OLDEST := python3.13
+OLDEST_BIN := $(VENV)/$(OLDEST)/bin
+# It waits for `newest`, because two installations of the checkout must not write its metadata at the same time.
+oldest: newest
+	@tools/other_python.sh $(OLDEST)
+
+# torch takes five gigabytes on disk that nothing else needs: it stays beside the virtual environment's own packages.
 TORCH := $(VENV)/torch
 TORCHFT := $(VENV)/torchft
 torch: $(TORCH)/.installed $(TORCHFT)/.installed
 
 # This needs only pip, so it runs beside the installation of the rest.
 $(TORCH)/.unpacked: | venv
-	nice $(BIN)/pip install $(PIP_OPTIONS) --no-compile --no-warn-conflicts --target $(TORCH) torch==2.13.0 numpy accelerate ipykernel
+	nice $(BIN)/pip install $(PIP_OPTIONS) --no-compile --no-warn-conflicts --target $(TORCH) torch==2.16.0 numpy accelerate ipykernel
 	@touch $@
 
 # Most of its modules are never imported, so only the others are compiled.
@@ -32,19 +39,22 @@ $(TORCH)/.installed: $(TORCH)/.unpacked $(DEV)
 	@PYTHONPATH=$(TORCH) nice $(BIN)/python -c "import torch._dynamo, torch.distributed.run"
 	@touch $@
 
-# With an older opentelemetry: torchft cannot be imported with 1.46. Nightly versions may be removed from PyPI.
-INTO_TORCHFT := $(BIN)/pip install $(PIP_OPTIONS) --no-compile --upgrade --target $(TORCHFT)
-$(TORCHFT)/.installed: | venv
+# torchft runs on the oldest Python, with the oldest torch that raftkv supports, and with an older opentelemetry: it cannot
+# be imported with 1.46. Nightly versions may be removed from PyPI. Without that Python, its tests are skipped.
+INTO_TORCHFT := nice $(OLDEST_BIN)/pip install $(PIP_OPTIONS) --no-compile --no-warn-conflicts --upgrade --target $(TORCHFT)
+$(TORCHFT)/.installed: | oldest
+	@if test -x $(OLDEST_BIN)/pip; then $(MAKE) install-torchft && touch $@; fi
+install-torchft:
 	$(INTO_TORCHFT)/torchft --no-deps torchft==0.2.0
 	-$(INTO_TORCHFT)/torchft-nightly --no-deps torchft-nightly==2026.10.26
-	$(INTO_TORCHFT)/opentelemetry opentelemetry-sdk==1.39.1 opentelemetry-exporter-otlp-proto-http==1.39.1
-	@touch $@
+	$(INTO_TORCHFT)/torch torch==2.13.0 numpy opentelemetry-sdk==1.39.1 opentelemetry-exporter-otlp-proto-http==1.39.1
+	@PYTHONPATH=$(TORCHFT)/torch:$(TORCHFT)/torchft nice $(OLDEST_BIN)/python -c "import torchft"
 
 # These are the versions that docs/preemption.md names.
 FRAMEWORKS := $(VENV)/frameworks
 $(FRAMEWORKS)/.installed: | venv
 	nice $(BIN)/pip install $(PIP_OPTIONS) --no-compile --no-warn-conflicts --target $(FRAMEWORKS) \
-		torch==2.13.0 transformers==5.27.1 accelerate==1.16.0 lightning==2.6.6
+		torch==2.16.0 transformers==5.27.1 accelerate==1.16.0 lightning==2.6.6
 	@touch $@
 
 COMPILED := $(VENV)/compiled

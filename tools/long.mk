@@ -144,9 +144,9 @@ PART ?=
 test-released: $(DEV) ## the last release's tests on this version (PART="-k sweeps")
 	$(BIN)/python -m tests.released $(PYTEST_OPTIONS) $(PARALLEL) -m "not crowd" -k "not (merge_platform and long)" $(PART)
 
-# Unit tests and adapters with the lowest versions that pyproject.toml allows; ten minutes.
-test-lowest: $(DEV)
-	$(PYTHON) -m venv --clear $(VENV)/lowest
+# Unit tests and adapters with the oldest Python and the lowest versions that pyproject.toml allows; ten minutes.
+test-lowest: oldest
+	$(OLDEST_BIN)/python -m venv --clear $(VENV)/lowest
 	$(BIN)/python tools/lowest_versions.py > $(VENV)/lowest/requirements.txt
 	$(VENV)/lowest/bin/pip install --quiet -r $(VENV)/lowest/requirements.txt -e . \
 		pytest pytest-asyncio hypothesis trustme h2 opentelemetry-sdk mypy
@@ -165,10 +165,10 @@ check-workflow: | venv
 	$(VENV)/actionlint/bin/actionlint .github/workflows/*.yml
 
 # The compose cluster; needs a Docker engine, or RAFTKV_E2E_ENGINE=1 as root, with micromamba.
-test-compose: $(DEV) network-tools
+test-compose: oldest network-tools
 	$(PYTEST) tests/e2e -k "not runbooks"
 
 # The runbooks for systemd and compose, word for word; about half an hour. test-kubernetes has those for Kubernetes.
-test-runbooks: $(DEV) network-tools
+test-runbooks: oldest network-tools
 	@tools/install_packages.sh systemd
 	$(PYTEST) tests/systemd tests/e2e -k "systemd or runbooks"

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Makes the virtual environment .venv/NAME for another version of Python: tools/other_python.sh python3.14
+# Makes the virtual environment .venv/NAME for another version of Python: tools/other_python.sh python3.15
 #
 # An interpreter that is not installed is taken from conda-forge. If that fails, too, there is no such folder afterwards.
 # The environment has only the extra `test`, because the newest versions lack wheels of some packages.
@@ -7,7 +7,7 @@ set -u
 cd "$(dirname "$0")/.."
 name=$(basename "$1")
 folder=$PWD/.venv/$name
-if test -x "$folder/bin/pytest" || test -x ".venv/bin/$name"; then exit; fi
+if test -x "$folder/bin/pytest"; then exit; fi
 
 rm -rf "$folder" "$folder-conda"
 python=$1

@@ -18,7 +18,7 @@ jobs:
     timeout-minutes: 60 # It takes up to 30 minutes on two cores.
     # The tests need root, and install Debian's packages: Ubuntu has chromium only as a snap.
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       # Namespaces, firewall rules and mounts need the privileges. Without an init process, orphans stay as zombies.
       options: --privileged --init --shm-size 1g
     steps:

@@ -35,7 +35,7 @@ from raftkv.torch.handler import NAME, RaftKVRendezvousHandler
 from raftkv.torch.program import program_of
 from raftkv.torch.saved_marks import have_saved
 
-TORCH_VERSIONS: Final = "2.13 and 2.14"
+TORCH_VERSIONS: Final = "2.13 to 2.16"
 _MARK: Final = "_is_wrapped_by_raftkv"
 _USED: Final = (
     "_start_workers _stop_workers _shutdown ._worker_group ._shutdown_timeout ._exit_barrier_timeout ._in_exit_barrier"

@@ -24,7 +24,7 @@ EXTRAS = set(tomllib.loads((PROJECT / "pyproject.toml").read_text())["project"][
     "dev",
 }
 # What the manual installs beside an extra. torch is the release of the other tests.
-BESIDE = {"opentelemetry": ["opentelemetry-sdk"], "torch": ["torch==2.13.0"]}
+BESIDE = {"opentelemetry": ["opentelemetry-sdk"], "torch": ["torch==2.16.0"]}
 PROGRAMS = {"airflow": Airflow, "prefect": Prefect, "dagster": Dagster}
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHONPATH", "RAFTKV_"))}
 INSTALL_S_MAX = 900

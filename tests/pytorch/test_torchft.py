@@ -5,8 +5,8 @@ import signal
 
 from tests.support.waiting import wait_until
 
-from .programs import finish, script
-from .torchft_job import Job, torchft_environment
+from .programs import finish
+from .torchft_job import Job, torchft_environment, torchft_script
 
 
 def test_a_job_survives_the_loss_of_a_host_and_of_the_leader(real_cluster, start, tmp_path):
@@ -24,4 +24,4 @@ def test_a_job_survives_the_loss_of_a_host_and_of_the_leader(real_cluster, start
 
 
 def test_torchfts_own_tests_of_its_lighthouse(real_cluster, start):
-    finish(start(*script("lighthouse_tests.py", real_cluster.endpoints), **torchft_environment()))
+    finish(start(*torchft_script("lighthouse_tests.py", real_cluster.endpoints), **torchft_environment()))

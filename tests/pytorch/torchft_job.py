@@ -4,28 +4,32 @@ import os
 import signal
 import time
 from collections import defaultdict
-from pathlib import Path
 
 import pytest
 
 import raftkv
 from raftkv.rendezvous.torchft_quorum import CALL_BYTES, QUORUM, Quorum, job_prefix
-from raftkv_jepsen.machines.process import RAFTKV
+from raftkv_jepsen.machines.process import RAFTKV, raftkv_environment
+from tests.support.debian import OLDEST_PYTHON
 from tests.support.waiting import wait_until
 
 from .programs import output_of, script, torch_environment
 
-PACKAGES = Path(__file__).parents[2] / ".venv" / "torchft"
+PACKAGES = OLDEST_PYTHON.parents[2] / "torchft"
 GLOO_TIMEOUT_S = 2
+
+
+def torchft_script(name, *words):
+    """The command of a script that imports torchft, which has no build for the Python of the tests."""
+    return (str(OLDEST_PYTHON), *script(name, *words)[1:])
 
 
 def torchft_environment(version="torchft"):
     """For programs that import torchft."""
     if not (PACKAGES / version).exists():
         pytest.skip(f"{version} is not installed: make test-torch")
-    torch = torch_environment()
-    paths = (str(PACKAGES / version), str(PACKAGES / "opentelemetry"), torch["PYTHONPATH"])
-    return {**torch, "PYTHONPATH": os.pathsep.join(paths), "TORCHFT_QUORUM_TIMEOUT_SEC": "300"}
+    paths = (str(PACKAGES / version), str(PACKAGES / "torch"), raftkv_environment()["PYTHONPATH"])
+    return {**torch_environment(), "PYTHONPATH": os.pathsep.join(paths), "TORCHFT_QUORUM_TIMEOUT_SEC": "300"}
 
 
 class Job:
@@ -44,7 +48,9 @@ class Job:
         self.hosts = [self.start_host(number) for number in range(hosts)]
 
     def start_host(self, number):
-        replica = script("replica.py", f"r{number}", str(self.logs[number]), str(self._step_s), str(GLOO_TIMEOUT_S))
+        replica = torchft_script(
+            "replica.py", f"r{number}", str(self.logs[number]), str(self._step_s), str(GLOO_TIMEOUT_S)
+        )
         words = (*RAFTKV, "torch-lighthouse", "--endpoints", self.cluster.endpoints, "--job", self.name)
         return self._start(*words, "--min-replicas", "2", "--", *replica, **self._environment)
 

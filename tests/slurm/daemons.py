@@ -58,7 +58,7 @@ exec chroot "$root" env -C "$PWD" "$@"
 
 def in_debian_13():
     """The words that run a command beside Slurm 24.11."""
-    root = debian("trixie", TRIXIE_PACKAGES)
+    root = debian(packages=TRIXIE_PACKAGES, name="debian-slurm")
     if not (root / "etc/hosts").exists():
         (root / "etc/hosts").write_text("127.0.0.1 localhost\n")
     return ("unshare", "--mount", "sh", "-ec", ENTER, "-", str(root), str(PROJECT))

@@ -6,7 +6,6 @@ They share one system, which they only read: what they write is gone when they e
 
 import shutil
 import subprocess
-import sys
 import tomllib
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,7 +14,7 @@ from typing import Iterator
 from raftkv_jepsen.machines.netns import NamespacesUnavailable, Network
 from raftkv_jepsen.machines.process import Process
 from tests.etcd_clients.environments import missing
-from tests.support.debian import ROOT, SUITE, SUITE_PYTHON, debian
+from tests.support.debian import OLDEST_PYTHON, ROOT, SUITE, debian
 from tests.support.waiting import wait_until
 
 PROJECT = Path(__file__).resolve().parents[2]
@@ -38,8 +37,8 @@ def install() -> None:
     lacking = [tool for tool in ("systemd-nspawn", "debootstrap", "ip", "nsenter") if shutil.which(tool) is None]
     if lacking:
         missing(f"systemd runs in systemd-nspawn, and {', '.join(lacking)} is not here")
-    if sys.version_info[:2] != SUITE_PYTHON:
-        missing(f"wheels made by Python {sys.version.split()[0]} do not fit {SUITE}")
+    if not OLDEST_PYTHON.exists():
+        missing(f"the wheels for {SUITE} need its Python: make oldest")
     try:
         debian()
     except subprocess.CalledProcessError as error:
@@ -49,7 +48,7 @@ def install() -> None:
 def make_wheels(checkout: Path, folder: Path) -> None:
     """Everything that `pip install` in the checkout asks the package index for."""
     build = tomllib.loads((checkout / "pyproject.toml").read_text())["build-system"]["requires"]
-    pip = (sys.executable, "-m", "pip", "wheel", "--quiet", "--wheel-dir", str(folder))
+    pip = (str(OLDEST_PYTHON), "-m", "pip", "wheel", "--quiet", "--wheel-dir", str(folder))
     run(*pip, *build, "wheel", f"{checkout}[server,table,cert]")
     for own in folder.glob("raftkv-*"):
         own.unlink()

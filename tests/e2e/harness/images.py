@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.debian import SUITE, SUITE_PYTHON, debian
+from tests.support.debian import OLDEST_PYTHON, SUITE, debian
 
 from .engine import Engine, EngineUnavailable, install, run
 
@@ -31,11 +31,9 @@ WHEELS = "dist/wheels"
 
 def make_context(project: Path, directory: Path) -> None:
     """A build context in `directory`: the project's own files and, under dist/wheels, everything that pip will need."""
-    if sys.version_info[:2] != SUITE_PYTHON and BASE_IMAGE not in os.environ:
-        raise EngineUnavailable(
-            f"the local base image has Python {SUITE_PYTHON[0]}.{SUITE_PYTHON[1]}, "
-            f"wheels made by this one would not fit: name an image in {BASE_IMAGE}"
-        )
+    python = sys.executable if BASE_IMAGE in os.environ else str(OLDEST_PYTHON)
+    if not os.path.exists(python):
+        raise EngineUnavailable(f"wheels for {SUITE} need its Python: make oldest, or name an image in {BASE_IMAGE}")
     for name in CONTEXT:
         source = project / name
         if source.is_dir():
@@ -46,7 +44,7 @@ def make_context(project: Path, directory: Path) -> None:
     # Outside of the context, because a build leaves build/ and *.egg-info behind.
     source = directory.parent / f"{directory.name}-source"
     shutil.copytree(directory, source)
-    pip = ["env", "RAFTKV_COMPILE=1", "RAFTKV_COMPILE_LEVEL=0", sys.executable, "-m", "pip"]
+    pip = ["env", "RAFTKV_COMPILE=1", "RAFTKV_COMPILE_LEVEL=0", python, "-m", "pip"]
     run([*pip, "wheel", "-q", "--wheel-dir", str(wheels), f"{source}[server,table]"])
     shutil.rmtree(source)
 
