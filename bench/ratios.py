@@ -8,7 +8,9 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import comb
 from statistics import median
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
+
+Result = TypeVar("Result")
 
 
 class Ratio(NamedTuple):
@@ -26,7 +28,7 @@ def note(text: str) -> None:
     print(f"[{time.strftime('%H:%M:%S')}] {text}", file=sys.stderr, flush=True)
 
 
-def in_turn[Result](
+def in_turn(
     what: str, rounds: int, measurements: Mapping[str, Callable[[], Result]], unit: str = "/s"
 ) -> dict[str, list[Result]]:
     """Run each measurement once per round. Every other round reverses the order, so that a drift favors none."""

@@ -7,13 +7,15 @@ deletes data is advised only while a healthy majority of other members has that 
 If a put, a join or a restart would fail for a reason that a member knows, there is a finding for it.
 """
 
-from typing import Literal, NamedTuple, Sequence
+from typing import Literal, NamedTuple, Sequence, TypeVar
 
 from raftkv.client.results import Member
 from raftkv.wire import causes
 from raftkv.wire.exposures import describe_exposure
 from raftkv.wire.status import LogEnd, MemberDelays, StatusRow
 from raftkv.wire.versions import FIRST_RELEASE, read_version
+
+WithLog = TypeVar("WithLog", bound=LogEnd)
 
 PROBLEM, NOTICE = "problem", "notice"
 UNREACHABLE = "unreachable"
@@ -556,7 +558,7 @@ def _election(rows: Sequence[StatusRow], members: Sequence[Member]) -> list[Find
     return [Finding(PROBLEM, "cluster", "has no leader", repair)]
 
 
-def newest_log[WithLog: LogEnd](rows: Sequence[WithLog]) -> WithLog:
+def newest_log(rows: Sequence[WithLog]) -> WithLog:
     """The first of the rows whose log is the most up to date (dissertation 3.6.1). There must be a row.
 
     Members up to version 0.4.0 do not report the term of their last entry. With one of them, only the index counts.

@@ -5,13 +5,15 @@ from spec.py, together with the classes that describe their options.
 """
 
 import re
-from typing import Callable, Mapping
+from typing import Callable, Mapping, TypeVar
 
 from raftkv.common.durations import UNIT_SECONDS, parse_duration
 from raftkv_cli.exit_codes import UsageError
 
+T = TypeVar("T")
 
-def converted[T](name: str, text: str, convert: Callable[[str], T]) -> T:
+
+def converted(name: str, text: str, convert: Callable[[str], T]) -> T:
     """Converts the text of an option or argument. Raises UsageError."""
     try:
         return convert(text)

@@ -106,6 +106,22 @@ def signals_as_exceptions() -> Iterator[None]:
         sys.unraisablehook = hook_before
 
 
+def start_thread(function: Callable[[], None]) -> None:
+    """Starts a daemon thread without importing `threading`, and returns once it runs. Raises RuntimeError.
+
+    Otherwise, on a busy machine, the thread could first run while the interpreter of a short verb is being finalized.
+    """
+    has_started = _thread.allocate_lock()
+    has_started.acquire()
+
+    def run() -> None:
+        has_started.release()
+        function()
+
+    _thread.start_new_thread(run, ())
+    has_started.acquire()
+
+
 def send_again(number: int) -> None:
     """Sends a signal to this thread after a short delay, in which the caller can return."""
     caller = _thread.get_ident()
@@ -152,7 +168,7 @@ def timely_signal_handling() -> Iterator[None]:
     handler_before = signal.signal(signal.SIGURG, ignore_signal)
     try:
         try:
-            _thread.start_new_thread(interrupt, ())
+            start_thread(interrupt)
         except RuntimeError:
             pass  # no thread can be started; the signal itself nearly always interrupts the wait
         yield
@@ -198,7 +214,7 @@ def while_output_is_read() -> Iterator[None]:
             raise ReaderGone
 
     before = signal.signal(signal.SIGPIPE, stop)
-    _thread.start_new_thread(wait, ())  # Importing `threading` would delay every verb.
+    start_thread(wait)
     try:
         yield
     finally:

@@ -2,7 +2,7 @@
 
 import asyncio
 import inspect
-from typing import Any, Callable, Coroutine, Self, Sequence, TypeVar
+from typing import Any, Callable, Coroutine, ParamSpec, Self, Sequence, TypeVar
 
 from raftkv.api.base_client import AsyncBaseClient
 from raftkv.client import engine_choice
@@ -19,6 +19,7 @@ from raftkv.client.tls import Tls
 from raftkv.common.guesses import advises_on_arguments, advises_on_names
 
 T = TypeVar("T")
+P = ParamSpec("P")
 
 
 @advises_on_names("client")
@@ -101,7 +102,7 @@ class AsyncClient(AsyncBaseClient):
         return asyncio.create_task(call(self))
 
 
-def _made_by[**P](cls: Callable[P, AsyncClient]) -> Callable[P, AsyncClient]:
+def _made_by(cls: Callable[P, AsyncClient]) -> Callable[P, AsyncClient]:
     """Build `connect` with the signature of `cls`, so that type checkers and `help()` show its arguments."""
 
     def connect(*args: P.args, **kwargs: P.kwargs) -> AsyncClient:

@@ -11,6 +11,7 @@ from types import ModuleType
 from typing import Any, Callable, Final, Iterable, NoReturn, TypeVar, cast
 
 Class = TypeVar("Class", bound=type)
+Method = TypeVar("Method", bound=Callable[..., Any])
 
 CO_COROUTINE: Final = 0x80
 """The constant of `inspect`, whose import would delay the command line."""
@@ -108,7 +109,7 @@ def _add_method(cls: type, name: str, method: Callable[..., Any]) -> None:
     setattr(cls, name, method)
 
 
-def advises_on_arguments[Method: Callable[..., Any]](method: Method) -> Method:
+def advises_on_arguments(method: Method) -> Method:
     """Decorate a method, so that it answers the wrong arguments that the table has under its name.
 
     It is not for generators, because `inspect` would not recognize the wrapper as one.

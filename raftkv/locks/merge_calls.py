@@ -8,7 +8,7 @@ and the next merge of the same hold wait for the thread, because it would otherw
 import inspect
 from contextvars import copy_context
 from functools import partial
-from typing import Awaitable, Callable, Final, Sequence
+from typing import Awaitable, Callable, Final, Sequence, TypeVar
 
 from raftkv.client.recipes.base.adapter import is_blocking
 from raftkv.client.recipes.base.holding import OwnerPlace
@@ -18,8 +18,10 @@ from raftkv.client.sansio.debug_log import warn
 _POLL_S: Final = 1.0
 """How soon the wait for a cancelled merge logs a warning, and how soon it notices that the lock is lost."""
 
+T = TypeVar("T")
 
-async def call_blocking[T](place: OwnerPlace, function: Callable[[], T]) -> T:
+
+async def call_blocking(place: OwnerPlace, function: Callable[[], T]) -> T:
     """Call a function that may block. It has to be harmless if it runs on after a cancellation."""
     if is_blocking(place.lease.kv):
         return function()

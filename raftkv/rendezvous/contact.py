@@ -3,7 +3,7 @@
 torchrun, the init method, RaftKVStore, the proxy and the lighthouse all use these functions.
 """
 
-from typing import TYPE_CHECKING, Awaitable, Callable, Final
+from typing import TYPE_CHECKING, Awaitable, Callable, Final, TypeVar
 
 from raftkv.client.recipes.base.adapter import runtime_of
 from raftkv.client.recipes.base.operations import ClientOperations
@@ -20,8 +20,10 @@ START_S: Final = 600.0
 FIRST_REPORT_S: Final = 5.0
 REPORT_EVERY_S: Final = 30.0
 
+T = TypeVar("T")
 
-async def when_available[T](
+
+async def when_available(
     kv: ClientOperations,
     deadline: Deadline,
     title: str,

@@ -10,7 +10,7 @@ import signal
 import sys
 from functools import wraps
 from types import TracebackType
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from torch.distributed.elastic.multiprocessing.api import SignalException, SubprocessContext
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
@@ -28,6 +28,7 @@ _BRIEF: Final = "_is_brief_for_raftkv"
 _SUCCEEDED: Final = "_has_succeeded_for_raftkv"
 PREEMPTIONS: Final = ("SIGTERM", "SIGUSR1")
 
+Error = TypeVar("Error", bound=Exception)
 
 _latest_ranks: Any = None
 """The SubprocessContext of the latest round."""
@@ -63,7 +64,7 @@ def handle_sigusr1() -> None:
         _has_added_sigusr1 = True
 
 
-def without_traceback[Error: Exception](error: Error) -> Error:
+def without_traceback(error: Error) -> Error:
     """Return the error. If nothing catches it, only its message is printed: its traceback helps no user."""
     setattr(error, _BRIEF, True)
     _install_hook()

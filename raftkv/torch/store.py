@@ -279,7 +279,7 @@ class _Clone(RaftKVStore):
             self._clones.remove(self)
 
 
-def translated[T](call: Callable[[], T]) -> T:
+def translated(call: Callable[[], T]) -> T:
     """Return the result of `call`. Raises the exception that torch expects in place of a RaftKVError."""
     try:
         return call()

@@ -9,12 +9,14 @@ also checks that a handler uses the class whose docstring begins with its operat
 Ranges are etcd's: [key, range_end), where b"" means one key, and b"\\0" means to the end.
 """
 
-from typing import Any, NamedTuple, Sequence
+from typing import Any, NamedTuple, Sequence, TypeVar
 
 from raftkv.common.units import Revision
 
+Layout = TypeVar("Layout", bound=NamedTuple)
 
-def view[Layout: NamedTuple](layout: type[Layout], items: Sequence[Any]) -> Layout:
+
+def view(layout: type[Layout], items: Sequence[Any]) -> Layout:
     """The view of an answer, without the fields that a newer member may have added at its end."""
     make: Any = layout
     found: Layout = make(*items[: len(layout._fields)])

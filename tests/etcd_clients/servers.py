@@ -29,7 +29,8 @@ def http_get(endpoint: str, path: str) -> tuple[int, bytes]:
         with urllib.request.urlopen(f"http://{endpoint}{path}", timeout=HTTP_SECONDS_MAX) as response:
             return response.status, response.read()
     except urllib.error.HTTPError as error:
-        return error.code, error.read()
+        with error:
+            return error.code, error.read()
     except OSError as error:
         return 0, repr(error).encode()
 
@@ -42,7 +43,8 @@ def gateway(endpoint: str, path: str, body: dict[str, Any] | None = None, *, tok
         with urllib.request.urlopen(request, timeout=30) as response:
             return dict(json.loads(response.read()))
     except urllib.error.HTTPError as error:
-        return dict(json.loads(error.read()))
+        with error:
+            return dict(json.loads(error.read()))
 
 
 class RaftkvCluster(Cluster):

@@ -5,6 +5,7 @@ The final weights depend on each batch, on the optimizer's state and, with Train
 
 import functools
 import itertools
+import multiprocessing
 import os
 import sys
 from pathlib import Path
@@ -12,6 +13,8 @@ from pathlib import Path
 import probe
 import torch
 from torch.utils.data import DataLoader
+
+multiprocessing.set_start_method("fork")  # as the page says
 
 STEPS_PER_EPOCH = 64
 DROPOUT = 0.2 if "TrainerCallback" in Path(sys.argv[0]).read_text() else 0.0

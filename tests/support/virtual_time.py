@@ -3,10 +3,12 @@
 import asyncio
 import selectors
 import threading
-from typing import Any, Callable, Coroutine
+from typing import Any, Callable, Coroutine, TypeVar
 
 from raftkv.client.process import clock
 from raftkv.testing import Cluster
+
+T = TypeVar("T")
 
 
 def use_clock_of(cluster: Cluster, monkeypatch: Any) -> None:
@@ -56,7 +58,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             cluster.advance(max(min(1.0 if seconds is None else seconds, until_event_s), 1e-6))
 
 
-def run_in_virtual_time[T](cluster: Cluster, main: Coroutine[Any, Any, T]) -> T:
+def run_in_virtual_time(cluster: Cluster, main: Coroutine[Any, Any, T]) -> T:
     """Runs `main` on the cluster's clock, and then closes the cluster."""
     with asyncio.Runner(loop_factory=lambda: VirtualLoop(cluster)) as runner:
         result = runner.run(main)

@@ -5,13 +5,15 @@ Importing http.client would take longer than the request. The responses are shor
 
 import threading
 import time
-from typing import Callable, NamedTuple, Sequence
+from typing import Callable, NamedTuple, Sequence, TypeVar
 
 from raftkv.client.sansio.endpoints import Handshake, split_address
 from raftkv.client.sansio.protocol import ClientProtocol
 from raftkv.client.threads.connection import BlockingConnection, open_socket
 from raftkv.client.tls import TlsConnector
 from raftkv.errors import RaftKVError
+
+Reply = TypeVar("Reply")
 
 REPLY_BYTES_MAX = 1024 * 1024
 
@@ -59,7 +61,7 @@ def greet(
     return connection.handshake
 
 
-def ask_all[Reply](endpoints: Sequence[str], ask: Callable[[str], Reply]) -> dict[str, Reply]:
+def ask_all(endpoints: Sequence[str], ask: Callable[[str], Reply]) -> dict[str, Reply]:
     """Asks all endpoints at the same time, so that their timeouts do not add up. The replies keep their order."""
     replies: dict[str, Reply] = {}
 

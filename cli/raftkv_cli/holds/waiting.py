@@ -5,7 +5,7 @@ On a terminal, or with --verbose, a message after one second says what the verb 
 
 from contextlib import contextmanager
 from time import monotonic
-from typing import Callable, Iterator
+from typing import Callable, Iterator, TypeVar
 
 from raftkv.errors import RaftKVError
 from raftkv_cli.call import Call
@@ -27,8 +27,10 @@ CONFLICT = Option(
 )
 """The option has the same names as in flock(1)."""
 
+T = TypeVar("T")
 
-def wait_to_acquire[T](call: Call, name: bytes, acquire: Callable[[float | None], T], describe: Callable[[], str]) -> T:
+
+def wait_to_acquire(call: Call, name: bytes, acquire: Callable[[float | None], T], describe: Callable[[], str]) -> T:
     """Calls `acquire` with the timeout of --wait, and returns its result. From now on, client warnings go to stderr.
 
     It first reads a key below the recipe's `name`, so that a wrong address fails instead of being waited for forever.

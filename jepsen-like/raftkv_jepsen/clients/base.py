@@ -15,6 +15,7 @@ from typing import (
     NamedTuple,
     Protocol,
     Sequence,
+    TypeVar,
 )
 
 from raftkv.errors import RaftKVError, WatchCompacted
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
     from raftkv_jepsen.clients.elections import Election
     from raftkv_jepsen.clients.users import Users
 
+T = TypeVar("T")
 
 SESSIONS: Final = "exactly-once sessions"
 NUMBERS: Final = "increment and append"
@@ -52,7 +54,7 @@ def error_of(error: RaftKVError) -> ClientError:
     )
 
 
-async def asked[T](call: Awaitable[T]) -> T:
+async def asked(call: Awaitable[T]) -> T:
     """The answer of the library. Raises ClientError."""
     try:
         return await call

@@ -5,7 +5,9 @@ error names the condition and the last state.
 """
 
 import time
-from typing import Callable
+from typing import Callable, TypeVar
+
+T = TypeVar("T")
 
 DEADLINE_S = 20.0
 POLL_INTERVAL_S = 0.02
@@ -15,7 +17,7 @@ class DeadlinePassed(AssertionError):
     """A condition did not come true in time."""
 
 
-def wait_until[T](
+def wait_until(
     condition: Callable[[], T | None],
     what: str,
     *,

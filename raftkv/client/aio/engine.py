@@ -7,7 +7,7 @@ its first use and closes them in order; a subclass supplies the parts. client/en
 import asyncio
 from abc import ABC, abstractmethod
 from contextlib import asynccontextmanager, nullcontext
-from typing import TYPE_CHECKING, AsyncContextManager, AsyncIterator, Awaitable, Protocol, Sequence
+from typing import TYPE_CHECKING, AsyncContextManager, AsyncIterator, Awaitable, Generic, Protocol, Sequence, TypeVar
 
 from raftkv.client.aio.dispatcher import AsyncDispatcher, AsyncNativeDispatcher
 from raftkv.client.aio.home_loop import check_loop, is_over
@@ -23,6 +23,8 @@ from raftkv.wire.protocol import STATUS
 if TYPE_CHECKING:
     from raftkv.client.aio.watch import AsyncWatch, Watches
 
+D = TypeVar("D", bound=AsyncDispatcher)
+
 
 class AsyncClosingRenewer(Renewer, Protocol):
     """A lease renewer, with the method by which its engine closes it."""
@@ -31,7 +33,7 @@ class AsyncClosingRenewer(Renewer, Protocol):
         """Report all leases as lost, and revoke those that are not shared."""
 
 
-class AsyncBaseEngine[D: AsyncDispatcher](ABC):
+class AsyncBaseEngine(ABC, Generic[D]):
     """An engine that belongs to the event loop of its first use."""
 
     def __init__(self, addresses: Sequence[str], options: Options) -> None:
@@ -110,7 +112,7 @@ class AsyncBaseEngine[D: AsyncDispatcher](ABC):
 
         return await asyncio.to_thread(hash_password, password)
 
-    def read_notices(self) -> None:  # noqa: B027 (it is not abstract)
+    def read_notices(self) -> None:
         """Do nothing: the event loop reads them as they arrive."""
 
     def check_loop(self) -> None:

@@ -6,7 +6,7 @@ one page of a range into the request for the next page.
 
 from operator import index
 from os import urandom
-from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, Sequence, TypeAlias, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, Sequence, TypeAlias, TypeVar, overload
 
 from raftkv.client.results import KeyValue, RangeResult, range_result
 from raftkv.common.units import Revision
@@ -55,6 +55,8 @@ from raftkv.wire.watching import UNTIL_CHANGED, UNTIL_DELETED, UNTIL_DIFFERS, UN
 if TYPE_CHECKING:
     from datetime import timedelta
 
+
+T = TypeVar("T")
 
 Guard: TypeAlias = tuple[bytes, Revision]  # a key and its create revision
 Bytes: TypeAlias = str | bytes
@@ -192,7 +194,7 @@ def as_integer(number: Any, name: str) -> int:
     return int(number)
 
 
-def renamed_argument[T](name: str, value: T, old_name: str, old_value: T) -> T:
+def renamed_argument(name: str, value: T, old_name: str, old_value: T) -> T:
     """The value of an argument that also has an older name. Raises InvalidRequest if both names are used."""
     if old_value in (None, ""):
         return value

@@ -6,7 +6,7 @@ Comparisons and operations do not belong to a client, so they can be built anywh
 the function that sends a command, and `commit` returns what that function returns: a result, or an awaitable.
 """
 
-from typing import Any, Callable, Final, Sequence, TypeAlias
+from typing import Any, Callable, Final, Generic, Sequence, TypeAlias, TypeVar
 
 from raftkv.client.sansio import requests
 from raftkv.client.sansio.debug_log import warn
@@ -31,6 +31,8 @@ from raftkv.wire.commands import (
     prefix_range_end,
 )
 from raftkv.wire.layouts import CompareFields
+
+Result_co = TypeVar("Result_co", covariant=True)
 
 _SYMBOLS: Final = {EQUAL: "==", GREATER: ">", LESS: "<", NOT_EQUAL: "!="}
 
@@ -308,7 +310,7 @@ class _CommitReminder:
 
 
 @advises_on_names("txn")
-class Txn[Result_co]:
+class Txn(Generic[Result_co]):
     """A transaction under construction, as `kv.txn()` returns it.
 
     `if_`, `then` and `else_` add to the transaction and can be called repeatedly; `commit` sends it. A transaction can

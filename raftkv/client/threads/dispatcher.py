@@ -14,7 +14,7 @@ its sequence number only while it runs (`Borrower`). Whatever it failed to give 
 import threading
 from contextlib import suppress
 from time import monotonic, sleep
-from typing import Any, ContextManager, Coroutine, Protocol
+from typing import Any, ContextManager, Coroutine, Protocol, TypeVar
 from weakref import ref
 
 from raftkv.client.options import (
@@ -65,6 +65,8 @@ from raftkv.errors import (
 )
 from raftkv.wire.commands import OK, Answer, Command
 
+T = TypeVar("T")
+
 
 class Dispatcher(Protocol):
     """Runs the calls of an engine for threads. NativeDispatcher documents the methods."""
@@ -91,7 +93,7 @@ def poll_connections(dispatcher: Dispatcher) -> bool:
     return dispatcher.poll_connections() if isinstance(dispatcher, NativeDispatcher) else True
 
 
-def run[T](coroutine: Coroutine[Any, Any, T]) -> T:
+def run(coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that is written for both clients, without an event loop.
 
     Its waits block instead of suspending.

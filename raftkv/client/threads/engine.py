@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from contextlib import contextmanager, nullcontext, suppress
 from threading import TIMEOUT_MAX
 from time import monotonic
-from typing import TYPE_CHECKING, Callable, ContextManager, Final, Iterator, Protocol, Sequence
+from typing import TYPE_CHECKING, Callable, ContextManager, Final, Generic, Iterator, Protocol, Sequence, TypeVar
 from weakref import ref
 
 from raftkv.client.options import Options
@@ -37,10 +37,12 @@ if TYPE_CHECKING:
             """Report all leases as lost, and revoke those that are not shared."""
 
 
+D = TypeVar("D", bound=Dispatcher)
+
 WAITS_MAX: Final = 512  # how many threads of one client can wait at one member at the same time
 
 
-class BaseEngine[D: Dispatcher](ABC):
+class BaseEngine(ABC, Generic[D]):
     """An engine that all threads can share.
 
     Anything that `close` has to stop is started under the dispatcher's lock, after a check that the dispatcher is open.
@@ -111,7 +113,7 @@ class BaseEngine[D: Dispatcher](ABC):
         fork.notice()  # A forked child must not read from the sockets of its parent.
         poll_connections(self._dispatcher)
 
-    def check_loop(self) -> None:  # noqa: B027 (it is not abstract)
+    def check_loop(self) -> None:
         """Do nothing: a blocking engine needs no event loop, and works inside any."""
 
     def close(self, idle_leases: Sequence[int]) -> None:

@@ -355,7 +355,7 @@ class Backend(Chords):
         return found[::-1]
 
 
-def _with_deadline[T](get: Callable[..., T]) -> Callable[..., T]:
+def _with_deadline(get: Callable[..., T]) -> Callable[..., T]:
     """Wrap `AsyncResult.get` to set `_waiting`.
 
     `get()` reads the parents of a result before it tells the backend its timeout, and Celery has no hook there.

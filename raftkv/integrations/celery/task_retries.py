@@ -10,7 +10,7 @@ import sys
 from functools import partial, wraps
 from itertools import count
 from traceback import walk_stack
-from typing import Any, Callable, Final, Mapping, NamedTuple, TypeVar
+from typing import Any, Callable, Final, Mapping, NamedTuple, ParamSpec, TypeVar
 
 from raftkv.client.process import clock
 from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary
@@ -23,6 +23,7 @@ SHUTDOWN_S: Final = 30.0
 WARM, COLD = 1, 2
 NO_LIMIT: Final = float("inf")
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 _stopping = mmap.mmap(-1, 1)
@@ -135,7 +136,7 @@ class RetryPolicy(NamedTuple):
                 clock.sleep(pause_s)
 
 
-def for_messages[**P, T](request: Callable[P, T]) -> Callable[P, T]:
+def for_messages(request: Callable[P, T]) -> Callable[P, T]:
     """Decorate a step of sending a message, so that a task repeats it unless the application configures retries."""
 
     @wraps(request)

@@ -7,7 +7,7 @@ read in pieces, in the order of the queue, so that its first jobs start while th
 import asyncio
 from bisect import bisect_left, insort
 from itertools import islice
-from typing import Final, Iterable, Iterator, NamedTuple
+from typing import Final, Iterable, Iterator, NamedTuple, TypeVar
 
 from raftkv.client.recipes.base.paging import pages, ranges_of, read
 from raftkv.client.results import KeyValue
@@ -36,6 +36,9 @@ from raftkv.jobs.storage.keys import (
 from raftkv.jobs.storage.reading import DOCUMENTS_READ
 from raftkv.jobs.storage.table import JobTable
 from raftkv.jobs.worker.failing_machines import failures_in, is_aside_key
+
+Key = TypeVar("Key")
+Value = TypeVar("Value")
 
 READS_AT_ONCE: Final = 16
 """The most requests for documents that are made between two plans."""
@@ -244,7 +247,7 @@ def _set_member(names: set[str], name: str, is_member: bool) -> None:
         names.discard(name)
 
 
-def _set_item[Key, Value](items: dict[Key, Value], key: Key, value: Value, exists: bool) -> None:
+def _set_item(items: dict[Key, Value], key: Key, value: Value, exists: bool) -> None:
     if exists:
         items[key] = value
     else:

@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass, field, fields
 from functools import partial
 from itertools import dropwhile
 from operator import itemgetter
-from typing import Any, Callable, Final, Literal, Mapping, Sequence, TypeAlias, cast
+from typing import Any, Callable, Final, Literal, Mapping, Sequence, TypeAlias, TypeVar, cast
 
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.entry_choice import PRIORITY_MAX
@@ -23,6 +23,8 @@ from raftkv.errors import InvalidRequest, JobState
 from raftkv.jobs.model.document import FIRST_FIELDS, UNKNOWN_FIELDS, Codec
 from raftkv.jobs.model.resources import DEMAND
 from raftkv.jobs.older_clients.documents import stored_workers
+
+Method = TypeVar("Method", bound=Callable[..., Any])
 
 State: TypeAlias = Literal["submitted", "queued", "running", "succeeded", "failed", "cancelled", "timed_out"]
 
@@ -96,7 +98,7 @@ class _TransitionMethod:
         return self._method if job is None else _Transition(self._method, job)
 
 
-def _named_as_state[Method: Callable[..., Any]](method: Method) -> Method:
+def _named_as_state(method: Method) -> Method:
     """Decorate a method such as `succeeded`. Programs write `if job.succeeded:`, and a plain method is always true."""
     return cast(Method, _TransitionMethod(method))
 

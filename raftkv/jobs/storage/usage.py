@@ -31,6 +31,7 @@ from typing import (
     NamedTuple,
     Sequence,
     TypeAlias,
+    TypeVar,
 )
 
 from raftkv.client.recipes.base.adapter import runtime_of
@@ -59,6 +60,7 @@ ITEMS_PER_STEP: Final = 1_000
 
 Grouping: TypeAlias = Literal["tenant", "owner"]
 
+_T = TypeVar("_T")
 _EPOCH: Final = date(1970, 1, 1)
 _TIME_MAX_S: Final = (date.max - _EPOCH).days * DAY_S
 _UNDECODABLE: Final = (ValueError, TypeError, LookupError, AttributeError, OverflowError, RecursionError)
@@ -229,7 +231,7 @@ async def summed(
     return [Usage(*key, round(math.fsum(parts[key]), 6)) async for key in in_steps(kv, sorted(parts))]
 
 
-async def in_steps[T](kv: ClientOperations, items: Iterable[T]) -> AsyncIterator[T]:
+async def in_steps(kv: ClientOperations, items: Iterable[_T]) -> AsyncIterator[_T]:
     """Yield the items, and let other tasks run in between: a member adds up a year of usage for its console."""
     for number, item in enumerate(items, 1):
         yield item

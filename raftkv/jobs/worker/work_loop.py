@@ -27,11 +27,13 @@ from typing import (
     Collection,
     Coroutine,
     Final,
+    Generic,
     Iterator,
     Mapping,
     NoReturn,
     Sequence,
     TypeAlias,
+    TypeVar,
     cast,
 )
 
@@ -67,6 +69,7 @@ HandlerResult: TypeAlias = str | bytes | float | Mapping[Any, object] | Sequence
 """What a handler returns. It is not `object`, so that type checkers refuse coroutines and generators."""
 
 
+C = TypeVar("C", bound=AbstractContextManager[object])
 """The claim of the blocking client. It wraps an AsyncJobClaim."""
 
 
@@ -196,7 +199,7 @@ def _attach(slots: Slots, worker: JobWorker, call: WorkCall) -> None:
         call.batcher = Batcher(worker.table, worker.starter, slots, lambda: call.is_stopped)
 
 
-def work[C: AbstractContextManager[object]](
+def work(
     worker: JobWorker,
     jobs: object,
     claim_class: Callable[[AsyncJobClaim, object], C],
@@ -224,7 +227,7 @@ def work[C: AbstractContextManager[object]](
             call.client.close()
 
 
-class _Threads[C: AbstractContextManager[object]]:
+class _Threads(Generic[C]):
     """The slots of the blocking client. One thread is the claimer, and each job has a thread."""
 
     def __init__(

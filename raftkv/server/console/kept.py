@@ -1,12 +1,14 @@
 """Keeps the results of searches between the requests of a page, which reloads its data up to once a second."""
 
 import asyncio
-from typing import Final, Hashable
+from typing import Final, Generic, Hashable, TypeVar
 
 KEPT_S: Final = 120.0
 
+T = TypeVar("T")
 
-class Kept[T]:
+
+class Kept(Generic[T]):
     """Values by name. Each is dropped KEPT_S seconds after it was put, or when it is the oldest of too many."""
 
     def __init__(self, values_max: int) -> None:

@@ -13,7 +13,7 @@ import threading
 import time
 from collections import Counter
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Callable, Final, Sequence
+from typing import TYPE_CHECKING, Any, Callable, Final, Generic, Sequence, TypeVar
 
 from raftkv.common.printable import printable
 from raftkv.errors import RaftKVError
@@ -40,11 +40,12 @@ NO_TENANT: Final = "(none)"
 REUSE_FIGURES: Final = 1.0, 20
 REUSE_NAMES: Final = 10.0, 100
 
+T = TypeVar("T")
 
 _importing: Final = threading.Lock()
 
 
-class _Reading[T]:
+class _Reading(Generic[T]):
     """The latest measurements of either the job queues or Celery's queues. `module` names the code that reads them."""
 
     module: str

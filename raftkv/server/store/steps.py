@@ -40,7 +40,7 @@ class Pace:
         return self.done % POOL_REQUESTS_PER_STEP == 0
 
 
-def at_once[T](steps: Steps[T]) -> T:
+def at_once(steps: Steps[T]) -> T:
     """Run all steps without a pause, and return their result."""
     try:
         while True:

@@ -3,9 +3,11 @@
 import errno
 import os
 import pwd
-from typing import Final
+from typing import Final, TypeVar
 
 from raftkv.errors import RaftKVError
+
+E = TypeVar("E", bound=RaftKVError)
 
 # The code that finds damage does not know the member's id. `with_member_id` fills it in, unless that is lost, too.
 _REMOVE_MEMBER: Final = "`raftkv member remove ID` with its id from `raftkv member list`"
@@ -18,9 +20,7 @@ REPLACE_MEMBER: Final = (
 DISK_FULL: Final = "the disk is full: free space on it"
 
 
-def data_error[E: RaftKVError](
-    kind: type[E], found: str, repair: str = REPLACE_MEMBER, separator: str = ": ", **details: object
-) -> E:
+def data_error(kind: type[E], found: str, repair: str = REPLACE_MEMBER, separator: str = ": ", **details: object) -> E:
     """An error about a data directory. Its details have what was found and the advice separately."""
     return kind(f"{found}{separator}{repair}", details={**details, "found": found, "repair": repair})
 

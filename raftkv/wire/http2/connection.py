@@ -5,7 +5,7 @@ that request nothing (resets, pings, settings, empty frames; CVE-2023-44487 and 
 connection is closed with a GOAWAY.
 """
 
-from typing import Any, Callable, Final, Protocol
+from typing import Any, Callable, Final, Generic, Protocol, TypeVar
 
 from raftkv.common.units import Milliseconds
 from raftkv.wire.http2 import frames
@@ -43,6 +43,8 @@ from raftkv.wire.http2.limits import (
     Http2Error,
 )
 from raftkv.wire.http2.streams import Stream
+
+Head = TypeVar("Head")
 
 
 class Listener(Protocol):
@@ -85,7 +87,7 @@ def _interpret_nothing(fields: list[Field]) -> Any:
     raise AssertionError("a connection that is lost receives nothing")
 
 
-class Connection[Head]:
+class Connection(Generic[Head]):
     """One connection. `interpret` turns header fields into what `on_request` gets."""
 
     def __init__(

@@ -8,13 +8,14 @@ Encoded blocks do not use the dynamic table, so they are constants and depend on
 """
 
 from collections import deque
-from typing import Callable, Final, TypeAlias
+from typing import Callable, Final, Generic, TypeAlias, TypeVar
 
 from hpack.exceptions import HPACKDecodingError
 from hpack.huffman_table import decode_huffman
 from hpack.table import HeaderTable
 
 Field: TypeAlias = tuple[bytes, bytes]
+Head = TypeVar("Head")
 
 TABLE_BYTES_MAX: Final = 4096  # the default size of the dynamic table
 FIELD_OVERHEAD_BYTES: Final = 32
@@ -31,7 +32,7 @@ class HeaderListTooLarge(HeaderError):
     """The fields of a block exceed the limit."""
 
 
-class HeaderDecoder[Head]:
+class HeaderDecoder(Generic[Head]):
     """Decodes the header blocks of one connection.
 
     The result of `interpret` is cached and shared, so it must not be changed.

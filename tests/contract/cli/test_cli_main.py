@@ -1,10 +1,12 @@
 """Exit codes and error messages: one line on stderr, and no request for an invalid command line."""
 
+import _thread
 import errno
 import os
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -266,3 +268,15 @@ def test_a_cluster_that_starts_is_worth_a_second_try(cli, recording_cluster):
     assert mentions(cli("put", "k", "v").stderr, "try again", "--timeout")
     recording_cluster.error = errors.NoQuorum(may_have_happened=True)
     assert "try again" not in cli("put", "k", "v").stderr
+
+
+def test_a_verb_does_not_end_before_its_helper_thread_has_started(cli, monkeypatch):
+    start, scheduled = _thread.start_new_thread, []
+
+    def late(function):
+        time.sleep(0.05)
+        scheduled.append(function)
+        function()
+
+    monkeypatch.setattr(_thread, "start_new_thread", lambda function, _: start(late, (function,)))
+    assert (cli("version").code, len(scheduled)) == (0, 1)

@@ -52,7 +52,9 @@ if Path(f"rank-{rank}.pt").exists():
     step = saved["step"]
     model.load_state_dict(saved["model"])
     optimizer.load_state_dict(saved["optimizer"])
-loader = DataLoader(TensorDataset(inputs, inputs.sum(1, keepdim=True)), batch_size=4, num_workers=1)
+loader = DataLoader(
+    TensorDataset(inputs, inputs.sum(1, keepdim=True)), batch_size=4, num_workers=1, multiprocessing_context="fork"
+)
 with raftkv.torch.stoppable(save=save) as check:
     for features, target in itertools.islice(loader, step, None):
         optimizer.zero_grad()

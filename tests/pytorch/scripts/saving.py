@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader
 
 signals = []
 signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
-for step, _ in enumerate(DataLoader(range(10**9), num_workers=1)):
+for step, _ in enumerate(DataLoader(range(10**9), num_workers=1, multiprocessing_context="fork")):
     if step == 0:
         print("training with", os.environ.get("TORCH_ELASTIC_SHUTDOWN_TIMEOUT"), flush=True)
     time.sleep(0.05)

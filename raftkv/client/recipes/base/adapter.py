@@ -44,7 +44,7 @@ T = TypeVar("T")
 P = ParamSpec("P")
 
 
-def run_or_abandon[T](kv: ClientOperations, coroutine: Coroutine[Any, Any, T]) -> T:
+def run_or_abandon(kv: ClientOperations, coroutine: Coroutine[Any, Any, T]) -> T:
     """Like `run`, for a call that acquires or releases the one thing that a thread holds through a recipe object.
 
     An exception from a signal handler can interrupt the call anywhere, so that neither the object nor the program knows
@@ -63,7 +63,7 @@ def run_or_abandon[T](kv: ClientOperations, coroutine: Coroutine[Any, Any, T]) -
         raise
 
 
-def iterate[T](items: AsyncIterator[T]) -> Iterator[T]:
+def iterate(items: AsyncIterator[T]) -> Iterator[T]:
     """Iterate over an asynchronous iterator of a recipe on SyncAdapter.
 
     Each step blocks until the next item is there.

@@ -8,7 +8,7 @@ scope cannot wait at all.
 from contextlib import suppress
 from functools import wraps
 from types import TracebackType
-from typing import Any, Awaitable, Callable, Coroutine, Final, Generator, Protocol
+from typing import Any, Awaitable, Callable, Coroutine, Final, Generator, Generic, ParamSpec, Protocol, TypeVar
 
 from raftkv.client.recipes.base.adapter import is_blocking
 from raftkv.client.recipes.base.operations import ClientOperations
@@ -31,7 +31,11 @@ class Releasable(Protocol):
     ) -> None: ...
 
 
-class Block[H: Releasable](Coroutine[Any, Any, H]):
+P = ParamSpec("P")
+H = TypeVar("H", bound=Releasable)
+
+
+class Block(Coroutine[Any, Any, H], Generic[H]):
     """The result of calling a method with `begins_block`: both a coroutine and an asynchronous context manager.
 
     It has to be a real coroutine, because programs pass it to asyncio.create_task.
@@ -63,7 +67,7 @@ class Block[H: Releasable](Coroutine[Any, Any, H]):
         await self._held.__aexit__(kind, error, trace)
 
 
-def begins_block[**P, H: Releasable](method: Callable[P, Coroutine[Any, Any, H]]) -> Callable[P, Block[H]]:
+def begins_block(method: Callable[P, Coroutine[Any, Any, H]]) -> Callable[P, Block[H]]:
     """Decorate a method that acquires something, so that both `await method()` and `async with method()` work."""
 
     @wraps(method)

@@ -17,6 +17,7 @@ from typing import (
     Literal,
     NoReturn,
     Self,
+    TypeVar,
     cast,
     overload,
 )
@@ -68,6 +69,8 @@ if TYPE_CHECKING:
 
 TTL_S: Final = 10.0
 
+T = TypeVar("T")
+
 
 async def enter_lease(
     kv: ClientOperations,
@@ -110,7 +113,7 @@ async def enter_lease(
         fail_acquisition(error, "a lease")
 
 
-async def acquire_on_lease[T](
+async def acquire_on_lease(
     kv: ClientOperations,
     ttl: float,
     given: Any,

@@ -9,7 +9,7 @@ Recipes apply these rules themselves, so the command line and the adapters need 
 """
 
 from contextlib import suppress
-from typing import Awaitable, Callable, Final, Protocol
+from typing import Awaitable, Callable, Final, Protocol, TypeVar
 
 from raftkv.client.options import LanTimeout
 from raftkv.client.recipes.base.adapter import runtime_of
@@ -36,6 +36,8 @@ _PROBES: Final = 3
 _PROBE_S: Final = LanTimeout(2.0)
 _FULL: Final = (NoSpace, TooManyLeases, TooManySessions)
 _UNANSWERED: Final = (OutcomeUnknown, SessionExpired, SessionWindow)
+
+T = TypeVar("T")
 
 
 class Valid(Protocol):
@@ -79,7 +81,7 @@ async def raise_if_replaced(kv: ClientOperations, error: RaftKVError) -> None:
     raise error
 
 
-async def through_outages[T](
+async def through_outages(
     kv: ClientOperations, deadline: Deadline, what: str, attempt: Callable[[], Awaitable[T]]
 ) -> T:
     """Call `attempt` and return its result. Retry after temporary errors, and raise the last one at the deadline.
@@ -110,7 +112,7 @@ async def pause_or_raise(kv: ClientOperations, deadline: Deadline, what: str, er
         raise error
 
 
-def as_one_write[T](attempt: Callable[[], Awaitable[T]]) -> Callable[[], Awaitable[T]]:
+def as_one_write(attempt: Callable[[], Awaitable[T]]) -> Callable[[], Awaitable[T]]:
     """Wrap the attempts of a write, so that an error has `may_have_happened` if that of an earlier attempt had."""
     is_uncertain = False
 
@@ -129,7 +131,7 @@ def as_one_write[T](attempt: Callable[[], Awaitable[T]]) -> Callable[[], Awaitab
     return wrapped
 
 
-async def while_valid[T](kv: ClientOperations, held: Valid, what: str, attempt: Callable[[], Awaitable[T]]) -> T:
+async def while_valid(kv: ClientOperations, held: Valid, what: str, attempt: Callable[[], Awaitable[T]]) -> T:
     """Call `attempt` and return its result. Retry after temporary errors, and raise the last one when `held` expires.
 
     `attempt` must be safe to repeat even if its last write took effect. `what` describes the action for the log.
@@ -145,7 +147,7 @@ async def while_valid[T](kv: ClientOperations, held: Valid, what: str, attempt: 
             await runtime_of(kv).sleep(min(PAUSE_S, held.valid_for))
 
 
-async def release[T](
+async def release(
     kv: ClientOperations, held: Valid, what: str, attempt: Callable[[], Awaitable[T]], *, waits: bool
 ) -> T:
     """Like `while_valid`, for a request that frees something and must be completed even if its caller moves on.

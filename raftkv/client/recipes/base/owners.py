@@ -16,7 +16,7 @@ import threading
 from contextvars import ContextVar
 from socket import gethostname
 from types import FrameType
-from typing import Any, Callable, Final, Iterator, Protocol
+from typing import Any, Callable, Final, Generic, Iterator, Protocol, TypeVar
 from weakref import WeakSet, ref
 
 from raftkv.client.sansio import own_entries
@@ -200,11 +200,13 @@ class Place(Protocol):
     def watch(self) -> _Watch: ...
 
 
+P = TypeVar("P", bound=Place)
+
 _enclosing: ContextVar[tuple[tuple["PlacesByOwner[Any]", Any], ...]] = ContextVar("raftkv_blocks", default=())
 """The `with` blocks that the caller is in, or in which its task was started, outermost first."""
 
 
-class PlacesByOwner[P: Place]:
+class PlacesByOwner(Generic[P]):
     """Tracks what each task or thread holds through one recipe object, which they can share like a threading.Lock.
 
     A task or thread holds only what it has acquired itself, with one exception: a caller that has never tried to

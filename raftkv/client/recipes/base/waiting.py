@@ -6,7 +6,7 @@ a waiter learns in time that it has lost its place in a queue.
 """
 
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, AsyncIterator, Awaitable, Callable, Final, Sequence, cast
+from typing import TYPE_CHECKING, Any, AsyncIterator, Awaitable, Callable, Final, Sequence, TypeVar, cast
 
 from raftkv.client.options import LanTimeout
 from raftkv.client.process.clock import monotonic
@@ -28,6 +28,9 @@ SAME_OUTAGE_S: Final = 2 * WAIT_S_MAX
 CONFIRM_S: Final = LanTimeout(1.0)
 """How long `check_reachable` waits for an answer. The caller's timeout is over by then."""
 
+T = TypeVar("T")
+Method = TypeVar("Method", bound=Callable[..., Any])
+
 
 def check_seconds(seconds: float, what: str) -> None:
     """Raise InvalidRequest unless `seconds` is a positive, finite number, and TypeError for no number."""
@@ -43,7 +46,7 @@ def check_duration(seconds: float, what: str) -> None:
         raise InvalidRequest(f"{what} must be a number of seconds of 0 or more, not {seconds!r}")
 
 
-def own_timeout[Method: Callable[..., Any]](method: Method) -> Method:
+def own_timeout(method: Method) -> Method:
     """Decorate a method so that a call without `timeout` uses the object's `self._timeout`.
 
     A default value of None could not be told from an explicit `timeout=None`, which means no limit. `acquire(True)`, as
@@ -163,9 +166,7 @@ async def check_reachable(kv: ClientOperations, read: Callable[..., Awaitable[ob
             raise
 
 
-async def repeat_wait[T](
-    wait: Callable[[float], Awaitable[T]], deadline: Deadline, lease: LeaseHandle | None
-) -> T | None:
+async def repeat_wait(wait: Callable[[float], Awaitable[T]], deadline: Deadline, lease: LeaseHandle | None) -> T | None:
     """The loop of `wait_keys`, for any request that waits. `wait` sends the request with a timeout in seconds."""
     while not deadline.has_passed:
         wait_s = min(deadline.remaining_s, WAIT_S_MAX)

@@ -8,7 +8,7 @@ its lease.
 
 import asyncio
 import logging
-from typing import Any, Awaitable, Callable, Coroutine
+from typing import Any, Awaitable, Callable, Coroutine, TypeVar
 
 from raftkv.common.shielded import shielded
 from raftkv.common.units import Revision
@@ -29,6 +29,8 @@ from raftkv.wire.watching import NO_PUT
 
 logger = logging.getLogger("raftkv.daemon.etcd.lock")
 
+_Response = TypeVar("_Response")
+
 
 def recipe_status(error: RaftKVError) -> Status:
     """The status for an error of a lock or election call.
@@ -41,12 +43,12 @@ def recipe_status(error: RaftKVError) -> Status:
     return status if isinstance(error, ShuttingDown) else Status(UNKNOWN, status.text)
 
 
-def with_recipe_status[Response](
-    handler: Callable[[EtcdServer, RpcCall, Any], Awaitable[Response]],
-) -> Callable[[EtcdServer, RpcCall, Any], Awaitable[Response]]:
+def with_recipe_status(
+    handler: Callable[[EtcdServer, RpcCall, Any], Awaitable[_Response]],
+) -> Callable[[EtcdServer, RpcCall, Any], Awaitable[_Response]]:
     """Wrap a handler so that each RaftKVError fails the call with the status from `recipe_status`."""
 
-    async def wrapped(server: EtcdServer, call: RpcCall, request: Any) -> Response:
+    async def wrapped(server: EtcdServer, call: RpcCall, request: Any) -> _Response:
         try:
             return await handler(server, call, request)
         except RaftKVError as error:

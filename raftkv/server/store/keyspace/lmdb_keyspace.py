@@ -23,7 +23,7 @@ from operator import itemgetter
 from pathlib import Path
 from threading import Lock
 from time import perf_counter
-from typing import Any, Callable, Iterable, Iterator, Sequence
+from typing import Any, Callable, Iterable, Iterator, ParamSpec, Sequence, TypeVar
 from weakref import WeakValueDictionary
 
 import lmdb
@@ -70,11 +70,14 @@ _PAGES_PER_RECORD = 4
 _CONVERTED_BYTES = 16 * 1024 * 1024  # Converting a file from LMDB 1.0 to 0.9 writes this much per transaction.
 
 
+P = ParamSpec("P")
+T = TypeVar("T")
+
 _OPEN: WeakValueDictionary[str, "LmdbKeyspace"] = WeakValueDictionary()
 """The writable keyspaces of this process by path, because LMDB must not open a file twice in one process."""
 
 
-def _reading[**P, T](method: Callable[P, T]) -> Callable[P, T]:
+def _reading(method: Callable[P, T]) -> Callable[P, T]:
     """A decorator that translates LMDB's errors into Corruption, NoSpace or DiskFailure."""
 
     @wraps(method)

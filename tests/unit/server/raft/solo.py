@@ -1,6 +1,7 @@
 """One consensus core alone: the test plays the other members, message by message."""
 
 from collections.abc import Callable, Sequence
+from typing import TypeVar
 
 from raftkv.server.raft.config import SavedState
 from raftkv.server.raft.effects import Effects
@@ -19,6 +20,8 @@ from raftkv.server.raft.messages import (
 )
 from raftkv.server.raft.node import Raft
 from tests.unit.server.raft.cluster import TIMEOUT, Cluster, Disk, config_of
+
+M = TypeVar("M")
 
 
 def entries_of(terms: Sequence[int], first: int = 1) -> list[Entry]:
@@ -151,7 +154,7 @@ class Solo:
         return [raft.log.term_of(index) for index in range(raft.log.start_index + 1, raft.log.last_index + 1)]
 
 
-def of_kind[M](kind: type[M], messages: Sequence[object]) -> list[M]:
+def of_kind(kind: type[M], messages: Sequence[object]) -> list[M]:
     return [message for message in messages if isinstance(message, kind)]
 
 
