@@ -16,7 +16,7 @@ from raftkv.client.options import (
     make_options,
 )
 from raftkv.client.tls import Tls
-from raftkv.common.guesses import advises_on_arguments, advises_on_names
+from raftkv.common.guesses import advises_on_arguments, advises_on_names, mark_coroutine_wrappers
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -100,6 +100,9 @@ class AsyncClient(AsyncBaseClient):
             1
         """
         return asyncio.create_task(call(self))
+
+
+mark_coroutine_wrappers(AsyncClient)
 
 
 def _made_by(cls: Callable[P, AsyncClient]) -> Callable[P, AsyncClient]:

@@ -8,13 +8,10 @@ first wrong guess.
 import sys
 from functools import wraps
 from types import ModuleType
-from typing import Any, Callable, Final, Iterable, NoReturn, TypeVar, cast
+from typing import Any, Callable, Iterable, NoReturn, TypeVar, cast
 
 Class = TypeVar("Class", bound=type)
 Method = TypeVar("Method", bound=Callable[..., Any])
-
-CO_COROUTINE: Final = 0x80
-"""The constant of `inspect`, whose import would delay the command line."""
 
 
 def advice_for(subject: str, names: Iterable[str]) -> str:
@@ -129,8 +126,18 @@ def advises_on_arguments(method: Method) -> Method:
                     error.args = (str(error).partition(". Did you mean")[0] + advice,)
             raise
 
-    if code.co_flags & CO_COROUTINE:
-        from inspect import markcoroutinefunction
-
-        markcoroutinefunction(call)
     return cast(Method, call)
+
+
+def mark_coroutine_wrappers(cls: type) -> None:
+    """Let `inspect` and mocks recognize the `async` methods of this class that `advises_on_arguments` has wrapped.
+
+    The decorator does not do that itself, because blocking programs load these methods too, and `inspect` is large.
+    """
+    import inspect
+
+    for base in cls.__mro__:
+        for member in vars(base).values():
+            is_wrapper = inspect.isfunction(member) and member.__globals__ is globals()
+            if is_wrapper and inspect.iscoroutinefunction(getattr(member, "__wrapped__", None)):
+                inspect.markcoroutinefunction(member)

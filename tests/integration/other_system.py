@@ -127,8 +127,12 @@ def imitate_macos():
 
 def become(system):
     sysconfig.get_config_vars()  # the name of the module that holds them contains sys.platform
+    asyncio.new_event_loop().close()  # asyncio chooses the kind of its loops at the first one
     if system == "darwin":
         imitate_macos()
+    else:
+        shutil._rmtree_impl = shutil._rmtree_unsafe  # as on Windows, which cannot open a directory
+        os.environ["PATHEXT"] = os.path.splitext(sys.executable)[1] or "."  # the ending of this interpreter's name
     for module, names in MISSING[system].items():
         for name in names.split():
             if hasattr(module, name):

@@ -262,10 +262,11 @@ def show_logs(job: Job) -> None:
         rank = f", rank {log['rank']}" if job.workers > 1 else ""
         problem = f" (output is missing: {log['problem']})" if "problem" in log else ""
         write_line(f"log of attempt {log['attempt']}{rank}: {log['machine']}:{log['path']}{problem}")
-        for resource, asked, used in uses_of(job, log):
-            write_line(f"  used {resource}{'' if asked is None else f' (asked for {plain_number(asked)})'}: {used}")
         for line in log.get("last_lines", "").splitlines():
             write_line(f"  | {line.expandtabs()}")
+        # These come last, because scripts find the last lines right below the path.
+        for resource, asked, used in uses_of(job, log):
+            write_line(f"  used {resource}{'' if asked is None else f' (asked for {plain_number(asked)})'}: {used}")
 
 
 LIST = Action(

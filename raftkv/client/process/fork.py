@@ -11,10 +11,12 @@ import os
 import sys
 import threading
 from _thread import RLock  # gevent replaces `threading.RLock`, but not this class.
+from importlib import import_module
 from os import getpid
 from typing import Any, Callable, Protocol
 from weakref import WeakSet
 
+from raftkv.client.process.warning_output import WRITERS
 from raftkv.errors import NotHeld
 
 
@@ -99,15 +101,16 @@ def _prepare_for_forks() -> None:
     for ever, before any Python code could notice it.
     """
     # The thread must not be the first to import `logging` when it reports an outage: a child that is forked in the
-    # middle of that import would wait for the module's lock for ever.
-    import logging
+    # middle of that import would wait for the module's lock for ever. The command line's warnings do without it.
+    if not WRITERS:
+        import_module("logging")
 
     global _has_warned
     uwsgi: Any = sys.modules.get("uwsgi")
     is_in_master = hasattr(uwsgi, "masterpid") and uwsgi.masterpid() == getpid()
     if is_in_master and not _has_warned and "py-call-uwsgi-fork-hooks" not in uwsgi.opt:
         _has_warned = True
-        logging.getLogger("raftkv.client").warning(
+        import_module("logging").getLogger("raftkv.client").warning(
             "raftkv starts a thread in the master of uWSGI, for `follow`, a lease or background work. Workers that are "
             "forked beside it can hang for good: start uWSGI with --py-call-uwsgi-fork-hooks or --lazy-apps"
         )

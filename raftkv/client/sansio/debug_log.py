@@ -6,6 +6,7 @@ At debug level it shows new and lost connections, retries, and switches to anoth
 import sys
 from typing import TYPE_CHECKING, Final
 
+from raftkv.client.process.warning_output import WRITERS
 from raftkv.common.printable import printable
 from raftkv.errors import RaftKVError
 
@@ -42,9 +43,13 @@ def warn(text: str, *values: object) -> None:
 
     The values may be users' text, such as the id of a job, so their control characters are escaped.
     """
+    shown = tuple(value if str(value).isprintable() else printable(str(value)) for value in values)
+    if writers := tuple(WRITERS):
+        for write in writers:
+            write(text, shown)
+        return
     import logging  # imported late, so that it does not slow the start of the command line
 
-    shown = (value if str(value).isprintable() else printable(str(value)) for value in values)
     logging.getLogger("raftkv.client").warning(text, *shown)
 
 

@@ -45,7 +45,7 @@ def on_terminal(project: Path, *words: str, **variables: str) -> tuple[int, list
 def test_help_fits_the_terminal(project, words):
     code, lines = on_terminal(project, *words)
     assert code == 0
-    assert max(len(re.sub(r"\x1b\[\d+m", "", line)) for line in lines) <= COLUMNS
+    assert max(len(re.sub(r"\x1b\[[\d;]+m", "", line)) for line in lines) <= COLUMNS
 
 
 def test_each_page_of_help_fits_80_columns(monkeypatch):

@@ -25,7 +25,7 @@ from raftkv.jobs.model.job import NAME_BYTES_MAX
 from raftkv.jobs.model.options import KNOWS_SIGTERM, RUNS_COMMANDS
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
-from raftkv_cli.client_log import text_of
+from raftkv_cli.client_log import without_library_advice
 from raftkv_cli.connection.command_endpoints import CommandEndpoints
 from raftkv_cli.connection.connect import client_arguments, is_etcd
 from raftkv_cli.connection.settings import Settings
@@ -294,7 +294,7 @@ def messages() -> Iterator[Callable[[str], None]]:
 
     class Warnings(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
-            say(text_of(record))
+            say(without_library_advice(record.getMessage()))
 
     writer, warnings = threading.Thread(target=write, daemon=True), Warnings(logging.WARNING)
     writer.start()

@@ -166,7 +166,9 @@ async function main([what, endpoints, ...words]) {
     certChain: readFileSync(TLS_CERT),
     privateKey: readFileSync(TLS_KEY),
   };
-  const kv = new Etcd3({ hosts, credentials, defaultCallOptions: (context) => (context.isStream ? {} : callOptions()) });
+  // Node.js 26 refuses an IP address as the name of a TLS server, and grpc-js would send it.
+  const grpcOptions = TLS_CA ? { "grpc.ssl_target_name_override": "localhost" } : {};
+  const kv = new Etcd3({ hosts, credentials, grpcOptions, defaultCallOptions: (context) => (context.isStream ? {} : callOptions()) });
   await { check, write }[what](kv, ...words);
   kv.close();
 }

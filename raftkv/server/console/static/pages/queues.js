@@ -184,7 +184,7 @@ const Job = ({ data, path }) =>
     <h3>Payload</h3><pre tabindex="0">${data.payload || html`<em>empty</em>`}</pre>
     ${data.result && html`<h3>Result</h3><pre tabindex="0">${data.result}</pre>`}
     ${data.logs?.length > 0 && html`<h3>Output and use</h3>
-      ${data.logs.map((log) => html`<${Output} key=${log.path} log=${log} path=${path} hasRanks=${data.workers > 1} />`)}`}
+      ${data.logs.map((log, number) => html`<${Output} key=${log.path} log=${log} uses=${data.uses[number]} path=${path} hasRanks=${data.workers > 1} />`)}`}
     ${data.history?.length > 0 && html`<h3>History</h3>
       <ol class="timeline">${data.history.map((entry) => html`<li>
         <${State} name=${entry.state} /><span>${[entry.user ? `${entry.who} (user ${entry.user})` : entry.who, entry.text].filter(Boolean).join(": ")}</span>
@@ -225,7 +225,7 @@ function useLog(path, file, isWanted) {
 }
 
 /** Where the output of one attempt is, and what it has used. The output is fetched on request; until then, the last lines of a failure. */
-function Output({ log, path, hasRanks }) {
+function Output({ log, uses, path, hasRanks }) {
   const [isWanted, setWanted] = useState(false);
   const shown = useLog(path, log.path, isWanted);
   const text = shown?.text || log.last_lines;
@@ -233,9 +233,9 @@ function Output({ log, path, hasRanks }) {
     <p class="log">Attempt ${log.attempt}${hasRanks && `, rank ${log.rank}`}: <code>${log.machine}:${log.path}</code>
       ${log.devices && ` (devices ${log.devices.join(", ")})`}
       ${log.problem && ` (output is missing: ${log.problem})`}</p>
-    ${log.uses.length > 0 && html`<table class="uses" aria-label=${`Used by attempt ${log.attempt}`}>
+    ${uses.length > 0 && html`<table class="uses" aria-label=${`Used by attempt ${log.attempt}`}>
       <thead><tr><th>Resource</th><th>Asked for</th><th>Used</th></tr></thead>
-      <tbody>${log.uses.map((use) => html`<tr><td>${use.resource}</td><td>${use.asked ?? "none"}</td><td>${use.used}</td></tr>`)}</tbody>
+      <tbody>${uses.map((use) => html`<tr><td>${use.resource}</td><td>${use.asked ?? "none"}</td><td>${use.used}</td></tr>`)}</tbody>
     </table>`}
     <p><button type="button" onClick=${() => setWanted(!isWanted)}>${isWanted ? "Hide output" : "Show output"}</button></p>
     ${shown?.problem && html`<${Message} title=${shown.text ? "The output is not complete." : "The output cannot be fetched."}><p>${shown.problem}</p><//>`}
