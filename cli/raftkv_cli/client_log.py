@@ -6,7 +6,7 @@ They do not go through `logging`, whose import would take longer than a short `r
 from contextlib import contextmanager
 from typing import Iterator
 
-from raftkv.client.process.warning_output import WRITERS
+from raftkv.common.warning_output import WRITERS
 from raftkv_cli.output import write_message
 
 WAITING, TRYING = "still waiting", "still trying"

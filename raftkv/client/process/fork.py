@@ -16,7 +16,7 @@ from os import getpid
 from typing import Any, Callable, Protocol
 from weakref import WeakSet
 
-from raftkv.client.process.warning_output import WRITERS
+from raftkv.common.warning_output import WRITERS
 from raftkv.errors import NotHeld
 
 

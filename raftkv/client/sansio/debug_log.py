@@ -6,8 +6,8 @@ At debug level it shows new and lost connections, retries, and switches to anoth
 import sys
 from typing import TYPE_CHECKING, Final
 
-from raftkv.client.process.warning_output import WRITERS
 from raftkv.common.printable import printable
+from raftkv.common.warning_output import WRITERS
 from raftkv.errors import RaftKVError
 
 if TYPE_CHECKING:
