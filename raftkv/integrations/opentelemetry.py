@@ -18,6 +18,7 @@ from raftkv.client.recipes.base.block import Block
 from raftkv.client.recipes.base.names import printable
 from raftkv.client.sansio import tracing
 from raftkv.client.verbs.combined import AsyncVerbs
+from raftkv.common.guesses import mark_coroutine_wrappers
 from raftkv.errors import MissingExtra, NotAcquired, RaftKVError
 
 try:
@@ -80,6 +81,7 @@ class RaftKVInstrumentor:
         if self._replaced:
             return
         _tracer = trace.get_tracer("raftkv", raftkv.__version__, tracer_provider)
+        mark_coroutine_wrappers(AsyncVerbs)  # A blocking program has not loaded AsyncClient, which does that.
         for asynchronous, blocking in CALLS:
             for name, method in list(vars(asynchronous).items()):
                 if iscoroutinefunction(method) and not name.startswith("_"):

@@ -46,6 +46,10 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self._now_s if self._cluster is None else self._cluster.now_s
 
+    async def shutdown_default_executor(self, timeout: float | None = None) -> None:
+        """Ignores the timeout, which would pass in virtual time before a real thread has had its turn."""
+        await super().shutdown_default_executor()
+
     def _advance(self, seconds: float | None) -> None:
         """Called when all tasks wait. `seconds` is the time until the next timer, or None if there is no timer."""
         cluster = self._cluster
