@@ -3,6 +3,7 @@
 import asyncio
 import selectors
 import threading
+from importlib import import_module
 from typing import Any, Callable, Coroutine, TypeVar
 
 from raftkv.client.process import clock
@@ -45,6 +46,14 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     def time(self) -> float:
         return self._now_s if self._cluster is None else self._cluster.now_s
+
+    def run_in_executor(self, executor: Any, function: Any, *arguments: Any) -> Any:
+        """Does the imports of the leader's upkeep at once. Virtual minutes could pass while a real thread does them."""
+        if getattr(function, "args", ())[:1] != (import_module,):
+            return super().run_in_executor(executor, function, *arguments)
+        done = self.create_future()
+        done.set_result(function(*arguments))
+        return done
 
     async def shutdown_default_executor(self, timeout: float | None = None) -> None:
         """Ignores the timeout, which would pass in virtual time before a real thread has had its turn."""
