@@ -65,7 +65,7 @@ test-short-torch: torch network-tools
 # test-newest adds the replica and all recipes. NEWEST=python3.13 chooses another Python than 3.15.
 test-interpreter:
 	@$(MAKE) test-newest ON_NEWEST="-m interpreter"
-	@$(MAKE) test-newest ON_NEWEST="-m interpreter" NEWEST=$(OLDEST)
+	@if test -x $(OLDEST_BIN)/python; then $(OLDEST_BIN)/python examples/main_job.py; fi
 test-newest: newest
 	@if test -x $(OTHER)/bin/pytest; then $(MAKE) test-other; \
 	else echo "no $(NEWEST) here or on conda-forge: only $$($(BIN)/python -V) is tested"; fi

@@ -3,6 +3,7 @@
 # Long variations of what CI runs, and every planted bug.
 test-long:
 	@$(MAKE) test-long-units test-long-processes test-long-crowds test-expensive test-long-torch test-newest
+	@$(MAKE) test-newest NEWEST=$(OLDEST)
 test-long-units: $(DEV)
 	$(PYTEST) -n 2 --dist loadfile --tier long $(UNIT_TESTS) $(SIMULATION_TESTS) tests/differential tests/compatibility
 test-long-processes: $(DEV) network-tools
