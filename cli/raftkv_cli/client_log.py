@@ -1,6 +1,6 @@
 """Prints the client library's warnings, such as those about an outage, as the command line's messages on stderr.
 
-They do not go through `logging`, whose import would take longer than a short `raftkv lock` itself.
+They do not go through `logging`, whose import would delay each short `raftkv lock`.
 """
 
 from contextlib import contextmanager

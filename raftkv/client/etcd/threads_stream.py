@@ -9,7 +9,6 @@ The threads stay at most one response ahead of the caller, so gRPC's flow contro
 
 import queue
 import threading
-from queue import SimpleQueue
 from typing import Any, Callable, Iterator
 
 from raftkv.client.process import fork
@@ -20,7 +19,7 @@ class Stream:
 
     def __init__(self, start: Callable[[], Any]) -> None:
         self._responses: queue.SimpleQueue[Any] = queue.SimpleQueue()  # the last item is None or an exception
-        self._room: SimpleQueue[None] = SimpleQueue()
+        self._room: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._ended: SimpleQueue[None] = SimpleQueue()
         fork.new_thread("raftkv-stream", self._run, start).start()
 

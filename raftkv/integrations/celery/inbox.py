@@ -37,8 +37,8 @@ class Inbox:
             self._is_signalled = False
         items = []
         with suppress(queue.Empty):  # Another thread has taken the last one.
-            for _ in range(self._queue.qsize()):
-                items.append(self._queue.get_nowait())  # noqa: PERF401 (the items before an error are kept)
+            while not self._queue.empty():
+                items.append(self._queue.get_nowait())
         return items
 
     def put_back(self, items: list[Delivery | BaseException]) -> None:
