@@ -184,7 +184,7 @@ const Job = ({ data, path }) =>
     <h3>Payload</h3><pre tabindex="0">${data.payload || html`<em>empty</em>`}</pre>
     ${data.result && html`<h3>Result</h3><pre tabindex="0">${data.result}</pre>`}
     ${data.logs?.length > 0 && html`<h3>Output and use</h3>
-      ${data.logs.map((log, number) => html`<${Output} key=${log.path} log=${log} uses=${data.uses[number]} path=${path} hasRanks=${data.workers > 1} />`)}`}
+      ${data.logs.map((log, number) => html`<${Output} key=${log.path} log=${log} uses=${data.uses?.[number] ?? []} path=${path} hasRanks=${data.workers > 1} />`)}`}
     ${data.history?.length > 0 && html`<h3>History</h3>
       <ol class="timeline">${data.history.map((entry) => html`<li>
         <${State} name=${entry.state} /><span>${[entry.user ? `${entry.who} (user ${entry.user})` : entry.who, entry.text].filter(Boolean).join(": ")}</span>

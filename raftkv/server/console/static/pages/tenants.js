@@ -66,7 +66,7 @@ function Report({ by, data, resource }) {
     <section class="list"><${Table} label="Ranking" columns=${columns} rows=${ranking} id=${(row) => `:${row.tenant}`} /></section>
     <p class="quiet">Amount times hours times workers, of the attempts that have ended.
       ${!data.complete && " The member is still looking for queues."}</p>
-    ${Object.hasOwn(data.unused, resource) && html`<${Unused} by=${by} rows=${data.unused[resource]} resource=${resource} />`}`;
+    ${Object.hasOwn(data.unused ?? {}, resource) && html`<${Unused} by=${by} rows=${data.unused[resource]} resource=${resource} />`}`;
 }
 
 /** The member has sorted the rows. Those of which nothing was measured come last, and get no rank. */
