@@ -20,7 +20,7 @@ class Stream:
     def __init__(self, start: Callable[[], Any]) -> None:
         self._responses: queue.SimpleQueue[Any] = queue.SimpleQueue()  # the last item is None or an exception
         self._room: queue.SimpleQueue[None] = queue.SimpleQueue()
-        self._ended: SimpleQueue[None] = SimpleQueue()
+        self._ended: queue.SimpleQueue[None] = queue.SimpleQueue()
         fork.new_thread("raftkv-stream", self._run, start).start()
 
     @classmethod

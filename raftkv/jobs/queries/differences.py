@@ -7,7 +7,6 @@ if every command has it. Parts with a name are matched by that name, so an optio
 import asyncio
 import re
 from collections import Counter
-from os.path import commonprefix
 from typing import Final, Iterator, NamedTuple, Sequence, TypeAlias
 
 GAP: Final = "…"
@@ -80,7 +79,9 @@ def _with_gaps(command: str, shared: set[_Identity]) -> str:
 
 def _shortened(texts: Sequence[str]) -> list[str]:
     """Cut long texts. Their common start goes first, because long paths mostly differ at their end."""
-    skipped = len(commonprefix(texts)) - CONTEXT_LETTERS  # noqa: RUF071 (these are texts, not paths)
+    first, last = min(texts), max(texts)  # What these two have in common, all texts have.
+    common = next((place for place, letter in enumerate(first) if letter != last[place]), len(first))
+    skipped = common - CONTEXT_LETTERS
     if skipped > 0 and max(map(len, texts)) > DIFFERENT_LETTERS_MAX:
         texts = [GAP + text[skipped:] for text in texts]
     return [cut(text, DIFFERENT_LETTERS_MAX) for text in texts]
