@@ -110,6 +110,7 @@ async def test_commits_continue_and_the_log_is_kept(rig: Rig) -> None:
     await task
     assert held[0] == first
     assert held == sorted(held)
+    await rig.commit()  # If the writes have finished first, the new store has applied them, but not committed them.
     assert rig.storage.durable_applied_index == rig.storage.store.applied_index
 
 
