@@ -1,5 +1,5 @@
 # Two commands matter: `make run` and `make test`. Both need Python 3.13 to 3.15 and PyPI.
-# `make help` lists the targets that have a `##` comment. The others are in tools/*.mk.
+# `make help` lists each target, here or in tools/*.mk, whose line ends with `## GROUP: TEXT`. The others are steps of those.
 PYTHON ?= $(shell tools/choose_python.sh)
 VENV := .venv
 BIN := $(VENV)/bin
@@ -16,36 +16,41 @@ export PIP_USER := false
 MAKEFLAGS += --no-print-directory
 unexport PYTHONDONTWRITEBYTECODE  # otherwise each of many processes would compile raftkv again
 
-help:
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
-	@echo "Single parts are in tools/: ci.mk, long.mk, bench.mk and environments.mk."
+help: ## daily: this list
+	@list() { printf "$$2\n"; awk -F ":.*## $$1: " '/^[a-z]/ && NF == 2 { printf "  %-18s  %s\n", $$1, $$2 }' $(MAKEFILE_LIST); }; \
+	list daily "Daily work"; \
+	list ci "\nParts of CI"; \
+	list subject "\nTests of one subject"; \
+	list random "\nRandom runs"; \
+	list bench "\nBenchmarks (run nothing else meanwhile; bench/README.md describes them)"; \
+	list release "\nRelease"
 
-run: $(SERVER) ## load data, kill the leader, verify (KEEP=1 keeps the cluster up)
+run: $(SERVER) ## daily: load data, kill the leader, and verify (KEEP=1 keeps the cluster up)
 	@KEEP="$(KEEP)" $(BIN)/python examples/main_job.py
 
-test: $(TEST) ## the quick tests
+test: $(TEST) ## daily: the quick tests; three minutes
 	@$(PYTEST)
 
-test-all: ## CI: lint, quick and slow tests; as root, it installs packages
+test-all: ## daily: all that CI runs; as root, it installs packages; up to 30 minutes
 	@$(MAKE) test-first
 	@$(MAKE) test
 	@$(MAKE) test-rest
 
-setup: $(DEV) ## the virtual environment, with all tools for development
+setup: $(DEV) ## daily: the virtual environment, with all tools for development
 
-lint: check-style check-types ## style, layers of imports, and types
+lint: check-style check-types ## daily: style, layers of imports, and types
 
-generate: blocking-client etcd-stubs reference ## the blocking client, etcd's messages and the reference
+generate: blocking-client etcd-stubs reference ## daily: write the blocking client, etcd's messages and the generated parts of the reference
 
-docs: $(DEV) ## the manual as a site with search, in build/site
+docs: $(DEV) ## daily: the manual as a site with search, in build/site
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 	@echo "to read it: $(PYTHON) -m http.server --bind 127.0.0.1 --directory build/site"
 
 # Its rows run side by side, so what they share is installed first.
-release-check: $(DEV) test-packages ## the long tests and other environments; resumes where it stopped
+release-check: $(DEV) test-packages ## release: the long tests and other environments; resumes where it stopped; two hours
 	@$(BIN)/python tools/release_check.py $(TARGETS)
 
-clean: ## remove what was built, the virtual environment included
+clean: ## daily: remove what was built, the virtual environment included
 	rm -rf $(VENV) build dist *.egg-info .coverage .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 

@@ -10,8 +10,6 @@ UNIT_TESTS := $(addprefix tests/,unit paper scenarios tidy contract/cli contract
 SIMULATION_TESTS := tests/sim tests/properties
 PROCESS_TESTS := $(addprefix tests/,integration contract/processes jepsen etcd_clients monitoring browser)
 
-check: lint test
-
 # mypy uses one core, so what the tests need is installed beside it.
 test-first:
 	@$(MAKE) check-style
@@ -30,30 +28,29 @@ test-in-foreground:
 test-in-background:
 	@nice -10 $(MAKE) --jobs=2 --output-sync test-simulations compiled-units docs
 
-check-style: $(DEV)
+check-style: $(DEV) ## ci: ruff and the layers of imports
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	PYTHONPATH=jepsen-like $(BIN)/lint-imports
-check-types: $(DEV)
+check-types: $(DEV) ## ci: mypy
 	$(BIN)/mypy
 
-test-slow-units: $(DEV)
+test-slow-units: $(DEV) ## ci: the slow tests of single modules, recipes and the manual
 	$(PYTEST) $(PARALLEL) --tier slow $(UNIT_TESTS)
 
-test-simulator: test-simulations test-differential
-test-simulations: $(DEV)
+test-simulations: $(DEV) ## ci: the slow tests of the simulator and of properties, with fixed seeds
 	$(PYTEST) --tier slow $(SIMULATION_TESTS)
-test-differential: $(DEV)
+test-differential: $(DEV) ## ci: the same requests to raftkv and to a real etcd, with fixed seeds
 	$(PYTEST) --tier slow tests/differential
 
-test-processes: $(DEV) test-packages promtool
+test-processes: $(DEV) test-packages promtool ## ci: real members: faults, etcd's clients, alerts, the console, old data and PyTorch
 	$(PYTEST) $(PROCESSES) --tier slow -m "not crowd" $(PROCESS_TESTS)
 	@$(MAKE) --jobs --output-sync test-old-data test-short-torch
 # Dozens of clients in one process renew leases of two seconds, so nothing runs beside these.
-test-crowds: $(DEV) network-tools
+test-crowds: $(DEV) network-tools ## ci: the tests with many clients, which need the machine to themselves
 	$(PYTEST) --tier slow -m crowd $(PROCESS_TESTS)
 # The stored members have fixed ports, so these run one at a time.
-test-old-data: $(DEV)
+test-old-data: $(DEV) ## ci: the data, interfaces and pickles of earlier releases
 	$(PYTEST) --tier slow tests/compatibility
 
 TORCH_PYTEST := PYTHONPATH="$(CURDIR)/$(TORCH)" $(PYTEST) -rfEs
@@ -62,11 +59,11 @@ test-short-torch: torch network-tools
 	$(TORCH_PYTEST) $(PARALLEL) --tier slow -m "not crowd" tests/pytorch
 
 # What a signal handler can interrupt, what a stack frame holds and what an annotation means change with the interpreter.
-# test-newest adds the replica and all recipes. NEWEST=python3.13 chooses another Python than 3.15.
+# test-newest adds the replica and all recipes.
 test-interpreter:
 	@$(MAKE) test-newest ON_NEWEST="-m interpreter"
 	@if test -x $(OLDEST_BIN)/python; then $(OLDEST_BIN)/python examples/main_job.py; fi
-test-newest: newest
+test-newest: newest ## subject: the client and the replica on Python 3.15 (NEWEST=python3.13 chooses another)
 	@if test -x $(OTHER)/bin/pytest; then $(MAKE) test-other; \
 	else echo "no $(NEWEST) here or on conda-forge: only $$($(BIN)/python -V) is tested"; fi
 
@@ -80,7 +77,7 @@ test-other:
 # The paths are those of the last release.
 RELEASED_PART := $(addprefix tests/contract/,cli client recipes) --ignore tests/contract/recipes/test_testing.py \
 	$(patsubst %,tests/contract/processes/test_%.py,first_pages job_command job_work large_requests lock_command)
-test-released-part: $(DEV)
+test-released-part: $(DEV) ## ci: a part of the last release's tests on this version
 	$(BIN)/python -m tests.released $(PYTEST_OPTIONS) $(CI_TIERS) -n 2 --dist loadfile --only-changed $(RELEASED_PART)
 
 # The modules of this build are found before those of the checkout.
@@ -93,6 +90,5 @@ compiled-units: compiled
 compiled-main-job: compiled
 	$(BIN)/python examples/main_job.py
 
-# Which lines the tests without real processes reach, also as pages in build/coverage.
-coverage: $(DEV)
+coverage: $(DEV) ## daily: the lines that tests without real processes reach, also in build/coverage
 	$(PYTEST) $(PARALLEL) $(CI_TIERS) $(UNIT_TESTS) $(SIMULATION_TESTS) --cov --cov-report=term --cov-report=html

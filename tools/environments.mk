@@ -6,7 +6,7 @@ test-packages:
 network-tools:
 	@tools/install_packages.sh network
 
-browser:
+browser: ## subject: install the browser for the console's tests in tests/browser
 	@tools/install_packages.sh browser
 
 promtool: $(DEV)
@@ -82,14 +82,13 @@ reference: $(DEV)
 etcd-stubs: $(DEV)
 	$(BIN)/python tools/generate_etcd_stubs.py
 
-# constraints.txt, from the newest version of everything; run the tests before you commit it.
-versions:
+versions: ## release: write constraints.txt from the newest packages; test before you commit it
 	@head -1 constraints.txt > constraints.new
 	@rm -rf $(VENV)/newest && $(PYTHON) -m venv $(VENV)/newest
 	$(VENV)/newest/bin/pip install $(PIP_OPTIONS) '.[dev]'
 	@$(VENV)/newest/bin/pip freeze --exclude raftkv >> constraints.new
 	@rm -rf $(VENV)/newest && mv constraints.new constraints.txt
 
-wheel: $(DEV) ## a compiled wheel in dist/; needs a C compiler
+wheel: $(DEV) ## release: a compiled wheel in dist/; needs a C compiler
 	@RAFTKV_COMPILE=1 $(BIN)/pip wheel $(PIP_OPTIONS) --no-deps --no-build-isolation --wheel-dir dist .
 	@echo "for $$($(BIN)/python -V): $$(ls -t dist/raftkv-*.whl | head -1)"

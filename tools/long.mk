@@ -1,7 +1,6 @@
 # The long tests, other environments, and runs from fresh seeds. tools/release_check.py lists what a release needs.
 
-# Long variations of what CI runs, and every planted bug.
-test-long:
+test-long: ## release: the long variations of CI's tests, and every bug that is planted in the simulator
 	@$(MAKE) test-long-units test-long-processes test-long-crowds test-expensive test-long-torch test-newest
 	@$(MAKE) test-newest NEWEST=$(OLDEST)
 test-long-units: $(DEV)
@@ -16,7 +15,7 @@ test-long-processes: $(DEV) network-tools
 test-long-crowds: $(DEV) network-tools
 	$(PYTEST) --tier long -m crowd $(PROCESS_TESTS)
 
-test-torch: ## PyTorch on a real cluster: store, torchrun, torchft
+test-torch: ## subject: PyTorch on a real cluster: the store, torchrun and torchft
 	@$(MAKE) test-short-torch test-long-torch
 test-long-torch:
 	@$(MAKE) torch-files torch-replicas
@@ -27,45 +26,39 @@ torch-replicas: torch network-tools
 	$(TORCH_PYTEST) -n 2 -m crowd tests/pytorch
 
 MINUTES ?= 60
-sim: $(DEV) ## simulated clusters, from fresh seeds (MINUTES=60 FLAGS=--leases)
+sim: $(DEV) ## random: simulated clusters (MINUTES=60 FLAGS=--leases)
 	$(BIN)/python -m tests.sim --minutes $(MINUTES) $(FLAGS)
 
-sim-networks: $(DEV) ## both clients on simulated balancers and slow links (MINUTES=60)
+sim-networks: $(DEV) ## random: both clients on simulated balancers and slow links (MINUTES=60)
 	$(BIN)/python -m tests.sim.networks --minutes $(MINUTES) $(FLAGS)
 
-sim-slow: $(DEV) ## simulated members with a slow CPU, disk or link (MINUTES=60)
+sim-slow: $(DEV) ## random: simulated members with a slow CPU, disk or link (MINUTES=60)
 	$(BIN)/python -m tests.sim.slow --minutes $(MINUTES) $(FLAGS)
 
-sim-overload: $(DEV) ## simulated floods, and mixed loads that fit (MINUTES=60)
+sim-overload: $(DEV) ## random: simulated floods, and mixed loads that must not be shed (MINUTES=60)
 	$(BIN)/python -m tests.sim.overload --minutes $(MINUTES) $(FLAGS)
 
-sim-fleet: $(DEV) ## simulated weeks of `job work` on mixed fleets (MINUTES=60)
+sim-fleet: $(DEV) ## random: simulated weeks of `job work` on mixed fleets (MINUTES=60)
 	$(BIN)/python -m tests.sim.fleet --minutes $(MINUTES) $(FLAGS)
 
-soak: $(DEV) network-tools ## all randomized tests, from fresh seeds (MINUTES=60)
+soak: $(DEV) network-tools ## random: all randomized tests in turn (MINUTES=60)
 	$(BIN)/python -m tests.soak --minutes $(MINUTES)
 
-jepsen: $(DEV) network-tools ## real members under real faults (MINUTES=60 FLAGS="--nodes 5")
+jepsen: $(DEV) network-tools ## random: real members under real faults (MINUTES=60 FLAGS="--nodes 5")
 	$(BIN)/python jepsen-like --time $$(( $(MINUTES) * 60 )) $(FLAGS)
 
 SEEDS ?= 1000
-# Random requests to the store and to a real etcd (SEEDS=1000).
-differential: $(DEV)
+differential: $(DEV) ## random: random requests to the store and to a real etcd (SEEDS=1000)
 	$(BIN)/python -m tests.differential --seeds $(SEEDS)
 
-# The same through gRPC and JSON, with watches and users (SEEDS=1000 of each).
-differential-protocols: $(DEV)
-	$(BIN)/python -m tests.differential.protocols all --seeds $(SEEDS)
-
 FLIPS ?= 1000
-# Bits flip in the files of members under load (FLIPS=1000); an hour.
-test-damage: $(DEV)
+test-damage: $(DEV) ## random: flipped bits in the files of members under load (FLIPS=1000); an hour
 	FLIPS=$(FLIPS) $(PYTEST) -raP -n 2 --tier long tests/integration/test_flipped_bits.py
 
 MERGE_MINUTES ?= 10
 # The examples of docs/merges.md and the merge platform, while schedulers, machines and members fail; ten minutes.
 # Then merges with `keep` and undos run for MERGE_MINUTES: on a small disk, which needs root, and beside those of 0.9.
-test-merges: $(DEV)
+test-merges: $(DEV) ## subject: the examples of merges, while schedulers, machines and members fail; 20 minutes
 	$(BIN)/pip install $(PIP_OPTIONS) pyarrow==27.0.0 fsspec==2026.9.0
 	SEEDS=30 $(PYTEST) -n 2 tests/unit/locks/test_interrupted_merges.py
 	$(PYTEST) --tier long tests/contract/processes/test_adding_merges.py
@@ -73,80 +66,71 @@ test-merges: $(DEV)
 	MERGE_MINUTES=$(MERGE_MINUTES) $(PYTEST) -raP -n 2 --tier long tests/integration/test_lasting_merges.py
 
 SEED ?= 1
-# The most expensive legal requests to members with 512 MiB (SEED=1); needs root; eight minutes.
-test-expensive: $(DEV)
+test-expensive: $(DEV) ## subject: the most expensive requests to members with 512 MiB (SEED=1); needs root; eight minutes
 	SEED=$(SEED) $(PYTEST) -raP tests/integration/test_expensive_requests.py
 
-# Three teams on eight machines of `job work`, while workers, machines and members fail; ten minutes.
-test-week: $(DEV)
+test-week: $(DEV) ## subject: three teams on eight machines of `job work`, with failures; ten minutes
 	$(PYTEST) -raP tests/integration/test_week.py
 
 TIMES ?= 20
 REPEATED := $(MAKE) test-processes  # `make -n` would run a recipe that names MAKE itself
-# `test-processes` TIMES=20 times while every core is busy, until it fails; three hours.
-steady: $(DEV)
+steady: $(DEV) ## ci: find flaky tests: repeat test-processes on busy cores (TIMES=20); three hours
 	@trap 'kill $$busy' EXIT; trap 'exit 1' INT TERM; \
 	for core in $$(seq $$(nproc)); do (while :; do :; done) & busy="$$busy $$!"; done; \
 	for time in $$(seq $(TIMES)); do echo "$$time of $(TIMES)"; $(REPEATED) || exit; done
 
-# Celery, filelock, OpenTelemetry and the orchestrators in their newest releases, and the training frameworks.
-test-integrations: $(DEV)
+test-integrations: $(DEV) ## subject: the newest Celery, filelock and OpenTelemetry; test-frameworks and test-orchestrators
 	$(PYTHON) -m venv --clear $(VENV)/integrations
 	$(VENV)/integrations/bin/pip install $(PIP_OPTIONS) --upgrade --upgrade-strategy eager -e '.[dev]' flower
 	$(VENV)/integrations/bin/pytest $(PYTEST_OPTIONS) $(CI_TIERS) \
 		tests/integration/test_celery*.py $(addprefix tests/contract/processes/test_,filelock.py opentelemetry.py)
 	@$(MAKE) test-orchestrators test-frameworks
 
-# The part of `test-integrations` for accelerate, Trainer and Lightning; five minutes.
-test-frameworks: $(DEV) $(FRAMEWORKS)/.installed
+test-frameworks: $(DEV) $(FRAMEWORKS)/.installed ## subject: preemption with accelerate, Trainer and Lightning; needs root; five minutes
 	FRAMEWORKS="$(FRAMEWORKS)" $(PYTEST) tests/frameworks
 
 # Each has an environment of its own: together they pin hundreds of packages.
-# The part of `test-integrations` for Airflow, Prefect and Dagster; fifteen minutes.
-test-orchestrators: $(DEV)
+test-orchestrators: $(DEV) ## subject: Airflow, Prefect and Dagster; 15 minutes
 	for name in airflow prefect dagster; do $(PYTHON) -m venv --clear $(VENV)/$$name && \
 		$(VENV)/$$name/bin/pip install $(PIP_OPTIONS) --upgrade --upgrade-strategy eager -e ".[$$name]" || exit; done
 	$(PYTEST) tests/orchestrators
 
-# etcdctl and etcd's libraries (SERVERS_UNDER_TEST=raftkv,etcd); ten minutes.
-test-etcd-clients: $(DEV) network-tools
+test-etcd-clients: $(DEV) network-tools ## subject: etcdctl and etcd's libraries (SERVERS_UNDER_TEST=raftkv,etcd); ten minutes
 	$(PYTEST) $(PARALLEL) tests/etcd_clients --ignore tests/etcd_clients/test_patroni.py
 
-# PostgreSQL under Patroni 4, with raftkv as its etcd.
-test-patroni: $(DEV)
+test-patroni: $(DEV) ## subject: PostgreSQL under Patroni 4, with raftkv as its etcd
 	@tools/install_packages.sh postgresql
 	$(PYTEST) -rs tests/etcd_clients/test_patroni.py
 
 # `job dispatch` on two nodes of Slurm 22.05 and 24.11, a whole platform, and copies of 0.8's example; needs root; 20 minutes.
 # TEST_SLURM_ROUNDS=20 repeats the table of interruptions, and TEST_SLURM_OUTAGE_S=600 makes the outage longer.
-test-slurm: $(DEV) torch
+test-slurm: $(DEV) torch ## subject: `job dispatch` on real Slurm; needs root; 20 minutes
 	@tools/install_packages.sh slurm
 	$(PYTEST) tests/slurm tests/integration/test_runners.py
 
 # Kubernetes with raftkv as its etcd, and the Helm chart, the runbooks and `job dispatch`, also on real kubelets; needs micromamba
 # and root; 17 minutes.
-test-kubernetes: $(DEV)
+test-kubernetes: $(DEV) ## subject: the Helm chart, its runbooks and `job dispatch`; needs root and micromamba; 17 minutes
 	@tools/install_packages.sh kubernetes
 	$(PYTEST) -rs tests/kubernetes
 
 # Only the server and the wire format are compiled. Compiled code checks types, so each path into it runs on real members.
 COMPILED_PATHS := auth_protocols backup bad_bytes bad_requests build defrag disk etcd_services fuzz_protocols gateway grpc \
 	grpc_streams http_keys kill leadership leases limits membership no_store recovery self_repair shutdown snapshot tls watch
-test-compiled: check-compiled network-tools ## the server's tests on the compiled build
+test-compiled: check-compiled network-tools ## subject: the server's tests on the compiled build
 	$(ON_COMPILED) -n 2 --dist loadfile -m "not compiled" $(addprefix tests/,unit/server unit/wire paper scenarios)
 	$(ON_COMPILED) $(PARALLEL) $(COMPILED_PATHS:%=tests/integration/test_%.py) tests/compatibility/test_old_data.py
 
 # The old version is built once, in .venv/versions.
 OLD ?=
-test-upgrade: $(DEV) ## the last release beside this version (OLD=COMMIT for another)
+test-upgrade: $(DEV) ## release: members and clients of the last release beside this version (OLD=COMMIT for another)
 	OLD="$(OLD)" $(PYTEST) $(PARALLEL) tests/upgrade
 
 PART ?=
-test-released: $(DEV) ## the last release's tests on this version (PART="-k sweeps")
+test-released: $(DEV) ## release: the last release's tests on this version (PART="-k sweeps")
 	$(BIN)/python -m tests.released $(PYTEST_OPTIONS) $(PARALLEL) -m "not crowd" -k "not (merge_platform and long)" $(PART)
 
-# Unit tests and adapters with the oldest Python and the lowest versions that pyproject.toml allows; ten minutes.
-test-lowest: oldest
+test-lowest: oldest ## release: the oldest Python and the lowest versions that pyproject.toml allows; ten minutes
 	$(OLDEST_BIN)/python -m venv --clear $(VENV)/lowest
 	$(BIN)/python tools/lowest_versions.py > $(VENV)/lowest/requirements.txt
 	$(VENV)/lowest/bin/pip install --quiet -r $(VENV)/lowest/requirements.txt -e . \
@@ -156,20 +140,17 @@ test-lowest: oldest
 		$(addprefix tests/contract/,client recipes cli/test_cli_cert.py) \
 		tests/integration/test_celery*.py $(addprefix tests/contract/processes/test_,filelock.py opentelemetry.py)
 
-# The last commit from a wheel, an archive and a git URL, with each extra alone.
-test-installs: $(DEV)
+test-installs: $(DEV) ## release: install the last commit from a wheel, an archive and a git URL, with each extra alone
 	$(PYTEST) tests/installs
 
-# GitHub's workflow, with actionlint; needs micromamba.
-check-workflow: | venv
+check-workflow: | venv ## subject: GitHub's workflow, with actionlint; needs micromamba
 	@tools/install_packages.sh --conda "$(CURDIR)/$(VENV)/actionlint" actionlint
 	$(VENV)/actionlint/bin/actionlint .github/workflows/*.yml
 
 # The compose cluster; needs a Docker engine, or RAFTKV_E2E_ENGINE=1 as root, with micromamba.
-test-compose: oldest network-tools
+test-compose: oldest network-tools ## subject: the compose cluster; needs a Docker engine
 	$(PYTEST) tests/e2e -k "not runbooks"
 
-# The runbooks for systemd and compose, word for word; about half an hour. test-kubernetes has those for Kubernetes.
-test-runbooks: oldest network-tools
+test-runbooks: oldest network-tools ## subject: the runbooks for systemd and compose, word for word; half an hour
 	@tools/install_packages.sh systemd
 	$(PYTEST) tests/systemd tests/e2e -k "systemd or runbooks"
