@@ -15,12 +15,14 @@ OF_USERS = {
     "checkpoints.py",
 }
 """Files that exist on the machines of users only."""
+ABOUT_EARLIER_VERSIONS = {"CHANGELOG.md", "upgrading-older.md"}
+"""These pages may name files that only earlier versions had."""
 
 
 @pytest.fixture(scope="module")
 def pages(project):
-    """The text of each page without its examples. The change log names files of earlier versions."""
-    found = {path for pattern in PAGES for path in project.glob(pattern) if path.name != "CHANGELOG.md"}
+    """The text of each page without its examples."""
+    found = {path for pattern in PAGES for path in project.glob(pattern)}
     assert len(found) > 20
     return {path: re.sub(r"```.*?```", "", path.read_text(), flags=re.DOTALL) for path in sorted(found)}
 
@@ -50,6 +52,7 @@ def test_files_that_are_named_exist(project, pages):
     missing = [
         f"{page.relative_to(project)}: {name}"
         for page, text in pages.items()
+        if page.name not in ABOUT_EARLIER_VERSIONS
         for name in set(re.findall(r"`([\w./-]+\.(?:py|md|toml|ya?ml|proto))`", text)) - OF_USERS
         if not any(file == name or file.endswith("/" + name) for file in files)
     ]
@@ -77,12 +80,14 @@ def test_pages_and_headings_that_messages_and_comments_name_exist(project):
     assert broken == []
 
 
-# Installed members, clients and charts go on printing these, whatever today's messages say. The list only grows.
+# Installed members, clients and charts go on printing these, and copied manifests name them, whatever today's texts
+# say. The list only grows.
 IN_RELEASED_MESSAGES = """
     auth.md members.md monitoring.md backups.md#restore-a-backup troubleshooting.md#full-disks
     kubernetes.md#client-certificates kubernetes.md#grow-the-volumes kubernetes.md#upgrade-while-a-member-is-down
     tls.md#change-an-address tls.md#keep-clients-from-the-peer-port tls.md#replace-the-cas
     reference/errors.md reference/operations.md#revisions-after-a-restore
+    deployment.md job-state.md upgrading.md workers.md reference/configuration.md
 """
 
 
@@ -90,3 +95,8 @@ IN_RELEASED_MESSAGES = """
 def test_the_links_of_released_messages_and_alerts_lead_somewhere(project, link):
     name, _, anchor = link.partition("#")
     assert anchor in {"", *anchors((project / "docs" / name).read_text())}
+
+
+@pytest.mark.parametrize("page", ["deployment.md", "errors.md", "repairs.md"])
+def test_the_pages_that_messages_up_to_0_4_name_have_a_successor(project, page):
+    assert re.search(rf"^\|.*docs/{page}.*\| \[", (project / "docs/upgrading-older.md").read_text(), re.MULTILINE)
