@@ -9,7 +9,7 @@ network-tools:
 browser: ## subject: install the browser for the console's tests in tests/browser
 	@tools/install_packages.sh browser
 
-promtool: $(DEV)
+promtool: $(DEV) ## subject: install promtool for the tests of alerts and the dashboard in tests/monitoring
 	@tools/install_packages.sh promtool
 
 NEWEST ?= python3.15
