@@ -67,7 +67,7 @@ def test_only_the_support_module_knows_internals():
     paths = sorted(set(CONTRACT.rglob("*.py")) - {CONTRACT / "support.py"})
     found = {str(path.relative_to(TESTS)): list(internals_in(path.read_text())) for path in paths}
     assert len(found) > 50
-    assert {name: uses for name, uses in found.items() if uses} == {}, "see 'The last release' in CONTRIBUTING.md"
+    assert {name: uses for name, uses in found.items() if uses} == {}, "see 'Contract tests' in tests/README.md"
 
 
 @pytest.mark.parametrize(
