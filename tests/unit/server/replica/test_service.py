@@ -3,6 +3,7 @@
 import msgpack
 import pytest
 
+from raftkv.client.sansio import pool_requests
 from raftkv.common.limits import Limits
 from raftkv.errors import (
     Corruption,
@@ -18,8 +19,9 @@ from raftkv.errors import (
     Unreachable,
 )
 from raftkv.server.raft.effects import ReadReady, RoleChange
-from raftkv.server.replica.groups import SINK_DISCONNECTED, SINK_READY, SINK_STALLED
+from raftkv.server.replica.groups import SINK_DISCONNECTED, SINK_READY, SINK_STALLED, Group
 from raftkv.server.replica.service import OLD_LEADER_GRACE_DIVISOR, SWEEP_INTERVAL_MS
+from raftkv.wire import builders
 from raftkv.wire.commands import CREATE_CLUSTER, EXPIRE_SESSIONS, FAILED, OK, PUBLISH_MEMBER, decode_batch, failure
 from raftkv.wire.pools import POOL_TICK
 from raftkv.wire.settings import Settings
@@ -499,3 +501,31 @@ def test_replicated_time_continues_where_the_log_ended_and_not_with_a_new_leader
     bench.service.submit_writes(put_group(sink, "after"))
     bench.step(now_ms=105)
     assert decode_batch(bench.proposed[1].data)[0] == 70_100
+
+
+def test_a_follower_counts_the_wait_for_a_pool_in_an_idle_cluster_but_not_across_an_election():
+    bench = Bench()
+
+    def waited_ms():
+        sink, reads = ResponseRecorder(), [pool_requests.why("b"), pool_requests.queue()]
+        bench.service.submit_reads(Group(sink, [1, 2], reads, deadline_ms=10**6))
+        bench.step(now_ms=bench.service.now_ms)
+        bench.service.on_reads_ready([ReadReady(bench.service._pending_reads._context, 0)])
+        bench.step(now_ms=bench.service.now_ms)
+        (explained,), (listed,) = sink.answers
+        return explained[2]["waited_ms"], listed[2][-1]["waited_ms"]
+
+    commands = [builders.lease_grant(600_000, lease=7)]
+    commands += [pool_requests.set_pool("p", {"capacity": {"gpu": 1}}, None, create=True)]
+    commands += [pool_requests.request(name, 7, {"p": {"gpu": 1}}, {}) for name in "ab"]
+    bench.service.submit_writes(Group(ResponseRecorder(), [1, 2, 3, 4], commands, deadline_ms=10**6))
+    bench.step(now_ms=0)
+    bench.apply_next()
+    bench.follow(2)
+    bench.service.on_role_change(RoleChange("follower", bench.raft.term, 2))
+    tick_until(bench, 5_100)
+    assert waited_ms() == (5_000, 5_000)
+    bench.raft.become_follower(bench.raft.term + 1, 2)
+    assert waited_ms() == (0, 0), "the new leader's clock begins at the last entry, too"
+    tick_until(bench, 7_200)
+    assert waited_ms() == (2_000, 2_000)
