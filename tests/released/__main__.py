@@ -45,9 +45,7 @@ def main(arguments):
         passed, failed = read_outcomes(tree)
     found = problems(exit_code=exit_code, tests=tests, passed=passed, failed=failed, differences=differences)
     if found:
-        print(
-            *found, f"The tests of release {LAST_RELEASE} FAILED: see 'Contract tests' in tests/README.md.", sep="\n"
-        )
+        print(*found, f"The tests of release {LAST_RELEASE} FAILED: see 'Contract tests' in tests/README.md.", sep="\n")
         return 1
     print(f"The tests of release {LAST_RELEASE} passed: {len(passed)} as released, {len(failed)} listed differences.")
     return 0
