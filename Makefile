@@ -1,5 +1,5 @@
 # Two commands matter: `make run` and `make test`. Both need Python 3.13 to 3.15 and PyPI.
-# `make help` lists each target, here or in tools/*.mk, whose line ends with `## GROUP: TEXT`. The others are steps of those.
+# `make help-all` lists each target, here or in tools/*.mk, whose line ends with `## GROUP: TEXT`. The others are steps of those.
 PYTHON ?= $(shell tools/choose_python.sh)
 VENV := .venv
 BIN := $(VENV)/bin
@@ -16,22 +16,27 @@ export PIP_USER := false
 MAKEFLAGS += --no-print-directory
 unexport PYTHONDONTWRITEBYTECODE  # otherwise each of many processes would compile raftkv again
 
-help: ## daily: this list
-	@list() { printf "$$2\n"; awk -F ":.*## $$1: " '/^[a-z]/ && NF == 2 { printf "  %-18s  %s\n", $$1, $$2 }' $(MAKEFILE_LIST); }; \
-	list daily "Daily work"; \
+LIST := list() { printf "$$2\n"; awk -F ":.*\#\# $$1: " '/^[a-z]/ && NF == 2 { printf "  %-" width "s  %s\n", $$1, $$2 }' \
+	width=$${3:-18} $$makefiles; }
+
+help:
+	@makefiles="$(MAKEFILE_LIST)"; $(LIST); list daily "Daily work" 8
+
+help-all: help ## daily: also the parts of CI, long tests, benchmarks and the release
+	@makefiles="$(MAKEFILE_LIST)"; $(LIST); \
 	list ci "\nParts of CI"; \
 	list subject "\nTests of one subject"; \
 	list random "\nRandom runs"; \
 	list bench "\nBenchmarks (run nothing else meanwhile; bench/README.md describes them)"; \
 	list release "\nRelease"
 
-run: $(SERVER) ## daily: load data, kill the leader, and verify (KEEP=1 keeps the cluster up)
+run: $(SERVER) ## daily: load data, kill the leader, verify (KEEP=1 keeps the cluster up)
 	@KEEP="$(KEEP)" $(BIN)/python examples/main_job.py
 
 test: $(TEST) ## daily: the quick tests; three minutes
 	@$(PYTEST)
 
-test-all: ## daily: all that CI runs; as root, it installs packages; up to 30 minutes
+test-all: ## daily: all that CI runs; as root, it installs packages; 30 minutes
 	@$(MAKE) test-first
 	@$(MAKE) test
 	@$(MAKE) test-rest
@@ -40,7 +45,7 @@ setup: $(DEV) ## daily: the virtual environment, with all tools for development
 
 lint: check-style check-types ## daily: style, layers of imports, and types
 
-generate: blocking-client etcd-stubs reference ## daily: write the blocking client, etcd's messages and the generated parts of the reference
+generate: blocking-client etcd-stubs reference ## daily: write the blocking client, etcd's messages and the reference
 
 docs: $(DEV) ## daily: the manual as a site with search, in build/site
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict

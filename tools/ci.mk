@@ -90,5 +90,5 @@ compiled-units: compiled
 compiled-main-job: compiled
 	$(BIN)/python examples/main_job.py
 
-coverage: $(DEV) ## daily: the lines that tests without real processes reach, also in build/coverage
+coverage: $(DEV) ## daily: the lines that tests without processes reach, in build/coverage
 	$(PYTEST) $(PARALLEL) $(CI_TIERS) $(UNIT_TESTS) $(SIMULATION_TESTS) --cov --cov-report=term --cov-report=html

@@ -31,7 +31,7 @@ def targets(makefiles):
 def help_text(project):
     # Below `make test`, these variables would pass that make's options on.
     environment = {name: value for name, value in os.environ.items() if not name.startswith("MAKE")}
-    return subprocess.check_output(["make", "help"], cwd=project, env=environment, text=True, timeout=60)
+    return subprocess.check_output(["make", "help-all"], cwd=project, env=environment, text=True, timeout=60)
 
 
 def targets_named_in(page):
@@ -50,7 +50,7 @@ def test_each_target_is_listed_or_used(project, makefiles, targets, help_text):
     called = re.findall(r"\$\(MAKE\)([^;&\n]*)", makefiles)
     released = runpy.run_path(str(project / "tools" / "release_check.py"))["TARGETS"]
     unused = targets - {*listed, *released, *" ".join(prerequisites + called).split()}
-    assert unused == set(), "end the target's line with `## GROUP: TEXT` for `make help`, or delete the target"
+    assert unused == set(), "end the target's line with `## GROUP: TEXT` for `make help-all`, or delete the target"
 
 
 def test_the_help_has_short_lines(help_text):
