@@ -313,7 +313,7 @@ async def _indexed(call: RouteCall, prefix: bytes, found: _Page, state: str) -> 
 def _cursor(number: bytes) -> int:
     """Parse one numeric field of a page cursor; 0 if the field is empty. Raises InvalidRequest."""
     if not (number.isdigit() or not number) or len(number) > 18:
-        raise InvalidRequest("after must be the next of a page of jobs")
+        raise InvalidRequest("'after' must be the value of 'next' from a page of jobs")
     return int(number or 0)
 
 

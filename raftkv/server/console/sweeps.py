@@ -67,7 +67,7 @@ def _choice(call: RouteCall, parameter: str, choices: Sequence[str]) -> str:
 
 def _offset(cursor: bytes) -> int:
     if cursor and not (cursor.isdigit() and len(cursor) < 10):
-        raise InvalidRequest("after must be the next of a page of this sweep")
+        raise InvalidRequest("'after' must be the value of 'next' from a page of this sweep")
     return int(cursor or 0)
 
 

@@ -65,7 +65,7 @@ function Console() {
           ${name === "" && problems > 0 && html`<span class="alarm">${problems}<span class="unseen"> problems</span></span>`}</a>`)}
       </nav>
       <footer>
-        <span>You look at member <b>${session.member}</b></span>
+        <span>Viewing member <b>${session.member}</b></span>
         ${session.user && html`<span>as <b>${session.user}</b></span><button type="button" onClick=${logOut}>Log out</button>`}
       </footer>
     </header>

@@ -30,7 +30,7 @@ export function QueueFailures({ queue: { id, kind, counts, failures } }) {
     if (!counts) return html`<span class="quiet">counting …</span>`;
     if (!counts.failed) return html`<span class="quiet">none</span>`;
     return html`<div><a class="failures" href=${link(["queues", id], { state: "failed" })}>
-      <${State} name="failed">${count(counts.failed)} failed<//></a><small class="scope">at any time, because items have no times</small></div>`;
+      <${State} name="failed">${count(counts.failed)} failed<//></a><small class="scope">in total, because items have no timestamps</small></div>`;
   }
   if (!failures) return html`<span class="quiet">not searched yet</span>`;
   const found = Object.entries(failures.counts).filter(([, number]) => number);

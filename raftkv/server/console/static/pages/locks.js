@@ -93,7 +93,7 @@ function Lock({ data }) {
     ${holders.length === 1 && html`<${Holder} holder=${holders[0]} />`}
     ${holders.length > 1 && html`<${Table} label="Holders" columns=${[...HOLDERS, ...extra(holders)]}
       rows=${holders} id=${(row) => row.token} />`}
-    ${holders[0]?.lease && html`<p class="note">If ${holders.length === 1 ? "the" : "a"} holder hangs, this command takes it away:</p>
+    ${holders[0]?.lease && html`<p class="note">If ${holders.length === 1 ? "the" : "a"} holder hangs, this command forces a release:</p>
       <${Command} text=${breakCommand(data)} />`}
     ${holders.length === 0 && data.kind !== "barrier" && html`<p class="quiet">Nobody holds it.</p>`}
     ${kindText(data) === "lock or election" && html`<p class="note">If it is an election, the holder is the leader.</p>`}

@@ -96,7 +96,7 @@ function Queue({ queue, job, query: { state = "", search = "", sweep = "", show 
     ${found?.paused && html`<${Message} icon="clock" title="This queue is paused.">
       <p>Its jobs start after this command: <${Command} text=${raftkv(`job resume --queue ${quoted(found.name)}`)} /></p><//>`}
     ${found?.set_aside?.length > 0 && html`<${Message} title="Job after job has failed on ${found.set_aside.join(", ")}.">
-      <p>So other machines get the jobs for a while. Command after a repair:
+      <p>Other machines get the jobs for a while. After a repair, run:
         <${Command} text=${raftkv(`job reinstate ${quoted(found.set_aside[0])} --queue ${quoted(found.name)}`)} /></p><//>`}
     <${Split} detail=${detail}>
       ${isComparison ? html`<${Sweep} key=${sweep} ...${list} />` : html`<${Jobs} kind=${kind} counts=${found?.counts} ...${list} />`}

@@ -64,7 +64,7 @@ function Report({ by, data, resource }) {
   return html`
     <${Days} data=${data} resource=${resource} ranking=${ranking.filter((row) => used(row, resource))} />
     <section class="list"><${Table} label="Ranking" columns=${columns} rows=${ranking} id=${(row) => `:${row.tenant}`} /></section>
-    <p class="quiet">Amount times hours times workers, of the attempts that have ended.
+    <p class="quiet">Each attempt that has ended counts as amount × hours × workers. For example, 8 GPUs for 2 hours are 16 GPU hours.
       ${!data.complete && " The member is still looking for queues."}</p>
     ${Object.hasOwn(data.unused ?? {}, resource) && html`<${Unused} by=${by} rows=${data.unused[resource]} resource=${resource} />`}`;
 }

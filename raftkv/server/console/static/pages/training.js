@@ -51,7 +51,7 @@ const NODES = [
 export function Training({ parts: [selected] }) {
   useChanges("of=training");
   const command = `torchrun --rdzv-backend=raftkv --rdzv-endpoint=${endpoint()} --rdzv-id=first --nnodes=1:3 train.py`;
-  const empty = html`<${Empty} title="No training job has met here." command=${command}>Each node of a job starts this command:<//>`;
+  const empty = html`<${Empty} title="No training job has used this cluster for its rendezvous." command=${command}>Each node of a job starts this command:<//>`;
   const detail = selected && html`<${Detail} key=${selected} path=${`runs/${selected}`} back=${link(["training"])}
     title=${(data) => data.run} kind=${() => "Run"} show=${Run} />`;
   return html`
@@ -70,14 +70,14 @@ function Run({ data }) {
   return html`
     <p class="status"><${State} name=${data.state} /></p>
     ${missing && html`<${Message} kind="critical" title=${`Missing: ${missing}`}>
-      <p>${data.ranks_missing.length ? "Start it again with the command of the others." : "Start the command of the others there, too."}
-        ${data.state === "waiting" ? data.nodes > 0 && " They wait until then." : data.nodes_min < data.nodes_max && " They go on without it if enough are left."}</p><//>`}
+      <p>${data.ranks_missing.length ? "Run the same training command again on each missing node." : "Run the same training command on each missing node."}
+        ${data.state === "waiting" ? data.nodes > 0 && " The other nodes wait until then." : data.nodes_min < data.nodes_max && " The other nodes continue if enough of them are left."}</p><//>`}
     <${Facts} entries=${[
       ["Nodes", data.nodes_max ? count(data.nodes) : null],
       ["Size", sizeText(data)],
       ["Since", data.since && html`<${Ago} time=${data.since} />`],
     ]} />
-    ${data.kind === "store" && html`<p class="quiet">This is a store. It does not know who uses it.</p>`}
+    ${data.kind === "store" && html`<p class="quiet">This run uses raftkv only as a store, so its nodes are not known.</p>`}
     ${data.rounds.filter((round) => round.reason || round.nodes.length).map((round) => html`<section key=${round.round}>
       <h3>${data.kind === "torchft" ? "Quorum" : "Round"} ${count(round.round)}</h3>
       ${round.reason && html`<p>${data.kind === "torchft" ? "Waiting" : "Cause"}: ${round.reason}</p>`}

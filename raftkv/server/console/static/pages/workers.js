@@ -77,7 +77,7 @@ const Machine = ({ data, path }) =>
     ${data.resources.dispatcher && data.state === "not_answering" && html`<${Message} title="This dispatcher has stopped, or cannot reach the cluster.">
       <p>Its running jobs continue, but it launches no others. Start <code>raftkv job dispatch</code> again.</p><//>`}
     ${data.queues.some((queue) => queue.state === "set_aside") && html`<${Message} title="Job after job has failed here.">
-      <p>So other machines get the jobs for a while. Reinstate it after a repair.</p><//>`}
+      <p>Other machines get the jobs for a while. Reinstate this machine after a repair.</p><//>`}
     ${data.other_queues.length > 0 && html`<${Message} kind="info" icon="clock" title="It also works on queues that you may not read.">
       <p>Its jobs of ${data.other_queues.join(", ")} are not listed, and you cannot drain it there.</p><//>`}
     ${data.problem && html`<${Message} title="There is a problem with its GPUs."><p>${data.problem}</p><//>`}
