@@ -66,14 +66,15 @@ REPAIRS = {
     "corrupt_alarm": "find the cause, then run `etcdctl alarm disarm`",
     "alarm": "find the cause, then run `etcdctl alarm disarm`",
     "repairing": (
-        "wait: it gets what it lacks from the others; a majority must run, and one member must have a whole store"
+        "wait: it gets the missing data from the other members; "
+        "a majority must run, and one member must have an intact store"
     ),
     "second_cluster": ONE_OF_TWO,
     "older_data": (
         "do not empty or remove a member with the older data: it may have the only copy. If that data is needed: "
         "stop the members of the younger cluster, and move their data directories aside. "
         "If the older cluster has no majority then, run `raftkv recover --data-dir DIR` on its stopped member. "
-        "Start it first, then the others with --join"
+        "Start that member first, then the others with --join"
     ),
     "founding": (
         "start the members that it waits for. If the cluster has had data, check that their volumes are mounted. If the"
@@ -97,8 +98,9 @@ REPAIRS = {
 """The repair for each cause that a member can report in its status."""
 
 JOIN_TLS = (
-    "append the CA to the member's cert_file, or set RAFTKV_CACERT for the member. Each cert_file must be valid for "
-    "its address in join. With trusted_ca_file, it must also allow clientAuth, and come from a CA in that file"
+    "append the CA to the member's cert_file, or set RAFTKV_CACERT for the member. Each member's cert_file must be "
+    "valid for that member's address in the setting join. With trusted_ca_file, it must also allow clientAuth, and "
+    "come from a CA in that file"
 )
 # An obstacle is a notice if it depends on what the member cannot see: the CA files of the other members, or the
 # settings with which a member will be started to join.
@@ -116,7 +118,8 @@ OBSTACLES = {
     causes.JOIN_TLS_FAILS: (NOTICE, JOIN_TLS),
     causes.JOIN_OUTDATED: (
         NOTICE,
-        "unless that address leads to those members, correct join and initial_cluster, and restart the member",
+        "correct the settings join and initial_cluster, and restart the member. "
+        "Ignore this if the addresses in join are only other names for the current members",
     ),
     causes.JOIN_LOGIN_FAILS: (NOTICE, "correct join_user, or give its user the role root"),
     causes.MEMBERS_MAX_REACHED: (NOTICE, "before you add a member, raise members_max on all members"),
@@ -131,8 +134,8 @@ DUPLICATES_PROVEN_SINCE = (0, 6, 1)  # Older members also report `duplicate_memb
 NAME_CERTIFICATE = "name a certificate with --cert and --key (RAFTKV_CERT, RAFTKV_KEY)"
 CORRECT_CA = "correct --cacert: it must have the CA of the member's certificate"
 UNCHECKED_LOGIN = (
-    "it runs, but cannot accept this login without a leader: run `raftkv doctor` without --user (RAFTKV_USER) if users "
-    "are off, or else with the right password"
+    "it runs, but cannot accept this login without a leader: run `raftkv doctor` without --user (RAFTKV_USER) if "
+    "authentication is disabled, or else with the right password"
 )
 CLIENT_REPAIRS = {
     causes.TOO_MANY_CONNECTIONS: (
@@ -170,7 +173,7 @@ CLIENT_REPAIRS = {
     causes.CERTIFICATE_UNTRUSTED: CORRECT_CA,
     causes.CA_FILE_UNUSABLE: CORRECT_CA,
     causes.UNKNOWN_HOST: (
-        "correct the name in --endpoints or in the member's advertise, or how this machine resolves names"
+        "correct the name in --endpoints or in the member's --advertise address, or how this machine resolves names"
     ),
 }
 """Repairs for when this client cannot ask a member that may be healthy, by the cause."""
@@ -182,9 +185,9 @@ ELSEWHERE = {causes.OTHER_MEMBER, causes.OTHER_CLUSTER, causes.OTHER_CLUSTER_NAM
 WITHOUT_DIRECTORY = {causes.DIRECTORY_LOST, causes.DIRECTORY_MOVED, causes.DIRECTORY_NOT_SAVED}
 
 START_AGAIN = (
-    "start it again. If it is a service: `systemctl restart raftkv`; in compose: `docker compose up -d`; "
-    "in Kubernetes, its pod restarts by itself; with raftkv dev, its terminal shows the command. "
-    "If it runs already, check that its advertise leads to its listen"
+    "start it again. If it is a service: `systemctl restart raftkv`; in compose: `docker compose up -d`; in "
+    "Kubernetes, its pod restarts by itself; with raftkv dev, its terminal shows the command. If the member is "
+    "already running, check that clients can reach its --advertise address"
 )
 
 
@@ -317,7 +320,8 @@ def _partial_view(hidden: Sequence[StatusRow]) -> list[Finding]:
     listed = ", ".join(f"{row['name']} at {row['endpoint']} ({_reason(row)})" for row in hidden)
     repair = (
         "these members were not checked. Name addresses in --endpoints at which this machine reaches them, or run "
-        "`raftkv doctor` in their network. If it should reach these addresses, check the firewall and their advertise"
+        "`raftkv doctor` in their network. If this machine should be able to reach them, "
+        "check the firewall and each member's --advertise address"
     )
     return [Finding(PROBLEM, "cluster", f"has a leader and a quorum, but this machine cannot reach {listed}", repair)]
 
@@ -339,8 +343,9 @@ def _wrong_peer_address(subject: str, links: _Links) -> Finding:
         f"but is not reached at its peer address {links.address}: {links.error}"
     )
     repair = (
-        "restart it with an advertise_peer that leads to its listen_peer, and keep its data directory. "
-        "If the address is right, check the network, and that its certificate is valid for this address"
+        "restart it with advertise_peer set to an address at which the other members can reach it, "
+        "and keep its data directory. If the address is right, check the network, "
+        "and that its certificate is valid for this address"
     )
     return Finding(PROBLEM, subject, text, repair)
 
@@ -366,7 +371,7 @@ def _unreachable_members(rows: Sequence[StatusRow], members: Sequence[Member], h
     ]
     if unmatched:
         endpoints, names = ", ".join(map(_subject, unmatched)), ", ".join(map(_subject, down))
-        text = f"nothing answers at {endpoints} either, which may lead to {names}"
+        text = f"nothing answers at {endpoints} either, which may be another way to reach {names}"
         findings.append(Finding(NOTICE, "cluster", text, "run `raftkv doctor` again when those members run"))
     return findings
 
@@ -385,9 +390,9 @@ def _no_answer(row: StatusRow, rows: Sequence[StatusRow], members: Sequence[Memb
     (cause,), links = _causes(row), _links(rows, row["id"])
     if members and not row["id"]:
         repair = (
-            "no member of the cluster has this address: correct --endpoints, or start a member there with --join. "
-            "If it has data from before a recovery or a restore, keep it from starting, and empty it first: "
-            "move its data directory aside"
+            "no member of the cluster has this address: correct --endpoints, or start a member there with --join. If "
+            "that machine has data from before a recovery or a restore, move its data directory aside before a "
+            "member starts there"
         )
     elif cause == causes.NO_ADDRESS or any(member.id == row["id"] and not member.address for member in members):
         # A member's client address is recorded once it follows a leader, so a member without one may still be running.
@@ -405,7 +410,7 @@ def _no_answer(row: StatusRow, rows: Sequence[StatusRow], members: Sequence[Memb
         # process or a failed machine stay open for a while.
         repair = (
             f"it is connected with {', '.join(sorted(links.connected_to))}, so it runs: correct --endpoints, "
-            "or restart it with an advertise that leads to its listen"
+            "or restart it with an --advertise address that clients can reach"
         )
     else:
         repair = START_AGAIN
@@ -447,8 +452,8 @@ def _standby(row: StatusRow, members: Sequence[Member], has_majority: bool) -> F
         member_id = row["id"] or next((member.id for member in members if member.address == row["endpoint"]), 0)
         remove = f"`raftkv member remove {member_id}`" if member_id else "the command that its log then names"
         repair = (
-            "the others have the data. If its directory cannot be put back: stop it, move away what is left, "
-            f"start it with --join, and run {remove}"
+            "the other members have the data. If its directory cannot be put back: stop the member, "
+            f"move away what is left, start it with --join, and run {remove}"
             if has_majority
             else "copy each saved backup to a safe place. "
             "If no majority has its data directory any more: restore the backup"
@@ -496,7 +501,7 @@ def _quorum(rows: Sequence[StatusRow], members: Sequence[Member]) -> list[Findin
     if not voters or present >= needed:
         return []
     text = f"has no quorum: {present} of {len(voters)} voters answer, {needed} are needed"
-    repair = f"start the others. Only if their disks are lost for good: {_recover_newest(answering)}"
+    repair = f"start the members that are down. Only if their disks are lost for good: {_recover_newest(answering)}"
     return [Finding(PROBLEM, "cluster", text, repair)]
 
 
@@ -661,8 +666,9 @@ def _errors(row: StatusRow, answering: Sequence[StatusRow], has_majority: bool) 
         repairs["duplicate_member"] = REPAIRS["suspected_duplicate"]
     if leader := next((other for other in answering if other["role"] == "leader"), None):
         repairs["founding"] = (
-            f"it has not found the cluster that {leader['name']} leads: restart it with {leader['endpoint']} in join, "
-            "and correct initial_cluster. If join has that address already, check that this member reaches it"
+            f"it has not found the cluster that {leader['name']} leads: add {leader['endpoint']} to its setting join, "
+            "correct initial_cluster, and restart it. If that setting has the address already, check that this "
+            "member reaches it"
         )
     found = []
     for cause, error in zip(causes.causes_of_row(row), map(str, row["errors"]), strict=True):
@@ -685,8 +691,8 @@ def _untrusted_peers(answering: Sequence[StatusRow]) -> list[Finding]:
     """Findings for peer certificates that others would refuse. Open connections hide that until a restart."""
     known = [row for row in answering if row.get("peer_chain_key_ids")]
     repair = (
-        "put the previous peer files back, or append that CA to peer_trusted_ca_file on all members (docs/tls.md). "
-        "Restart no member before that"
+        "put the previous peer certificate files back, or append that CA to peer_trusted_ca_file on all members "
+        "(docs/tls.md). Restart no member before that"
     )
     refused_by: dict[str, list[str]] = {}  # For the names of members that refuse, those whose certificates they refuse.
     for row in known:
@@ -793,7 +799,7 @@ def _low_space(row: StatusRow) -> list[Finding]:
     used_bytes, quota_bytes = row.get("db_size_in_use_bytes", 0), row.get("quota_bytes", 0)
     if free_bytes is not None and free_bytes < DISK_FREE_BYTES_MIN:
         text = f"has {free_bytes // 1024**2} MiB left on its disk"
-        found.append(Finding(NOTICE, row["name"], text, "free space: without it, writes are refused"))
+        found.append(Finding(NOTICE, row["name"], text, "free space there: writes are refused once the disk is full"))
     if used_bytes > QUOTA_SHARE_MAX * quota_bytes:
         text = f"uses {100 * used_bytes // quota_bytes} % of its quota"
         repair = FREE_SPACE
@@ -901,10 +907,11 @@ def _membership(members: Sequence[Member], answering: Sequence[StatusRow], has_m
         # The learners will probably become voters, so the number of voters is not final.
         return found
     if members and voters % 2 == 0:
-        text = f"{voters} voters tolerate the loss of {max(0, (voters - 1) // 2)}, as many as {voters - 1} do"
+        text = f"{voters} voters tolerate the loss of {max(0, (voters - 1) // 2)}, no more than {voters - 1} would"
         found.append(Finding(NOTICE, "cluster", text, "add a member, or remove one"))
     elif voters == 1:
-        found.append(Finding(NOTICE, "cluster", "has one voter, and stops with it", "start two more with --join"))
+        text = "has one voter, so it is unavailable whenever that member is down"
+        found.append(Finding(NOTICE, "cluster", text, "start two more with --join"))
     return found
 
 

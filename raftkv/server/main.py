@@ -178,7 +178,9 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> NoReturn:
             await _stand_by(config, client_tls(config), replaced_reason(directory.path), _on_stop_signals(loop))
             _close_and_exit(directory)
         if config.found_without and membership.cluster_id:
-            log.warning("the cluster exists: remove found_without, or lost disks could lead to a new, empty cluster")
+            log.warning(
+                "the cluster exists: remove the setting found_without, or lost disks could lead to a new, empty cluster"
+            )
         server = await _open(config, membership, directory)
         member = server.member
         stopped = _on_stop_signals(loop)

@@ -111,7 +111,10 @@ def check_announced(call: Call, rows: list[StatusRow], members: list[Member]) ->
             found = "where another member answers" if reply["id"] != member.id else ""
         if found:
             text = f"answers at {answered_at[0]}, but announces {member.address}, {found}"
-            repair = "unless only this machine cannot use that address, restart it with an advertise that leads to it"
+            repair = (
+                "restart it with an --advertise address that clients can reach. Ignore this if other clients do "
+                "reach it at the announced address"
+            )
             findings.append(Finding(NOTICE, member.name, text, repair))
     return findings
 
@@ -242,7 +245,10 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
             findings += check_log(survivor, subject)
             if has_mark(path, Mark.REPLACED):
                 text = "its cluster was replaced by a recovery or a restore, so it does not serve"
-                repair = "move it aside, and start the member with --join; `raftkv recover` goes back to this data"
+                repair = (
+                    "move the directory aside, and start the member with --join. "
+                    "To go back to this data instead, run `raftkv recover`"
+                )
                 findings.append(Finding(PROBLEM, subject, text, repair))
             if survivor.store_loss and survivor.has_data:
                 repair = f"start it: a majority of the other members repairs it. {RECOVER}"

@@ -298,15 +298,15 @@ _OWN: Final = (
         "advertise",
         read_address,
         None,
-        "address that clients use to reach this member; default: the first of listen, preferring one that is not "
-        "loopback; required when that is a wildcard",
+        "address that clients use to reach this member; default: the first address in --listen, preferring one that "
+        "is not loopback; required when that address is a wildcard",
     ),
     Setting(
         "advertise_peer",
         read_address,
         None,
-        "address that other members use to reach this one; default: as in initial_cluster, else from listen_peer "
-        "by the rule of advertise",
+        "address that other members use to reach this one; default: its address in --initial-cluster, else the first "
+        "address in --listen-peer, preferring one that is not loopback",
     ),
     Setting(
         "listen_metrics",
@@ -333,14 +333,15 @@ _OWN: Final = (
         read_members,
         {},
         "members of a new cluster with their peer addresses; used only with an empty data directory, "
-        "and not if join finds the cluster",
+        "and not if the cluster is found through --join",
     ),
     Setting(
         "join",
         read_addresses,
         (),
-        "client addresses of members of the cluster to join; with initial_cluster: to join if the cluster exists "
-        "already, and a new one is bootstrapped only when all its members have answered that they are empty",
+        "client addresses of members of the cluster to join; with --initial-cluster, the member joins if the cluster "
+        "exists already, and a new cluster is bootstrapped only when all its members have answered "
+        "that they are empty",
     ),
     Setting(
         "found_without",

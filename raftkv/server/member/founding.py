@@ -144,7 +144,7 @@ class FoundingWait:
                 why = "it has data" if name in answers else link.last_error or "no answer yet"
                 parts.append(f"{name} at {link.address} ({why})")
         return (
-            "this member has no data, and founds a cluster only when all members of initial_cluster have answered "
+            "this member has no data, and bootstraps a cluster only when all members of initial_cluster have answered "
             f"that they are empty, too. It waits for {', '.join(parts) or 'their answers'}"
         )
 

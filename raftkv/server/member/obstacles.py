@@ -109,7 +109,7 @@ def outdated_join(join: Sequence[str], own_name: str, members: Sequence[MemberRe
     if not missing or len(unknown) in (0, len(join)):
         return ""
     return (
-        f"may not find the cluster after a restore: its join lacks {', '.join(sorted(missing))}, "
+        f"may not find the cluster after a restore: its setting join lacks {', '.join(sorted(missing))}, "
         f"and has {', '.join(unknown)}, which no member advertises"
     )
 

@@ -13,9 +13,14 @@ from raftkv.server.transport.addresses import LISTENING_SOCKET, join_address, sp
 _BOTH_FAMILIES: Final = ("::", "*")
 _IPV4_WILDCARD: Final = "0.0.0.0"
 _REPAIRS: Final = {
-    errno.EADDRINUSE: "stop the program that has this port, or give listen, listen_peer and listen_metrics free ones",
-    errno.EADDRNOTAVAIL: "name only addresses of this machine; one that leads here from outside belongs in advertise "
-    "or advertise_peer",
+    errno.EADDRINUSE: (
+        "stop the program that has this port, or choose free ports in the settings listen, listen_peer and "
+        "listen_metrics"
+    ),
+    errno.EADDRNOTAVAIL: (
+        "name only addresses of this machine; an external address that is forwarded here belongs in the setting "
+        "advertise or advertise_peer"
+    ),
     errno.EACCES: "use a port from 1024 on",
 }
 

@@ -379,7 +379,9 @@ def test_an_address_without_a_member():
     nobody = {"id": 0, "name": "", "endpoint": "n9:2379", **SILENT}
     (found,) = diagnose([*HEALTHY, row(9) | nobody], MEMBERS)
     assert "no member of the cluster has this address" in found.repair
-    assert "empty it first" in found.repair, "it may be the address of an old member after a recovery"
+    assert "move its data directory aside before a member starts there" in found.repair, (
+        "it may be the address of an old member after a recovery"
+    )
 
 
 @pytest.mark.parametrize("is_one_added", [False, True])
@@ -657,7 +659,7 @@ def test_a_member_that_receives_a_snapshot_is_named_once():
 def test_a_member_that_does_not_find_a_restored_cluster_is_told_to_correct_its_join():
     leader = row(1, "leader", commit_index=10**15, applied_index=10**15)
     (found,) = diagnose([leader, row(2, **FOUNDING, commit_index=0, applied_index=0)], [])
-    assert "n1:2379 in join" in found.repair
+    assert "add n1:2379 to its setting join" in found.repair
 
 
 @pytest.mark.parametrize(("ports", "blamed"), [(2, 0), (3, 3)])
