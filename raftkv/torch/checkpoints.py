@@ -122,14 +122,18 @@ class Checkpoints:
         """
         self.wait()
         if _world_size() != self._size:
-            raise RuntimeError("the process group has changed: make `Checkpoints` and save while the same one exists")
+            raise RuntimeError(
+                "the process group has changed: create a new `Checkpoints` after each `init_process_group`"
+            )
         with self._expecting_all_ranks("save"):
             steps = sorted(set(self._on_all("name its step", lambda: _checked(step))))
         if len(steps) > 1:
             raise RuntimeError(f"the ranks save different steps, from {steps[0]} to {steps[-1]}")
         if (step := steps[0]) < self.last_step:
             newest = self.folder_of(self.last_step)
-            raise ValueError(f"step {step} is before {newest}: resume from that, or move the later checkpoints away")
+            raise ValueError(
+                f"step {step} is before {newest}: resume from that checkpoint, or move the later checkpoints away"
+            )
         if step == self.last_step:
             return
         began_at = time.monotonic()

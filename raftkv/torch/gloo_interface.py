@@ -35,7 +35,7 @@ def choose_interface(world_size: int) -> None:
     for host in filter(None, (os.environ.get(ADDRESS_VARIABLE), os.environ.get("MASTER_ADDR"), _first_member())):
         if (address := _own_address_towards(host)) and (name := _interface_of(address)):
             _log.warning(
-                "other hosts cannot reach this one at the address of its name, so raftkv sets %s=%s",
+                "other hosts cannot reach this one at the address that its host name resolves to, so raftkv sets %s=%s",
                 INTERFACE_VARIABLE,
                 name,
             )

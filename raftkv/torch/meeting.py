@@ -223,7 +223,7 @@ def _who_is_missing(store: Store, step: str, world_size: int) -> str:
         count = store.add(f"{step}/count", 0)
         if count >= world_size:
             return f"waiting for the store: all {world_size} ranks are ready"
-        return f"waiting: {count} of {world_size} ranks are ready, and the others stopped after they had come"
+        return f"waiting: {count} of {world_size} ranks are ready, and the other ranks arrived but then stopped"
     came = {int(key[5:]) for key in store.list_keys() if key.startswith(b"rank/")}
     missing = [rank for rank in range(world_size) if rank not in came]
     if not missing:  # the last rank came after the wait had timed out, for example while this process was paused

@@ -56,7 +56,10 @@ def _new_group() -> Any:
         return dist.new_group(backend="gloo", timeout=_timeout_of(dist.group.WORLD))
     except RuntimeError as error:
         advice = f"If no rank has failed, set {INTERFACE_VARIABLE} to the interface at which the hosts reach each other"
-        error.args = (f"raftkv cannot make its group of gloo, which it also needs beside NCCL: {error}. {advice}",)
+        error.args = (
+            f"raftkv cannot create its Gloo process group, which it needs even if the training uses NCCL: {error}. "
+            f"{advice}",
+        )
         raise
 
 

@@ -147,8 +147,9 @@ def with_variables(
         unused = [name for name, argument in _ARGUMENTS.items() if environment.get(name) and argument not in found]
         if unused:
             warn(
-                "%s: not used, because RAFTKV_ENDPOINTS names none of the given addresses. For the same cluster, write "
-                "an address as it is there. For another, pass user= and tls=, which may be None",
+                "%s: not used, because RAFTKV_ENDPOINTS names none of the given addresses. If it is the same "
+                "cluster, spell an address as in RAFTKV_ENDPOINTS. For another cluster, pass user= and tls=, which "
+                "may be None",
                 ", ".join(unused),
             )
         return found

@@ -50,7 +50,7 @@ _RECOVERABLE: Final = (LeaseNotFound, Compacted, WatchCompacted)
 """Errors from which the agent recovers by itself, by taking a new lease or by reading again."""
 _STAYS_BECAUSE: Final = {
     Phase.SERVING: "ranks of other nodes reach the store through its listener",
-    Phase.STAYING: "the others could not restart without it",
+    Phase.STAYING: "the other nodes could not restart without it",
 }
 
 T = TypeVar("T")
@@ -223,7 +223,10 @@ class Agent:
             f"joined: {run.joined}; left: {run.left}; cause: {printable(run.cause)}"
         )
         if (run.size_min, run.size_max) != (self.settings.size_min, self.settings.size_max):
-            self._log(f"{self._title} has --nnodes={run.size_min}:{run.size_max} from another node, which counts here")
+            self._log(
+                f"{self._title} has --nnodes={run.size_min}:{run.size_max} from another node, which overrides this "
+                "node's --nnodes"
+            )
         if run.mixed_scripts:
             self._log(
                 f"{self._title}, round {run.round}: its nodes run different scripts: {printable(run.mixed_scripts)}. "
@@ -243,7 +246,7 @@ class Agent:
         self._presence.start()
         if run.previous_state and not run.ids:
             before = f"{run.previous_state}: {printable(run.previous_cause)}"
-            self._log(f"{self._title} begins again. This is a new run with its id; the last one is {before}")
+            self._log(f"{self._title} begins again. This is a new run with the same id; the previous run is {before}")
         return deadline
 
     async def _wait_behind_earlier_command(self) -> bool:
@@ -392,7 +395,10 @@ class Agent:
         # A coordinator stops a round at once if one of its nodes waits, or if it has room for this one.
         if run.state == RUNNING and self._node.id not in run.ids and len(run.ids) >= run.size_max:
             return f"round {run.round} has no free place; it runs on {listed(run.names)}"
-        return without_note or "the node that counts the others does not answer, and is replaced when it is lost"
+        return (
+            without_note
+            or "the node that coordinates the rendezvous does not answer, and will be replaced once it counts as lost"
+        )
 
     async def in_round(self, call: Callable[[], Awaitable[T]]) -> T:
         """Run a call that waits for other nodes, and return its result.

@@ -177,5 +177,5 @@ def awaited(run: Run, census: Census) -> str:
     if gone:
         parts.append(f"gone since round {run.round}: {listed(gone)}")
     if lacking <= 0 and not (census.training or census.leaving):
-        parts.append("it begins after last_call_timeout, or when no place is free")
+        parts.append("the round begins after last_call_timeout, or once it has the maximum number of nodes")
     return "; ".join(parts)

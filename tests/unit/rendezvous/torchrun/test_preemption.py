@@ -81,7 +81,7 @@ async def test_a_lost_coordinator_is_not_said_to_run(world):
     await asyncio.sleep(2)
     assert (await job.shown()).state == "waiting"
     await job.group_of(b)
-    assert "the node that counts the others does not answer" in b.lines[1]
+    assert "the node that coordinates the rendezvous does not answer" in b.lines[1]
 
 
 def test_version_0_4_takes_a_leaving_node_for_one_that_works():

@@ -136,7 +136,7 @@ async def test_a_node_that_was_cut_off_does_not_bring_a_run_back(world, end):
     )
     assert said.startswith("error") and wanted in said
     if c:
-        assert c.groups == [(2, 1)] and "This is a new run with its id" in c.lines[0]
+        assert c.groups == [(2, 1)] and "This is a new run with the same id" in c.lines[0]
 
 
 @scenario
