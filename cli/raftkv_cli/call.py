@@ -92,7 +92,11 @@ class Call:
             raise UsageError(f"{name} is empty")
         # A script or list of keys that was saved on Windows adds a carriage return or a byte order mark.
         if (text[-1] == "\r" or text[0] == "\ufeff") and text.strip("\r\ufeff").isprintable():
-            write_message("", f"{name} {text!r} has invisible characters: does it come from a file of Windows?")
+            write_message(
+                "",
+                f"{name} {text!r} has invisible characters: does it come from a file with Windows line endings or a "
+                "byte-order mark?",
+            )
         return os.fsencode(text)
 
     def at_most_one(self, *names: str) -> str:

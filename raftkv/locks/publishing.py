@@ -109,10 +109,10 @@ async def _current_result(pointer: Pointer, folder: str) -> str | None:
     path = await call_blocking(pointer.place, partial(existing_result, folder, pointer.key, name))
     if history.is_set_back(name):
         live = [each.name for each in history.live]
-        undo = f"undo {live[live.index(name) + 1]} to stay there, or " if name in live else ""
+        undo = f"undo {live[live.index(name) + 1]} to keep that result, or " if name in live else ""
         raise InvalidRequest(
             f"{pointer.shown} was set to the earlier result {name}, which its records do not match: "
-            f"{undo}put {live[-1]} back"
+            f"{undo}set the key back to {live[-1]}"
         )
     return path
 

@@ -77,7 +77,9 @@ def _advice_on_suffix(result: str) -> str:
 
     for path in glob.glob(f"{glob.escape(result)}.*"):
         suffix = path.removeprefix(result)
-        return f". It has left {path!r}: if a library adds {suffix!r}, let the pointer's key end with that"
+        return (
+            f". It has left {path!r}: if a library adds {suffix!r}, publish to a key whose name ends with that suffix"
+        )
     return ""
 
 

@@ -235,7 +235,10 @@ class AsyncSemaphore(AsyncAcquirable):
             return
         capacity, name = _capacity(limit), self._name
         if limit.version == 1 or not capacity:
-            raise InvalidRequest(f"semaphore {name!r} has a capacity of {capacity}, not {self._capacity}: see resize")
+            raise InvalidRequest(
+                f"semaphore {name!r} has a capacity of {capacity}, not {self._capacity}: use that capacity, or change "
+                "it with `resize` (--resize)"
+            )
         if self._weight > capacity:
             raise InvalidRequest(
                 f"semaphore {name!r} now has a capacity of {capacity}: a weight of {self._weight} cannot fit"

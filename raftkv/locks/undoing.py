@@ -62,8 +62,8 @@ async def _check_undoable(pointer: Pointer, folder: str, wanted: str, first: int
     if not is_listed or any(each.inputs is None for each in live[first:]):
         raise InvalidRequest(
             f"{pointer.shown} was changed without `keep` after {target}, so the inputs since then are unknown. To go "
-            f"back by hand, hold the lock, put that name, and delete {as_text(pointer.history_key)!r} and the records "
-            "of those inputs"
+            f"back by hand, hold the lock, set the key to {target}, and delete {as_text(pointer.history_key)!r} and "
+            "the records of those inputs"
         )
     if not await call_blocking(pointer.place, partial(os.path.exists, path_of(folder, target))):
         raise InvalidRequest(f"{target!r} is not in {folder!r}: is that the shared folder?")

@@ -62,4 +62,4 @@ def advise_break(call: Call, tokens: list[int]) -> None:
 
         token = str(tokens[0]) if len(tokens) == 1 else "TOKEN"
         line = shlex.join(["raftkv", call.verb, call.arguments["NAME"], BREAK.name, token])
-        write_message("", f"if a holder hangs, `{line}` takes it away")
+        write_message("", f"if a holder hangs, `{line}` forces a release")

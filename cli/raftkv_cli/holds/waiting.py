@@ -42,7 +42,7 @@ def wait_to_acquire(call: Call, name: bytes, acquire: Callable[[float | None], T
     # In flock and consul, --timeout is the maximum time to wait. A user who expects that here would wait forever
     # without any message, so print a hint.
     hint = (
-        "; --timeout limits one request, and --wait the waiting"
+        "; --timeout limits only one request; use --wait to limit the whole wait"
         if "--timeout" in call.options and seconds is None
         else ""
     )

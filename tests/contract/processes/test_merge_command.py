@@ -135,7 +135,7 @@ def test_a_failure_in_a_long_list_says_what_was_published(merge, kv, tmp_path):
         (["--undo", "merged/1"], ADD, b"without a command"),
         (["--input", "merged/1", "--once", "merged/2"], ADD, b"exclude each other"),
         (["--input", "merged/1\nmerged/2"], ADD, b"an --input of its own"),
-        (["--input", "merged/1\r"], ADD, b"a file of Windows"),
+        (["--input", "merged/1\r"], ADD, b"a file with Windows line endings"),
         (["--input", ""], ADD, b"a key of its own"),
     ],
 )

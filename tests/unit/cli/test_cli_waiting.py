@@ -88,7 +88,7 @@ def test_the_recipe_gets_the_time_to_wait_and_its_outage_is_not_repeated():
 
 @pytest.mark.parametrize(
     ("options", "text"),
-    [({"--verbose": True}, "held by n7\n"), ({"--timeout": 60.0}, "held by n7; --timeout limits one")],
+    [({"--verbose": True}, "held by n7\n"), ({"--timeout": 60.0}, "held by n7; --timeout limits only one")],
 )
 def test_a_long_wait_reports_whom_it_waits_for(monkeypatch, capfd, options, text):
     monkeypatch.setattr(waiting, "SILENT_SECONDS", 0.0)

@@ -196,11 +196,13 @@ def test_a_pointer_that_was_set_back_is_refused_until_it_is_undone_or_put_back(t
     inputs = team.fresh(3)
     good, bad, last = (team.publish([each]) for each in inputs)
     team.kv.put(team.key, good.name)
-    with pytest.raises(InvalidRequest, match=f"undo {bad.name} to stay there, or put {last.name} back"):
+    with pytest.raises(
+        InvalidRequest, match=f"undo {bad.name} to keep that result, or set the key back to {last.name}"
+    ):
         team.publish()
     assert team.undo(bad.name) == inputs[1:]
     team.kv.put(team.key, last.name)
-    with pytest.raises(InvalidRequest, match=f": put {good.name} back"):
+    with pytest.raises(InvalidRequest, match=f": set the key back to {good.name}"):
         team.publish()
     team.kv.put(team.key, good.name)
     assert content(team.publish(inputs)) == inputs

@@ -68,7 +68,9 @@ async def test_numbers(memory_cluster, call):
 async def test_a_capacity_that_is_no_number_can_be_mended(kv):
     await kv.put("x/limit", "4.0")
     gpus = AsyncSemaphore(kv, "x", 4)
-    with pytest.raises(InvalidRequest, match="has a capacity of 0, not 4: see resize"):
+    with pytest.raises(
+        InvalidRequest, match="has a capacity of 0, not 4: use that capacity, or change it with `resize`"
+    ):
         await gpus.acquire(0)
     await gpus.resize(4)
     assert await gpus.acquire(0)
