@@ -575,7 +575,12 @@ class AsyncJobs(AsyncWorkQueue):
         if name not in known:
             similar = drains.suggestion(name, known)
             queue = self._prefix[:-1].decode(errors="replace")
-            warn("queue %r has no worker on %r%s; it is drained all the same, until `reinstate`", queue, name, similar)
+            warn(
+                "queue %r has no worker on %r%s; it is drained all the same, until you run `raftkv job reinstate`",
+                queue,
+                name,
+                similar,
+            )
         if older:
             warn("%s will go on starting jobs, because workers before version 0.3.2 ignore a drain", ", ".join(older))
         return name in known

@@ -62,7 +62,9 @@ from raftkv.jobs.storage.search import hints_for_any, search
 from raftkv.jobs.storage.table import Change, JobTable, batches
 
 ROOT_ROLE: Final = "root"
-HOW_TO_FINISH: Final = 'to double none, submit only the others, each with its job_id from details["unconfirmed"]'
+HOW_TO_FINISH: Final = (
+    'to avoid duplicates, submit only the unconfirmed jobs, each with its job_id from details["unconfirmed"]'
+)
 ID_BYTES: Final = 8
 QUEUED_JOBS_MAX: Final = 236
 """The most jobs in one transaction.

@@ -213,9 +213,9 @@ async def test_a_user_of_one_queue_learns_that_a_machine_works_for_another(guard
         assert (row["state"], row["other_queues"], row["jobs_total"]) == ("busy", ["b/both"], 0)
         assert "busy" in job("workers", "--queue", "a/both")[1]
         code, out, error = job("drain", "both", "--wait", "0")
-        assert (code, out) == (1, "") and "also works on b/both" in error
+        assert (code, out) == (1, "") and "also works on queue 'b/both'" in error
         code, _, error = job("drain", "both")
-        assert code == 0 and "also works on b/both" in error
+        assert code == 0 and "also works on queue 'b/both'" in error
         assert browser.get(f"workers/{row['id']}")["state"] == "partly_drained"
         assert "partly drained" in job("workers", "--queue", "a/both")[1]
         ann = raftkv.Client(guarded.endpoints, user=ANN[0], password=ANN[1])

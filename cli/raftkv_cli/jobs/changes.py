@@ -44,7 +44,7 @@ def change(call: Call) -> int:
     """cancel, unblock, retry or remove: the jobs with these ids, or all that the options select."""
     action, is_filtered = call.arguments["ACTION"], any(option.name in call.options for option in FILTERS)
     if is_filtered == bool(call.rest):
-        raise UsageError(f"{action} needs either ID, or --state or --label or --owner for all such jobs")
+        raise UsageError(f"{action} needs either ID, or --state or --label or --owner to select jobs")
     if is_filtered:
         return change_chosen(call, cast(bulk.Action, action))
     if len(call.rest) > 1:
@@ -107,7 +107,8 @@ def change_sweep(call: Call, jobs: Jobs, action: bulk.Action) -> Sequence[str]:
     """Changes a sweep. If it has several submitters, changes only the caller's jobs, and raises Failed without any."""
     given, me, name = filters(call), own_name(call), call.text("--sweep")
     people = {submitted_by(job) for job in jobs.scan(labels=given["labels"])} - {""}
-    others, for_all = ", ".join(sorted(people - {me})), f"--label sweep={name} in place of --sweep takes all its jobs"
+    others = ", ".join(sorted(people - {me}))
+    for_all = f"to include everyone's jobs, use --label sweep={name} in place of --sweep"
     if len(people) <= 1:
         changed = jobs.change_all(action, **given)
         if changed and others and action in ("cancel", "remove"):

@@ -124,7 +124,7 @@ def work(call: Call) -> int:
         StopSignals(call.verb) as signals,
         jobs_of(call) as jobs,
         wait_to_acquire(
-            call, name, partial(claim_of, call, jobs), lambda: f"waiting for a job of {readable(name)}"
+            call, name, partial(claim_of, call, jobs), lambda: f"waiting for a job in queue {readable(name)!r}"
         ) as held,
     ):
         outcome, report = run_job(call, held, signals)
@@ -211,7 +211,8 @@ WORK = Action(
         Option("--name", "name of this machine (default: its host name)", "NAME"),
         Option(
             "--address",
-            "where the other machines of a job reach this one (default: its address towards the cluster)",
+            "where the other machines of a job reach this one (default: the local address of its connection to the "
+            "cluster)",
             "HOST",
         ),
         Option(
@@ -245,7 +246,12 @@ CLAIM = Action(
         Option("--token", "take over the claim on job ID that has this token", "TOKEN", convert=fencing_token),
         Option("--resources", "what this worker has", "NAME=VALUE,..."),
         WORKER,
-        WAIT._replace(help="maximum time to wait (0: not at all; default: no limit, but with ID not for the job)"),
+        WAIT._replace(
+            help=(
+                "maximum time to wait (0: not at all; default: no limit, but with ID it does not wait for a job that "
+                "cannot start)"
+            )
+        ),
         CONFLICT,
         ttl_option("the claim expires without a heartbeat, or after this process fails"),
         grace_option("the claim is lost"),

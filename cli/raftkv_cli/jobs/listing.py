@@ -76,7 +76,11 @@ def list_(call: Call) -> None:
         after=tooling.page_start(jobs, call.text("--after")) if "--after" in call.options else None,
     )
     if not found and "--owner" in call.options and not call.user_name:
-        write_message(call.verb, "without users, --owner selects a --tenant; a local account counts only with --active")
+        write_message(
+            call.verb,
+            "without a login, --owner matches the --tenant that a job was submitted with; it matches the submitter's "
+            "local account only with --active",
+        )
     headings = ("id", "state", "attempt", "worker", "progress", "payload")
     documents = (asdict(job) | {"owner": job.owner} for job in found)
     if call.output != "json" and terminal_width():

@@ -227,7 +227,7 @@ def print_once(call: Call, reader: Reader, job: Job) -> int:
 def why_no_log(call: Call, job: Job) -> str:
     if job.logs:
         attempts, ranks = (", ".join(map(str, sorted({log[key] for log in job.logs}))) for key in ("attempt", "rank"))
-        return f"job {job.id} lists no such log, but those of attempts {attempts} and ranks {ranks}"
+        return f"job {job.id} lists no such log; it has logs of attempts {attempts} and ranks {ranks}"
     runners = [entry["who"] for entry in job.history if entry["state"] == RUNNING]
     # A batch job keeps its link, but that of a pod is deleted with the pod.
     if runners and is_launch(runners[-1]) and (is_link_to_pod(job.link) or not job.link):
@@ -237,7 +237,7 @@ def why_no_log(call: Call, job: Job) -> str:
             f"keeps no output and has said why at its start{rest}"
         )
     if job.has_run and job.link:
-        return f"job {job.id} lists no log, but its runner has named a place: see {job.link}"
+        return f"job {job.id} lists no log, but the process that ran it has reported a link: see {job.link}"
     if job.has_run:
         return f"job {job.id} lists no log: it has only just started, or its worker keeps none"
     return f"job {job.id} has not started, so it has no output. {jobs_of(call).explain(job.id)}"

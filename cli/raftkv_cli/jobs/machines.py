@@ -14,7 +14,7 @@ from raftkv.client.sansio.debug_log import warn
 from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.common.durations import plain_number
 from raftkv.errors import PermissionDenied
-from raftkv.jobs.model.job import NAME_BYTES_MAX, machine_of, shortened
+from raftkv.jobs.model.job import NAME_BYTES_MAX, machine_of, quoted_queues, shortened
 from raftkv.jobs.model.options import user_resources
 from raftkv.jobs.placement.amounts import numbers_of, without
 from raftkv.jobs.placement.dispatchers import is_launch, lost_launches, read_dispatchers
@@ -56,6 +56,10 @@ def listed(prefixes: Iterable[bytes]) -> str:
     return ",".join(readable(prefix[:-1]) for prefix in prefixes)
 
 
+def in_words(prefixes: Iterable[bytes]) -> str:
+    return quoted_queues([readable(prefix[:-1]) for prefix in prefixes])
+
+
 def is_queue(call: Call, name: bytes) -> bool:
     with suppress(PermissionDenied):
         return call.client.get(name + b"/" + WAKE_UP_KEY) is not None
@@ -73,7 +77,7 @@ def drain(call: Call) -> None:
     except PermissionDenied:
         if not named:
             raise
-        warn("this login cannot search for queues, so %s may also work on others", machine)
+        warn("this login cannot search for queues, so %s may also work on other queues", machine)
     own = [prefix for prefix, machines in queues.items() if machine in machines.known]
     if not set(own).intersection(named or own) and not call.flag("--force"):
         raise Failed(f"{unknown(machine, named, queues)}. Nothing was drained; if the machine is down, add --force")
@@ -85,12 +89,12 @@ def drain(call: Call) -> None:
     if undrained := run(undrained_among(kv, machine, others)):
         hidden = [prefix for prefix in undrained if prefix not in queues]
         if "--wait" in call.options:
-            advice = f"this takes a user who may write {listed(hidden)}" if hidden else "leave out --queue"
+            advice = f"log in as a user who may write {in_words(hidden)}" if hidden else "leave out --queue"
             raise Failed(
-                f"{machine} also works on {listed(undrained)}, so it may not be idle after the wait. Nothing was "
+                f"{machine} also works on {in_words(undrained)}, so it may not be idle after the wait. Nothing was "
                 f"drained. Drain all its queues: {advice}"
             )
-        warn("%s also works on %s, and may go on starting jobs there", machine, listed(undrained))
+        warn("%s also works on %s, and may go on starting jobs there", machine, in_words(undrained))
     # All queues are drained before the wait. Otherwise the machine would fill up with the jobs of the later ones.
     known = []
     with CallOutcome() as outcome:
@@ -137,7 +141,7 @@ def declare_gone(call: Call) -> None:
     if not own:  # this is no error, because the machine's leases may have expired just now
         warn("%s, so there was nothing to free", unknown(machine, named, queues))
     if others := {other for prefix in own for other in queues[prefix].other_queues.get(machine, ())} - queues.keys():
-        warn("%s also worked on %s, where nothing was freed", machine, listed(sorted(others)))
+        warn("%s also worked on %s, where nothing was freed", machine, in_words(sorted(others)))
     jobs = [{"queue": readable(prefix[:-1]), "id": job_id} for prefix, ids in freed.items() for job_id in ids]
     call.show({"ok": True, "jobs": jobs}, f"freed {len(jobs)} {'job' if len(jobs) == 1 else 'jobs'}")
 

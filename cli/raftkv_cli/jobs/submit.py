@@ -187,7 +187,9 @@ def submit(call: Call) -> None:
     # A job that existed already may have finished. A sweep gets one message for all such jobs.
     if sweep_name and (ended := [job.state for job in found if job.has_ended]):
         again = "" if {*ended} == {"succeeded"} else f"; {run_again(call, '--sweep', sweep_name)}"
-        write_message("job", f"{len(ended)} of the {len(found)} jobs have already ended, and stay so{again}")
+        write_message(
+            "job", f"{len(ended)} of the {len(found)} jobs have already ended, and were not submitted again{again}"
+        )
     for job in found:
         if job.has_ended and not sweep_name:
             again = "" if job.state == "succeeded" else f"; {run_again(call, job.id)}"
@@ -238,11 +240,11 @@ def how_to_finish(call: Call, ids: Unfinished) -> str:
     """Says how to submit the unconfirmed jobs, so that none is doubled."""
     if call.text("--id") or call.text("--sweep"):
         is_kept = "--keep" in call.options or "--keep-failed" in call.options
-        return "repeat the same command, which doubles no job" + (" that is still kept" if is_kept else "")
+        return "repeat the same command, which duplicates no job" + (" that is still kept" if is_kept else "")
     if not call.flag("--lines"):
-        return f"repeat the command with --id {ids.unconfirmed[0]}, which does not double the job"
+        return f"repeat the command with --id {ids.unconfirmed[0]}, which does not duplicate the job"
     rest = len(ids.submitted) + 1
-    advice = f"to double no job, repeat the command with the lines that `grep '\\S' | tail -n +{rest}` selects"
+    advice = f"to avoid duplicate jobs, repeat the command with the lines that `grep '\\S' | tail -n +{rest}` selects"
     if not ids.unanswered:
         return advice
     show = shlex.join(["raftkv", "job", "show", ids.unanswered[-1], "--queue", os.fsdecode(queue_of(call))])

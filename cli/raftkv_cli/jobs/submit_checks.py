@@ -134,7 +134,7 @@ def why_queue_is_doubtful(call: Call) -> str:
     if names and similar:
         return f"{text}; did you mean --queue {names[0]}?"
     if names:
-        return f"{text}; --queue can name one that has: {', '.join(names)}"
+        return f"{text}; --queue can name a queue that has workers: {', '.join(names)}"
     return f"{text} yet; `raftkv job work` starts one" if is_terminal() else ""
 
 
@@ -145,7 +145,7 @@ def why_no_worker_can(job: Job, workers: Sequence[Worker]) -> str:
         # A worker in Python can take several ranks of a job, but a machine takes only one.
         count = len({worker.machine for worker in able})
         if count < job.workers and all(has_all(worker.resources, RUNS_COMMANDS) for worker in able):
-            return f"the job needs {job.workers} machines at once, and only {count} of this queue can run it"
+            return f"the job needs {job.workers} machines at once, and only {count} of this queue's machines can run it"
         return ""
     wanted = user_resources(job.resources)
     offered = [worker.resources for worker in workers]
@@ -160,7 +160,7 @@ def why_no_worker_can(job: Job, workers: Sequence[Worker]) -> str:
         return f"{text}; did you mean --resources {pairs(meant)}?"
     nearest = max(offered, key=lambda has: sum(share_of(has, name, amount) for name, amount in meant.items()))
     has = pairs(user_resources(nearest))
-    return f"{text}; the nearest one has {has or 'no resources'}"
+    return f"{text}; the closest match has {has or 'no resources'}"
 
 
 def corrected(name: str, amount: Any, offered: Sequence[Resources]) -> dict[str, Any]:

@@ -54,9 +54,9 @@ def wait(call: Call) -> None:
     """Waits for a job to finish. Raises Failed unless it has succeeded, and JobNotFound if it was removed before."""
     call.opened.enter_context(warnings_on_stderr(call.verb))
     if bool(chosen := labels(call)) == ("ID" in call.arguments):
-        raise UsageError("wait needs either ID, or --sweep or --label for all such jobs")
+        raise UsageError("wait needs either ID, or --sweep or --label to select jobs")
     if "--timeout" in call.options and WAIT.name not in call.options and is_terminal():
-        write_message("job", "--timeout limits one request, and --wait the waiting")
+        write_message("job", "--timeout limits only one request; use --wait to limit the whole wait")
     if chosen:
         wait_all(call, chosen)
         return

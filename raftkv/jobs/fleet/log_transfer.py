@@ -83,9 +83,9 @@ async def fetch_piece(
             await runtime_of(kv).sleep(pause_s)
             pause_s = min(2 * pause_s, POLL_S_MAX)
     except PermissionDenied:
-        raise LogUnavailable(f"asking {machine} for it needs the right to write the queue") from None
+        raise LogUnavailable(f"fetching the log from {machine} needs the right to write the queue") from None
     except (NoSpace, TooManyLeases):
-        raise LogUnavailable(f"the cluster is too full to carry it from {machine}") from None
+        raise LogUnavailable(f"the cluster is too full to transfer the log from {machine}") from None
     finally:
         with suppress(RaftKVError):  # the lease then expires
             if lease:

@@ -30,7 +30,7 @@ from raftkv.jobs.fleet.loops import keep_trying, noting_full, side_by_side, wait
 from raftkv.jobs.fleet.placer import serve_as_placer
 from raftkv.jobs.fleet.starting import Interruption, Start, Started
 from raftkv.jobs.jobs import AsyncJobs
-from raftkv.jobs.model.job import machine_of
+from raftkv.jobs.model.job import machine_of, quoted_queues
 from raftkv.jobs.model.resources import checked_resources
 from raftkv.jobs.placement.amounts import CPU, GPU, Amounts, fits, numbers_of, without
 from raftkv.jobs.placement.records import (
@@ -101,7 +101,9 @@ class Machine:
         gpus = self._capacity.get(GPU, 0)
         self._devices = list(devices) or [str(number) for number in range(int(gpus))]
         if gpus != int(gpus) or len(set(self._devices)) != len(self._devices) or len(self._devices) < gpus:
-            raise InvalidRequest(f"gpu={gpus:g} needs so many different devices, not {self._devices}")
+            raise InvalidRequest(
+                f"gpu={gpus:g} must be a whole number, with that many different devices, not {self._devices}"
+            )
         del self._devices[int(gpus) :]
         self._lost: set[str] = set()
         self._problem = ""
@@ -211,15 +213,19 @@ class Machine:
                     theirs, ours = (f"pool {pool!r}" if pool else "no pool" for pool in (other.pool, self._pool))
                     raise InvalidRequest(
                         f"{other.name} works on queue {queue!r} with {theirs}, and this machine has {ours}: "
-                        "all machines of a queue need the same one, so stop the others first"
+                        "all machines of a queue need the same pool, so stop the queue's other workers first"
                     )
             await self._register(jobs)
             if await self._kv.get_kv(jobs._table.drained_key(machine_of(jobs._worker))) is not None:
                 drained.append(queue)
         if drained:
-            others = ",".join(queue for queue in self._queues if queue not in drained)
-            starts = f"but it starts jobs of {others}" if others else "and starts no job until `reinstate`"
-            warn("this machine is drained in %s, %s", ",".join(drained), starts)
+            others = [queue for queue in self._queues if queue not in drained]
+            starts = (
+                f"but still serves {quoted_queues(others)}"
+                if others
+                else "and starts no job until you run `raftkv job reinstate`"
+            )
+            warn("this machine is drained in %s, %s", quoted_queues(drained), starts)
 
     async def _drop_revoked_leases(self) -> None:
         """Give up the leases of claims that were revoked while this machine was absent (worker/gone.py).

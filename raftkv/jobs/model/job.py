@@ -632,6 +632,11 @@ def time_in(seconds: float) -> float:
     return round(time() + seconds, 3)
 
 
+def quoted_queues(names: Sequence[str]) -> str:
+    """Name queues in a message. The quotes keep a name such as "jobs" from reading as a word of the sentence."""
+    return f"{'queue' if len(names) == 1 else 'queues'} {','.join(names)!r}"
+
+
 def machine_of(worker: str) -> str:
     """The machine of a worker: its name, which is HOST:PID by default, without a `:NUMBER` or `:LAUNCH` at the end."""
     host, colon, number = worker.rpartition(":")

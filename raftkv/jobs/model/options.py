@@ -235,7 +235,7 @@ class NewJob:
         if self.cron != "":
             job = self._with_cron(job)
         elif self.zone or self.missed:
-            raise InvalidRequest("zone and missed need a cron")
+            raise InvalidRequest("the options zone and missed need the option cron")
         if self.hold and not job.is_on_hold:
             raise InvalidRequest("hold cannot be combined with delay (or after), every, cron, needs or follows")
         if job.is_recurring and (self.needs_labels or self.follows_labels):

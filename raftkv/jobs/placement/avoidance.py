@@ -71,7 +71,8 @@ class Failures(NamedTuple):
         reasons = {
             "For up to a minute it does not go back to {}, where it has failed.": others.intersection(job.failed_on),
             "For up to a minute it avoids {}, where the latest jobs have failed.": others.difference(job.failed_on),
-            "It avoids {}, where jobs fail that run well elsewhere, until a success there or `reinstate`.": suspects,
+            "It avoids {}, where jobs fail that run well elsewhere, until a job succeeds there or you run "
+            "`raftkv job reinstate`.": suspects,
             "Set aside, because jobs have failed there and then succeeded elsewhere: {}.": aside,
         }
         return "".join(" " + text.format(listed_machines(sorted(names))) for text, names in reasons.items() if names)

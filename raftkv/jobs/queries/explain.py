@@ -170,9 +170,9 @@ async def _why_outside_queue(table: JobTable, job: Job) -> str:
     if job.follows_cron:
         return await why_waiting(table, job)
     if job.state == SUBMITTED and job.every:
-        why = "It does not run itself: a new job is made of it each time its interval has passed."
+        why = "It is a recurring job: it creates a new job each time its interval has passed."
         busy = (await read_runs(table, job.id, job.runs)).busy
-        return f"{why} None is made until {busy[0]} has ended." if busy else why
+        return f"{why} It creates none until {busy[0]} has ended." if busy else why
     if entry := next(filter(is_label_entry, job.waits_for), None):
         return await _why_needing_labels(table, job, entry)
     if job.state == SUBMITTED and job.waits_for:
@@ -403,7 +403,7 @@ def _describe_position(job: Job, before: int, workers: Workers, available: str =
             else f"{place}, and the only {available}worker{which} is busy."
         )
     if workers.busy + workers.elsewhere >= workers.total:
-        return f"{place}, and all {available}workers{which} are busy or wait for others in a job for several."
+        return f"{place}, and all {available}workers{which} are busy, or have joined a job that needs several workers."
     return f"{place}."
 
 

@@ -312,7 +312,7 @@ def next_run_text(job: Job) -> str:
 
 async def why_waiting(table: JobTable, job: Job) -> str:
     """Explain what a job with `cron` is waiting for, as queries/explain.py does for other jobs."""
-    why = f"It does not run itself: a new job is made of it at the times of {job.cron!r}."
+    why = f"It is a recurring job: it creates a new job on the schedule {job.cron!r}."
     if job.next_run:
         due = in_zone(job.next_run, job.zone)
         why += f" The next one is overdue since {due}." if job.next_run < time() else f" The next one is due on {due}."

@@ -166,8 +166,9 @@ class WorkerTable:
             if machine.pool and not queues:
                 await kv.delete(self._table.worker_key(lease.id))
                 raise InvalidRequest(
-                    f"the jobs of queue {printable(prefix[:-1])!r} need a grant of pool {machine.pool!r}, with which "
-                    f"{machine.name} works on it: use `raftkv job work --pool {machine.pool}`, or another queue"
+                    f"the jobs of queue {printable(prefix[:-1])!r} need a grant of pool {machine.pool!r}, because "
+                    f"worker {machine.name} serves the queue with that pool: use "
+                    f"`raftkv job work --pool {machine.pool}`, or another queue"
                 )
         self._registered = lease.id
         # Each iteration of a shell loop has a new process id, so this worker may be any of those that are expected back

@@ -182,7 +182,8 @@ class JobWaiter:
                 )  # pass on a wake-up that it may have had
         if idle.deadline.has_passed:
             raise NotAcquired(
-                f"{job_model.machine_of(self._starter.worker)} is drained: `reinstate` lets it claim jobs again"
+                f"{job_model.machine_of(self._starter.worker)} is drained: `raftkv job reinstate` lets it claim jobs "
+                "again"
             )
         until = idle.deadline.at_most(DRAINED_POLL_S)
         await wait_keys(self._kv, [self._starter.drained_key], until="deleted", deadline=until, lease=idle.lease)
@@ -201,7 +202,7 @@ class JobWaiter:
         if idle.deadline.has_passed:
             raise NotAcquired(
                 f"{job_model.machine_of(self._starter.worker)} is set aside, because {FAILURES_MAX} jobs or more "
-                "have failed there and then succeeded elsewhere: `reinstate` lets it claim jobs again"
+                "have failed there and then succeeded elsewhere: `raftkv job reinstate` lets it claim jobs again"
             )
         skipped.clear()
         await idle.leave()  # otherwise it would be woken for jobs that it does not claim

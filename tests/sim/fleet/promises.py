@@ -609,7 +609,7 @@ class Oracle:
             yield is_recent and job.failed_on.issuperset(names)
         if names := says("For up to a minute it avoids (.*), where the latest jobs have failed"):
             yield is_recent and all((spec.queue, name) in self._failing for name in names)
-        if names := says("It avoids (.*), where jobs fail that run well elsewhere, until .*`reinstate`"):
+        if names := says("It avoids (.*), where jobs fail that run well elsewhere, until .*`raftkv job reinstate`"):
             yield all((spec.queue, name) in self._evidence for name in names)
         if names := says(f"So far, {job.job.attempt} of {spec.attempts} attempts failed(?: on )?(.*)"):
             yield job.failed_on.issuperset(filter(None, names))

@@ -377,7 +377,7 @@ def follow_advice(cli, words, stdin, result):
         return
     if one := re.search(r"repeat the command with --id (\w+)", said):
         assert cli(*words, "--id", one[1]).code == 0
-    elif "to double no job" not in said:
+    elif "to avoid duplicate jobs" not in said:
         assert "repeat the same command" in said or result.code == 4 or "no_space" in said
         assert cli(*words, stdin=stdin).code == 0
     if rest := re.search(r"tail -n \+(\d+)", said):

@@ -130,7 +130,8 @@ async def test_a_suspect_machine_gets_the_job_once_the_avoidance_is_lifted(good,
     await long_sweep_with_a_broken_machine(good, idle, memory_cluster)
     assert await good.explain("j1") == (
         "It is the next one, and the only available worker is busy. It avoids idle, where jobs fail that run well "
-        "elsewhere, until a success there or `reinstate`. So far, 1 of 3 attempts failed on idle."
+        "elsewhere, until a job succeeds there or you run `raftkv job reinstate`. "
+        "So far, 1 of 3 attempts failed on idle."
     )
     assert await reason_in_lists(good, "j1") == "1 of 3 attempts failed on idle; avoids idle and waits for its turn"
     if end == "success":

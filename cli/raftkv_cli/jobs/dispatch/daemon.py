@@ -92,7 +92,7 @@ def run(call: Call, name: str) -> None:
     )
     try:
         with warnings_on_stderr("job dispatch"), presence:
-            log.say(f"dispatching the jobs of queue {queue} to {name}, as {record.name}")
+            log.say(f"dispatching the jobs of queue {queue!r} to {name}, as {record.name}")
             _dispatch(call, jobs, dispatcher, executor, presence, log)
     except KeyboardInterrupt as stop:
         number = signal.Signals(stop.number if isinstance(stop, Terminated) else signal.SIGINT)

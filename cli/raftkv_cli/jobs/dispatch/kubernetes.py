@@ -186,7 +186,9 @@ class Kubernetes:
     def launches(self, scope: str, holders: Mapping[str, str]) -> list[Launch]:
         listed = request("get", f"{self.namespace}/pods?labelSelector={LABEL}={scope}")["items"]
         if not listed and self._read_namespace_uid() != self._namespace_uid:  # as after `kubectl config use-context`
-            raise ExecutorError("kubectl now reaches another cluster or namespace: restore it, or start again")
+            raise ExecutorError(
+                "kubectl now reaches another cluster or namespace: switch kubectl back, or restart the dispatcher"
+            )
         pods = [pod for pod in listed if mark_of(pod).name == pod["metadata"]["name"]]
         pods.sort(key=lambda pod: (pod["metadata"]["creationTimestamp"], pod["metadata"]["name"]))
         if NO_RIGHT_TO_EVENTS not in self._lacks:

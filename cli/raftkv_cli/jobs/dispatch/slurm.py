@@ -99,7 +99,10 @@ class Slurm:
         if re.search(r"^#SBATCH", self._commands, re.MULTILINE):
             raise Unusable("sbatch would ignore an #SBATCH line after the first command: move it up")
         if re.search(r"^[^#\n]*raftkv job claim|^apiVersion:", self._commands, re.MULTILINE):
-            raise Unusable("it must have only #SBATCH lines and commands that prepare a job; the claim is added")
+            raise Unusable(
+                "it must have only #SBATCH lines and commands that prepare a job; the dispatcher adds "
+                "`raftkv job claim` itself"
+            )
         if re.search(r"^[^#\n]*\btrap\s", self._commands, re.MULTILINE):
             say("the template's trap never runs, because the launch replaces its shell: set the trap in the payload")
         for name in {"SBATCH_ARRAY_INX", "SBATCH_WAIT"} & os.environ.keys():

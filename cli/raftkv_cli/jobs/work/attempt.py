@@ -117,7 +117,7 @@ class Attempt:
         try:
             await self._run_and_report()
         except RaftKVError as error:  # the job was cancelled just now, or an outage has outlasted the claim
-            self._say(f"its end was not recorded: {error.message}")
+            self._say(f"its outcome was not recorded: {error.message}")
         # Remove the record last. If this worker is killed while it reports, the next worker needs the record to revoke
         # the leases.
         await asyncio.to_thread(self._record.remove)

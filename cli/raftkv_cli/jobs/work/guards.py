@@ -26,14 +26,16 @@ def guards_of(members: Iterable[Member], name: str, gpus: Mapping[str, str]) -> 
 
     `gpus` maps the UUID of each GPU to its device name.
     """
-    ending = "or the jobs of a killed one are still ending"
-    same_name = f"another worker named {name} runs on this host, {ending}: stop it, or give this one its own --name"
+    ending = "or the jobs of a killed worker are still stopping"
+    same_name = (
+        f"another worker named {name} runs on this host, {ending}: stop that worker, or give this one its own --name"
+    )
     # There is one guard for each member: two workers use the same cluster if they have a member in common, whatever
     # their endpoints are.
     found = {f"name {each.name} {each.peer_address} {each.address} {name}": same_name for each in members}
     for uuid, device in gpus.items():
         found[f"gpu {uuid}"] = (
-            f"another worker on this host has GPU {device}, {ending}: stop it, or give each worker its own "
+            f"another worker on this host has GPU {device}, {ending}: stop that worker, or give each worker its own "
             "CUDA_VISIBLE_DEVICES. One worker can serve several queues, as --queue A,B"
         )
     return found

@@ -40,8 +40,8 @@ def locked(directory: Path) -> Iterator[None]:
     try:
         if not try_lock(lock):
             raise Failed(
-                f"another worker uses the state directory {directory}: stop it, or give this worker its own --name, "
-                "--state-dir and devices"
+                f"another worker uses the state directory {directory}: stop that worker, or give this one its own "
+                "--name, --state-dir and devices"
             )
         yield
     finally:

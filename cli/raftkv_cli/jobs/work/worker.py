@@ -21,7 +21,7 @@ from raftkv.errors import ClusterMismatch, LeaseNotFound, PermissionDenied, Raft
 from raftkv.jobs.fleet.log_transfer import LogServer
 from raftkv.jobs.fleet.loops import side_by_side
 from raftkv.jobs.fleet.machine import Machine, Started
-from raftkv.jobs.model.job import NAME_BYTES_MAX
+from raftkv.jobs.model.job import NAME_BYTES_MAX, quoted_queues
 from raftkv.jobs.model.options import KNOWS_SIGTERM, RUNS_COMMANDS
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
@@ -88,7 +88,7 @@ def work(call: Call, queues: list[str], given: Mapping[str, object]) -> None:
             directory=os.getcwd(),
         )
         has = ",".join(f"{each}={amount}" for each, amount in resources.items())
-        say(f"worker {worker} has {has} for the jobs of {','.join(queues)}")
+        say(f"worker {worker} serves {quoted_queues(queues)} with {has}")
         if gpus.problem:
             say(gpus.problem)
         idle_timeout = call.options.get("--idle-timeout")
@@ -246,7 +246,7 @@ async def end_old_jobs(setup: Setup, grace_seconds: float) -> list[state.Record]
     records = state.records_in(setup.state)
     if records:
         left = "1 job: waiting until its" if len(records) == 1 else f"{len(records)} jobs: waiting until their"
-        setup.say(f"the last worker has left {left} processes have ended")
+        setup.say(f"the previous worker on this machine has left {left} processes have ended")
     for record in records:
         while record.is_supervised():
             await asyncio.sleep(0.05)

@@ -345,7 +345,7 @@ def test_a_machine_warns_at_its_start_of_queues_that_its_drain_does_not_cover(mo
         await with_machines(site, "a", queues=["q", "new"])
 
     scenario(monkeypatch)
-    assert "this machine is drained in q, but it starts jobs of new" in caplog.text
+    assert "this machine is drained in queue 'q', but still serves queue 'new'" in caplog.text
 
 
 @in_virtual_time
@@ -429,7 +429,7 @@ async def test_a_machine_refuses_what_cannot_work(site):
     await site.jobs.submit_all([job("over the pool's capacity", gpu=9)])
     with pytest.raises(InvalidRequest, match="grant of pool 'p'"):
         await site.jobs.claim(job_id="over the pool's capacity")
-    with pytest.raises(InvalidRequest, match="need a grant of pool 'p', with which a:1 works"):
+    with pytest.raises(InvalidRequest, match="need a grant of pool 'p', because worker a:1 serves"):
         await site.kv.jobs("q", resources={"gpu": 9}).claim(0)
     assert [worker.name for worker in await site.jobs.workers()] == ["a:1"]
 
