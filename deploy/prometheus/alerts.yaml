@@ -12,7 +12,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }} has no leader: no writes, and no linearizable reads"
-          description: "Start the members that are down, and look with `raftkv doctor` at what keeps the others from an election."
+          description: "Start the members that are down. `raftkv doctor` says why the running members cannot elect a leader."
 
       - alert: RaftkvClusterGone
         # Pods that do not run are no targets, so nothing else would fire. It resolves an hour after the last sample.
@@ -127,7 +127,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A certificate or CA of the {{ $labels.port }} port of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          description: "`raftkv doctor` names the file. Write the new one over it with `mv`; the member reads it without a restart."
+          description: "`raftkv doctor` names the file. Replace that file with the new certificate by `mv`; the member reads it without a restart."
 
       - alert: RaftkvBackupOld
         # Any member can have the newest one. 0 means never: a new cluster gets two hours for its first hourly backup.
