@@ -2,12 +2,15 @@
 site_name: raftkv
 site_dir: build/site
 use_directory_urls: false
-hooks: [tools/docs_links.py]
+hooks: [tools/docs_links.py, tools/docs_search.py]
 extra_css: [site.css]
 
 theme:
   name: material
   font: false
+  palette:  # The site follows the system's setting until the reader chooses.
+    - {media: "(prefers-color-scheme: light)", scheme: default, toggle: {icon: material/weather-night, name: Switch to the dark theme}}
+    - {media: "(prefers-color-scheme: dark)", scheme: slate, toggle: {icon: material/weather-sunny, name: Switch to the light theme}}
   features: [navigation.tabs, navigation.sections, navigation.footer, content.code.copy, search.highlight]
 
 markdown_extensions:
@@ -58,7 +61,7 @@ nav:
       - Sharing: [pools.md, teams.md]
       - Other libraries: [celery.md, integrations.md]
       - Setting up: [deployment.md, kubernetes.md, networks.md, tls.md, auth.md, project/SECURITY.md]
-      - Operating: [backups.md, members.md, upgrading.md, monitoring.md, troubleshooting.md]
+      - Operating: [backups.md, members.md, upgrading.md, upgrading-older.md, monitoring.md, troubleshooting.md]
       - etcd: [moving-from-etcd.md, etcd-engine.md]
   - Explanation: [why.md, concepts.md, performance.md]
   - Reference:
@@ -86,6 +89,7 @@ nav:
       - project/CHANGELOG.md
   - Contributing:
       - project/CONTRIBUTING.md
+      - project/tests/README.md
       - contributing/architecture.md
       - Consensus: contributing/consensus.md
       - contributing/store.md
