@@ -48,9 +48,9 @@ def test_the_worker(healthy, tmp_path):
         assert not jobs.workers()
 
 
-def test_the_test(tmp_path):
-    write("conftest.py", tmp_path)
-    write("test_merge.py", tmp_path)
-    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "test_merge.py"]
+def test_the_tests(tmp_path):
+    for name in ("merging.py", "conftest.py", "test_merging.py", "test_outage.py"):
+        write(name, tmp_path)
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"]
     ran = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
-    assert ran.returncode == 0, ran.stdout
+    assert ran.returncode == 0 and "3 passed" in ran.stdout, ran.stdout

@@ -17,7 +17,8 @@ async def test_the_snippet_of_sweeps(healthy, monkeypatch):
 
 
 @pytest.mark.parametrize("name", SNIPPETS)
-async def test_snippet(healthy, name):
+async def test_snippet(healthy, monkeypatch, name):
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", healthy.endpoints)
     with raftkv.Client(healthy.endpoints, timeout=10) as kv:
         await run(SNIPPETS[name], {"raftkv": raftkv, "kv": kv})
         rounds = {pair.lease for pair in kv.get_prefix("rdzv/")}  # they end by themselves, when nobody is left
