@@ -30,6 +30,7 @@ from raftkv_cli.holds.holding import (
     check_stop_before_expiry,
     grace_option,
     run_command,
+    say_if_stopped_by_loss,
     ttl_option,
 )
 from raftkv_cli.holds.waiting import CONFLICT, WAIT, wait_to_acquire
@@ -47,6 +48,7 @@ from raftkv_cli.spec import (
     split_list,
 )
 from raftkv_cli.stop_signals import StopSignals
+from raftkv_cli.supervision.exit_cause import Outcome
 from raftkv_cli.supervision.held_command import hold_until_signal
 from raftkv_cli.supervision.time_limit import TimeLimit
 
@@ -218,12 +220,15 @@ def acquire(call: Call) -> int | None:
     with StopSignals(call.verb) as signals:
         try:
             grant = request_grant(call)
-            code = hold(call, grant, signals)
+            outcome = hold(call, grant, signals)
         finally:
             was_lost = grant is not None and release_grant(grant)
         if was_lost:
             raise Failed("lock_lost: the grant was revoked, or its lease expired")
-    return code
+    if outcome is None:
+        return None
+    say_if_stopped_by_loss(call, "the grant", outcome)
+    return outcome.code
 
 
 def request_grant(call: Call) -> Grant:
@@ -246,7 +251,7 @@ def request_grant(call: Call) -> Grant:
     return wait_to_acquire(call, b"raftkv.pools", lambda wait: acquire(timeout=wait), lambda: describe)
 
 
-def hold(call: Call, grant: Grant, signals: StopSignals) -> int | None:
+def hold(call: Call, grant: Grant, signals: StopSignals) -> Outcome | None:
     """Runs COMMAND under the grant. Without COMMAND, prints the grant and holds it until a signal."""
     if not call.rest:
         document = {"id": grant.id, "token": grant.token, **({"machine": grant.machine} if grant.machine else {})}
@@ -259,11 +264,11 @@ def hold(call: Call, grant: Grant, signals: StopSignals) -> int | None:
         "RAFTKV_GRANT_MACHINE": grant.machine,
     }
     limit = time_limit(call, grant)
-    code = run_command(call, grant, environment, signals, limit).code
+    outcome = run_command(call, grant, environment, signals, limit)
     if limit.was_exceeded:
         when = "" if grant.lost.is_set() else " before the grant ended"
         write_message("pool", f"lock_lost: the command went on after --max-run, and was killed{when}")
-    return code
+    return outcome
 
 
 def time_limit(call: Call, grant: Grant) -> TimeLimit:

@@ -21,6 +21,7 @@ from raftkv_cli.holds.holding import (
     lost_in_outage,
     run_command,
     say_given_back,
+    say_if_stopped_by_loss,
     ttl_option,
 )
 from raftkv_cli.holds.waiting import CONFLICT, WAIT, wait_to_acquire
@@ -82,6 +83,7 @@ def claim(call: Call) -> int:
             if not is_temporary(error):
                 raise
             raise lost_in_outage("the item", outcome, error) from None
+    say_if_stopped_by_loss(call, "the claim", outcome)
     return outcome.code
 
 

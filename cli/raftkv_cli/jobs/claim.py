@@ -26,6 +26,7 @@ from raftkv_cli.holds.holding import (
     lost_in_outage,
     run_command,
     say_given_back,
+    say_if_stopped_by_loss,
     ttl_option,
 )
 from raftkv_cli.holds.waiting import CONFLICT, WAIT, wait_to_acquire
@@ -149,6 +150,7 @@ def work(call: Call) -> int:
             if not is_temporary(error):
                 raise
             raise lost_in_outage(f"job {held.id}", outcome, error) from None
+        say_if_stopped_by_loss(call, "the claim", outcome)
         return outcome.code
 
 

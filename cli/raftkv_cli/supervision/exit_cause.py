@@ -86,6 +86,10 @@ class KilledByWarning(Outcome):
     """SIGUSR1 or SIGUSR2 has killed the command. A script whose `wait` is interrupted can exit with the same code."""
 
 
+class StoppedByLoss(Outcome):
+    """What the command ran under was lost, or its lease may have expired, so the command was terminated."""
+
+
 def cause_of(facts: Facts) -> Cause:
     if facts.is_lost or facts.is_overdue:
         return Cause.LOST
@@ -124,4 +128,6 @@ def outcome_of(cause: Cause, facts: Facts, *, awaits_leftovers: bool) -> Outcome
         stopped_by = 0  # the work had succeeded before any signal
     else:
         stopped_by = facts.stop_signal
-    return Outcome(exit_codes.FAILED if facts.is_lost or facts.is_limit_exceeded else facts.code, stopped_by)
+    if facts.is_lost:
+        return StoppedByLoss(exit_codes.FAILED, stopped_by)
+    return Outcome(exit_codes.FAILED if facts.is_limit_exceeded else facts.code, stopped_by)

@@ -149,3 +149,22 @@ def test_a_result_that_an_outage_has_dropped_is_a_lost_claim(make_cluster, tmp_p
         worker.kill()
     last = worker.log_text().splitlines()[-1]
     assert mentions(last, "lock_lost", "result", "not stored", "--ttl")
+
+
+@pytest.mark.parametrize("verb", ["pool", *long("lock", "semaphore", "elect", "queue", "job")])
+def test_a_command_that_an_outage_has_stopped_is_reported_although_the_release_succeeds(
+    healthy, thing, training, start, verb
+):
+    held = thing(verb)
+    worker = start(*held.words, "--ttl", "4", "--grace", "600", *training.script("exec TRAIN"))
+    assert training.runs
+    for node in healthy.nodes:
+        node.pause()
+    try:
+        wait_until(lambda: training.signals, "SIGTERM at the loss of the lease", deadline_s=60)
+    finally:
+        for node in healthy.nodes:
+            node.resume()
+    training.let_end()  # No lease expires while the cluster is paused, so it still has this one.
+    assert worker.wait_exit(60) == 1
+    assert mentions(worker.log_text(), "lock_lost"), worker.log_text()
