@@ -108,6 +108,24 @@ def test_the_clean_up_of_the_page_frees_drafts_and_the_results_of_one_hold(kv, t
     assert {Path(each).name for each in store.ls(path, detail=False)} == {*spared, kv.get_text("models/total")}
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("is_started_by_hand", [False, True])
+def test_the_clean_up_of_the_page_spares_another_pointer_with_the_same_last_name(kv, tmp_path, is_started_by_hand):
+    pytest.importorskip("fsspec")
+    names, keys = {}, ["models/speech/model", "models/vision/model"]
+    exec(CLEAN_UP.partition("with raftkv.Client")[0], names)
+    if is_started_by_hand:
+        (tmp_path / "base").write_text("weights")
+        for key in keys:
+            kv.put(key, "base")
+    for key in keys * 3:
+        with kv.lock("locks/models") as lock:
+            names["clean_up"](kv, lock, key, str(tmp_path))
+            lock.publish(key, lambda old, new: Path(new).write_text("weights") and None, folder=tmp_path)
+    assert all((tmp_path / kv.get_text(key)).exists() for key in keys)
+    assert len(list(tmp_path.iterdir())) == (7 if is_started_by_hand else 4)
+
+
 @pytest.mark.parametrize(("name", "code"), [("TERM", 143), ("USR1", 128 + signal.SIGUSR1)])
 def test_exit_code_0_after_a_signal_publishes_nothing(sh, kv, name, code):
     merge = f'trap "exit 0" {name}; echo part > "$RAFTKV_NEW"; kill -{name} $HOLDER; while :; do sleep 0.1; done'
