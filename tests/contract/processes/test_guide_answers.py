@@ -29,11 +29,11 @@ def test_a_deletion_is_undone_although_older_history_is_compacted(healthy, kv, s
     kv.delete_prefix("config/")
     deleted = kv.put("later", "").revision - 1
 
-    script, shown = session("client", "raftkv export")
-    find_start, find_deletion, restore = script.splitlines()
+    find_start, find_deletion = session("client", "raftkv watch")[0].splitlines()
     assert mentions(shell(healthy, f"! {find_start}"), "watch_compacted", str(first))
     said = shell(healthy, find_deletion.replace("--rev 4", f"--rev {first} --limit 2"))
     assert said.split() == [str(deleted), "delete", "config/batch", str(deleted), "delete", "config/rate"]
+    restore, shown = session("client", "raftkv export")
     said = shell(healthy, restore.replace("--rev 5", f"--rev {deleted - 1}"))
     assert said.splitlines()[-1] == shown.splitlines()[-1]
     assert [pair.text for pair in kv.get_prefix("config/")] == ["32", "0.5"]

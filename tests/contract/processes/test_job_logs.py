@@ -60,10 +60,11 @@ def test_the_page_of_the_first_job(site):
         (tools / name).chmod(0o755)
     (session,) = re.findall(r"```console\n(.*?)```", (PROJECT / "docs/jobs.md").read_text(), re.DOTALL)
     commands = re.findall(r"^\$ (.*)\n", session, re.MULTILINE)
-    assert len(commands) == 5
+    assert len(commands) == 4
     wait_until(site.jobs.workers, "the worker", deadline_s=60)
-    script = "\n".join(commands).replace("host1:2379,host2:2379,host3:2379", site.cluster.endpoints)
-    environment = raftkv_environment({"PATH": f"{tools}:{os.environ['PATH']}", "RAFTKV_QUEUE": site.queue})
+    script = "\n".join(commands)
+    variables = {"RAFTKV_ENDPOINTS": site.cluster.endpoints, "RAFTKV_QUEUE": site.queue}
+    environment = raftkv_environment({"PATH": f"{tools}:{os.environ['PATH']}", **variables})
     done = subprocess.run(
         ["sh", "-c", f"exec 2>&1\n{script}"], cwd=project, env=environment, capture_output=True, text=True, timeout=120
     )
