@@ -11,9 +11,10 @@ import pytest
 from tests.contract.messages import mentions
 from tests.contract.processes.job_site import site  # noqa: F401
 from tests.contract.processes.page_commands import commands, session, shell  # noqa: F401
-from tests.contract.support import wait_until
+from tests.contract.support import ENVIRONMENT, ROOT, wait_until
 
 pytestmark = pytest.mark.integration
+needs_curl = pytest.mark.skipif(not shutil.which("curl"), reason="curl is not installed")
 
 
 def command(page, word):
@@ -39,7 +40,7 @@ def test_a_deletion_is_undone_although_older_history_is_compacted(healthy, kv, s
     assert [pair.text for pair in kv.get_prefix("config/")] == ["32", "0.5"]
 
 
-@pytest.mark.skipif(not shutil.which("curl"), reason="curl is not installed")
+@needs_curl
 def test_curl_lists_and_deletes_a_prefix_and_no_neighbour(healthy, kv, shell):
     for key in ("app", "app/a", "app/b/c", "app0", "apple"):
         kv.put(key, "1")
@@ -47,6 +48,17 @@ def test_curl_lists_and_deletes_a_prefix_and_no_neighbour(healthy, kv, shell):
     listed, _ = json.JSONDecoder().raw_decode(shell(healthy, script, no_proxy="*"))
     assert [b64decode(pair["key"]) for pair in listed["kvs"]] == [b"app/a", b"app/b/c"]
     assert [pair.key for pair in kv.get_prefix("app")] == [b"app", b"app0", b"apple"]
+
+
+@needs_curl
+def test_curl_logs_in_at_the_gateway(make_cluster, shell, tmp_path):
+    cluster = make_cluster(size=1, environment=ENVIRONMENT).start()
+    (tmp_path / "login.json").write_text(json.dumps({"name": "root", "password": ROOT[1]}))
+    enable = "printenv PASSWORD | raftkv user add root; raftkv user grant-role root root; raftkv auth enable\n"
+    requests = command("http", "deleterange").replace("curl -fsS", 'curl -fsS -H "Authorization: $token"')
+    script = f"raftkv put app/a 1; {enable}{command('http', 'authenticate')}{requests}"
+    said = shell(cluster, script.replace("127.0.0.1:2379", cluster.endpoints), no_proxy="*", PASSWORD=ROOT[1])
+    assert said.endswith('"deleted":"1"}')
 
 
 def test_the_active_list_has_the_queued_jobs_in_their_order(healthy, site, shell):
