@@ -88,7 +88,7 @@ def work(call: Call, queues: list[str], given: Mapping[str, object]) -> None:
             directory=os.getcwd(),
         )
         has = ",".join(f"{each}={amount}" for each, amount in resources.items())
-        say(f"worker {worker} serves {quoted_queues(queues)} with {has}")
+        say(f"worker {worker} has {has}, and serves {quoted_queues(queues)}")
         if gpus.problem:
             say(gpus.problem)
         idle_timeout = call.options.get("--idle-timeout")
