@@ -4,6 +4,7 @@ The `victim` fixture is the leader of a cluster that serves the whole file; afte
 still serve, as the same processes, in the same term, without having grown.
 """
 
+import errno
 import random
 import socket
 import struct
@@ -31,12 +32,21 @@ def open_socket(endpoint: str) -> socket.socket:
     return socket.create_connection((host, int(port)), timeout=5)
 
 
+def send_and_finish(connection: socket.socket, data: bytes) -> None:
+    """A member that refuses the first bytes can reset the connection before the rest, or its end, is sent."""
+    try:
+        connection.sendall(data)
+        connection.shutdown(socket.SHUT_WR)
+    except OSError as error:
+        if not isinstance(error, ConnectionError) and error.errno != errno.ENOTCONN:
+            raise
+
+
 def send_all_quietly(endpoint: str, data: bytes) -> None:
     """Sends and leaves; being cut off on the way is a fine answer."""
     with open_socket(endpoint) as connection:
         try:
-            connection.sendall(data)
-            connection.shutdown(socket.SHUT_WR)
+            send_and_finish(connection, data)
             while connection.recv(65_536):
                 pass
         except (ConnectionError, TimeoutError):
@@ -242,8 +252,7 @@ def test_id_in_use(victim):
 def test_bad_http(victim, request_bytes):
     """HTTP has its own ways to be broken; no 500 and no end."""
     with open_socket(victim.client_endpoint) as connection:
-        connection.sendall(request_bytes)
-        connection.shutdown(socket.SHUT_WR)
+        send_and_finish(connection, request_bytes)
         received = b""
         try:
             while data := connection.recv(65_536):
