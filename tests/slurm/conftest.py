@@ -10,6 +10,7 @@ import raftkv
 from raftkv_jepsen.machines.process import log_tail
 from tests.slurm.daemons import PROGRAMS, in_debian_13, running_slurm
 from tests.slurm.dispatcher import HEADER
+from tests.slurm.installed_site import running_site
 from tests.support.replay import PROJECT
 from tests.support.runners import Login
 
@@ -42,3 +43,9 @@ def jobs(healthy, tmp_path):
     with raftkv.Client(healthy.endpoints, timeout=30) as kv, kv.jobs("train") as queue:
         kv.delete_prefix("train/")
         yield queue
+
+
+@pytest.fixture
+def site(slurm, make_cluster, tmp_path, tmp_path_factory):
+    with running_site(slurm, make_cluster(), tmp_path, tmp_path_factory.mktemp("wheel")) as running:
+        yield running
