@@ -51,6 +51,10 @@ SEEDS ?= 1000
 differential: $(DEV) ## random: random requests to the store and to a real etcd (SEEDS=1000)
 	$(BIN)/python -m tests.differential --seeds $(SEEDS)
 
+test-newest-etcd: $(DEV) newest-etcd ## subject: the differential tests and the client's engine on the newest packaged etcd
+	ETCD_BIN="$(NEWEST_ETCD)" $(PYTEST) $(PARALLEL) tests/differential \
+		$(addprefix tests/integration/test_etcd_,engine.py engine_recipes.py)
+
 FLIPS ?= 1000
 test-damage: $(DEV) ## random: flipped bits in the files of members under load (FLIPS=1000); an hour
 	FLIPS=$(FLIPS) $(PYTEST) -raP -n 2 --tier long tests/integration/test_flipped_bits.py

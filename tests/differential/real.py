@@ -16,7 +16,6 @@ from tests.support.etcd import EtcdCluster
 START_SECONDS_MAX = 60.0
 CALL_SECONDS_MAX = 30.0
 WATCH_SECONDS_MAX = 300.0  # A watch lasts for a whole story, which has hundreds of calls.
-VERSION = "3.5.1"
 
 
 class Etcd:

@@ -147,7 +147,7 @@ PROBES: list[tuple[str, str, bool]] = [
     ("/v3/kv/range", "{", False),
     ("/v3/kv/range", "[]", True),
     ("/v3/kv/range", f'{{"key":"{FOO}","limit":"x"}}', False),
-    ("/v3/kv/range", f'{{"key":"{FOO}","limit":1.0}}', True),
+    ("/v3/kv/range", f'{{"key":"{FOO}","limit":1.5}}', True),
     ("/v3/kv/range", f'{{"key":"{FOO}","limit":"5","rangeEnd":"AA==","sort_order":"DESCEND"}}', True),
     ("/v3/kv/range", f'{{"key":"{FOO}","sort_order":"NOPE"}}', True),
     ("/v3/kv/range", f'{{"key":"{FOO}","revision":"99"}}', True),

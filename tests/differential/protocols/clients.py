@@ -19,6 +19,7 @@ from raftkv.wire.etcd import kv_pb2 as kv
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.etcd.pool import POOL
 from raftkv.wire.etcd.statuses import Status
+from tests.differential.protocols.generations import with_error_field
 from tests.differential.real import WATCH_SECONDS_MAX
 
 CALL_SECONDS_MAX = 30.0
@@ -156,7 +157,7 @@ class GatewayClient(Client):
         kind = (response.status, response.getheader("Content-Type"))
         is_stream = path.endswith("KeepAlive")
         if response.status != 200:
-            error = json.loads(text)
+            error = with_error_field(json.loads(text))
             self.seen = (kind, sorted(error), error.get("error") == error.get("message"))
             return Status(error["code"], error["message"])
         answer = json.loads(text)["result"] if is_stream else json.loads(text)
@@ -261,6 +262,8 @@ def as_json(request: Any, random: Random) -> str:
         use_integers_for_enums=random.random() < 0.3,
         descriptor_pool=POOL,
     )
+    if isinstance(request, rpc.DowngradeRequest):  # Its `version` is a text.
+        return json.dumps(values)
     return json.dumps(_with_numbers(values, random))
 
 

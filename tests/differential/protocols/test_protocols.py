@@ -34,6 +34,7 @@ from tests.differential.protocols.clients import (  # noqa: E402
 )
 from tests.differential.protocols.compare import PROTOCOLS, ServerPair, align, run_protocol_seed  # noqa: E402
 from tests.differential.protocols.fixed_requests import BODIES, FIXED_REQUESTS, GRPC_MESSAGES, OTHERS, comparable_part  # noqa: E402
+from tests.differential.protocols.generations import skip_if_disputed, with_error_field  # noqa: E402
 from tests.differential.protocols.pair import Both, both_servers  # noqa: E402
 from tests.differential.protocols.streams import Stream, run_stream_seed  # noqa: E402
 from tests.differential.stories import GRANT, StoryGenerator  # noqa: E402
@@ -153,6 +154,8 @@ def shape(text: bytes) -> Any:
         except ValueError:
             lines.append(line)
             continue
+        if isinstance(value, dict) and "message" in value:
+            value = with_error_field(value)
         if isinstance(value, dict) and not str(value.get("message", "etcdserver")).startswith("etcdserver"):
             value = {"code": value.get("code"), "names": sorted(value)}  # the text of a JSON parser
         lines.append(without_ids(value))
@@ -161,12 +164,14 @@ def shape(text: bytes) -> Any:
 
 @pytest.mark.parametrize(("path", "body"), BODIES)
 def test_bodies_of_every_kind(both: Both, path: str, body: str) -> None:
+    skip_if_disputed(path, body)
     real, ours = (post(servers, "POST", f"/v3{path}", body) for servers in both)
     assert ours == real
 
 
 @pytest.mark.parametrize(("method", "path", "body"), OTHERS)
 def test_other_methods_and_paths(both: Both, method: str, path: str, body: str) -> None:
+    skip_if_disputed(method, path, body)
     real, ours = (post(servers, method, path, body) for servers in both)
     assert ours == real
 
@@ -208,6 +213,7 @@ def test_invalid_messages(clients: tuple[GrpcClient, GrpcClient], path: str, mes
 
 @pytest.mark.parametrize("name", frames.CALLS)
 def test_invalid_frames(both: Both, name: str) -> None:
+    skip_if_disputed(name)
     real, ours = (frames.call(servers.endpoints, *frames.CALLS[name]) for servers in both)
     parser = "grpc: failed to unmarshal the received message "
     if real[2].startswith(parser):

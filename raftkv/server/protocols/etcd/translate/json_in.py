@@ -19,6 +19,7 @@ from raftkv.errors import RequestTooLarge
 
 DEPTH_MAX: Final = 100  # the same limit as in protobuf's parser
 _INTEGER: Final = re.compile(r"[ \t\r\n]*(-?(?:0|[1-9][0-9]*))[ \t\r\n]*")
+_EXACT_FLOATS_BELOW: Final = 2**53  # A larger float may have lost digits, and so would name another lease.
 _SPACE: Final = " \t\r\n"
 _SURROGATES: Final = re.compile("[\ud800-\udfff]")
 _GO_NAMES: Final = {bool: "bool", int: "number", float: "number", str: "string", list: "array", dict: "object"}
@@ -160,6 +161,8 @@ def _read_integer(value: Any, low: int, high: int, name: str) -> int:
         if match is None or len(match[1]) > 20:
             raise BadJson(f"invalid character in {value[:40]!r}: a number of type {name} is expected")
         value = int(match[1])
+    elif type(value) is float and value.is_integer() and abs(value) < _EXACT_FLOATS_BELOW:
+        value = int(value)  # as in `json.dumps({"TTL": 60.0})`, which etcd accepts from 3.6 on
     if type(value) is not int:
         _mismatch(value, name)
     if not low <= value <= high:
