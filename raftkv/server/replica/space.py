@@ -279,8 +279,10 @@ class SpaceControl:
             if revision <= max(store.compact_revision, 1):
                 # Only the newest revision is left to compact, and it is too recent. A store above its quota will shrink
                 # once that revision is NEWEST_REVISION_MS old. For a store below its quota, False avoids throttling:
-                # the next write creates a newer revision, and the current one can then be compacted.
-                return _is_above(size, 100)
+                # the next write creates a newer revision, and the current one can then be compacted. The same holds
+                # once the alarm is raised. Throttling would then only delay the refusals, after which work that frees
+                # the store uses the reserve.
+                return _is_above(size, 100) and not store.full_members
         is_due = not self._is_compacting and now_ms >= self._next_compaction_ms
         if is_due and self._raft.is_leader:
             self._is_compacting, self._next_compaction_ms = True, now_ms + INTERVAL_MS

@@ -7,7 +7,7 @@ import pytest
 
 from raftkv.common.limits import KIB, MIB, Limits
 from raftkv.server.replica.groups import NEVER_MS, SINK_READY, Group
-from raftkv.server.replica.space import STALL_MS_MAX
+from raftkv.server.replica.space import NEWEST_REVISION_MS, STALL_MS_MAX
 from raftkv.server.store.mvcc import history_sizes
 from raftkv.server.store.store import Store
 from raftkv.wire.commands import DELETE_RANGE, FAILED, OK, PUT
@@ -142,6 +142,19 @@ def test_live_data_raises_the_alarm_and_a_delete_ends_it():
     rig.run(140)
     assert not rig.store.full_members
     assert rig.store.db_size_in_use_bytes < QUOTA * 95 // 100
+
+
+def test_a_full_store_refuses_a_large_write_without_waiting_for_its_last_delete_to_age():
+    """A worker that empties the store uses the reserve only after such a refusal, so it would wait for each message."""
+    rig = Rig()
+    rig.fill(130)
+    for number in range(3):
+        rig.other.send(rig.leader, [DELETE_RANGE, 0, b"b/1%d" % number, b"b/1%d" % (number + 1), 0], 20)
+        rig.run(25)
+        assert rig.store.db_size_in_use_bytes > QUOTA and rig.store.full_members
+        rig.flooder.put(rig.leader, b"held", 50 * KIB)
+        rig.run(NEWEST_REVISION_MS // TICK_MS // 10)
+        assert rig.flooder.ends == {"no_space": number + 1}
 
 
 class OlderService:
