@@ -16,6 +16,7 @@ from raftkv.client.options import (
     make_options,
 )
 from raftkv.client.tls import Tls
+from raftkv.client.verbs.writes import AsyncGuarded as AsyncGuarded
 from raftkv.common.guesses import advises_on_arguments, advises_on_names, mark_coroutine_wrappers
 
 T = TypeVar("T")
@@ -102,7 +103,7 @@ class AsyncClient(AsyncBaseClient):
         return asyncio.create_task(call(self))
 
 
-mark_coroutine_wrappers(AsyncClient)
+mark_coroutine_wrappers(AsyncClient)  # AsyncGuarded inherits some of them, so `raftkv` takes it from this module.
 
 
 def _made_by(cls: Callable[P, AsyncClient]) -> Callable[P, AsyncClient]:

@@ -7,6 +7,7 @@ first wrong guess.
 
 import sys
 from functools import wraps
+from importlib import import_module
 from types import ModuleType
 from typing import Any, Callable, Iterable, NoReturn, TypeVar, cast
 
@@ -41,6 +42,11 @@ def advise_on_call(module_name: str) -> None:
         def __call__(self, *args: object, **options: object) -> NoReturn:
             advice = advice_for("module", [module_name.rpartition(".")[2]])
             raise TypeError(f"'module' object is not callable{advice}")
+
+        def __reduce__(self) -> tuple[object, ...]:
+            # cloudpickle sends this module with any code that has the names `raftkv` and `client`. By itself, it can
+            # send only objects whose type is exactly ModuleType.
+            return import_module, (module_name,)
 
     sys.modules[module_name].__class__ = Module
 

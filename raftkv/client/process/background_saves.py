@@ -7,7 +7,7 @@ import os
 import sys
 import threading
 from concurrent.futures import Future, wait
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any, Callable
 
 
@@ -59,8 +59,11 @@ def waiter_of(result: object) -> Callable[[], None] | None:
     """If a function that saves has returned Futures, return a function that waits for them and raises their error."""
     waits: list[Callable[[], object]] = []
     for part in parts_of(result):
-        future: Any = getattr(part, "upload_completion", part)  # torch's `async_save` can return two Futures in one.
-        is_of_torch = isinstance(future, getattr(sys.modules.get("torch"), "Future", ()))
+        future: Any = part
+        with suppress(Exception):  # The `__getattr__` of a program's own object may raise any error.
+            future = part.upload_completion  # torch's `async_save` can return two Futures in one.
+        torch_future = getattr(sys.modules.get("torch"), "Future", None)  # A test may have replaced torch by a mock.
+        is_of_torch = isinstance(torch_future, type) and isinstance(future, torch_future)
         if is_of_torch or isinstance(future, Future):
             waits.append(getattr(future, "wait" if is_of_torch else "result"))
 

@@ -78,15 +78,24 @@ def _unblock_in_child() -> None:
 
 
 def _unblock_for_subprocesses(numbers: Collection[int]) -> None:
-    """A program would inherit the blocked signals, and could not be terminated. `subprocess` has no hook for that."""
+    """A program would inherit the blocked signals, and could not be terminated. Python has no hook for that."""
+
+    def unblocked(start: Callable[..., Any]) -> Callable[..., Any]:
+        def start_unblocked(*arguments: Any, **options: Any) -> Any:
+            with _changed_mask(signal.SIG_UNBLOCK, numbers):
+                return start(*arguments, **options)
+
+        return start_unblocked
+
+    def system(command: Any) -> int:
+        # The original starts the shell and waits for it in one call, so this process would be unprotected meanwhile.
+        return os.waitpid(os.posix_spawn("/bin/sh", ["sh", "-c", command], None), 0)[1]
+
     popen: Any = subprocess.Popen
-    start = popen.__init__
-
-    def start_unblocked(*arguments: Any, **options: Any) -> None:
-        with _changed_mask(signal.SIG_UNBLOCK, numbers):
-            start(*arguments, **options)
-
-    popen.__init__ = start_unblocked
+    popen.__init__ = unblocked(popen.__init__)
+    for name in ("posix_spawn", "posix_spawnp", "execv", "execve"):  # The other forms of `exec` call these two.
+        setattr(os, name, unblocked(getattr(os, name)))
+    os.system = system
 
 
 @contextmanager

@@ -9,6 +9,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from unittest import mock
 
 import pytest
 
@@ -399,3 +400,13 @@ def test_a_save_that_returns_a_future_has_saved_when_that_is_done(way, fails):
             else:
                 asyncio.run(main())
         assert written == [True] * (not fails)
+
+
+def test_a_save_may_return_any_object_also_where_torch_is_a_mock(monkeypatch):
+    class Settings:
+        def __getattr__(self, name):
+            raise KeyError(name)
+
+    monkeypatch.setitem(sys.modules, "torch", mock.MagicMock())
+    with pytest.raises(SystemExit, match=r"^75$"), raftkv.stoppable(save=lambda: {"settings": Settings()}):
+        send()

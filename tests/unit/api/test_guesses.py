@@ -194,6 +194,26 @@ def test_the_interpreter_adds_no_suggestion_of_its_own(guess, advice):
 
 
 @pytest.mark.slow
+def test_cloudpickle_sends_code_that_has_the_names_raftkv_and_client():
+    """Ray, Dask and joblib send code in this way."""
+    cloudpickle = pytest.importorskip("cloudpickle")
+
+    class Actor:
+        def __init__(self):
+            self.client = raftkv.Client("a:1")
+
+    Actor()
+    load = "import pickle, sys; print(*pickle.load(sys.stdin.buffer)().client.endpoints)"
+    assert subprocess.check_output([sys.executable, "-c", load], input=cloudpickle.dumps(Actor), timeout=60) == b"a:1\n"
+
+
+@pytest.mark.slow
+def test_the_mock_of_a_guard_can_be_awaited_before_any_client_is_loaded():
+    made = "mock.create_autospec(raftkv.AsyncGuarded, instance=True).put('a', 'b')"
+    assert python(f"import asyncio, raftkv; from unittest import mock; asyncio.run({made})").returncode == 0
+
+
+@pytest.mark.slow
 def test_a_correct_program_does_not_load_the_advice():
     program = "import raftkv, sys; raftkv.Client('a:1').lock('a'); print('raftkv.common.other_clients' in sys.modules)"
     assert python(program).stdout == "False\n"

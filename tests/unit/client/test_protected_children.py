@@ -38,6 +38,13 @@ def exit_code_after(number, context=multiprocessing):
 def with_a_child(method):
     print(exit_code_after(signal.SIGTERM, multiprocessing.get_context(method)), flush=True)
 
+def terminate_programs():
+    os.kill(spawned := os.posix_spawnp("sleep", ["sleep", "20"], os.environ), signal.SIGTERM)
+    words = ("sh", "sh", "-c", "kill $$")
+    (child := multiprocessing.Process(target=os.execlp, args=words)).start()
+    child.join()
+    print(os.system("kill $$"), os.waitpid(spawned, 0)[1], -child.exitcode, os.system("exit 3") >> 8, flush=True)
+
 def with_a_pool():
     with multiprocessing.Pool(1) as pool:
         print(pool.apply(signal_all, [signal.SIGTERM]), flush=True)
@@ -85,6 +92,16 @@ def test_the_step_finishes_and_the_program_saves(run, pool, name):
             print(*pool.map(signal_all, [signal.{name}]))
             check()
     """) == (["step", "saved"], "", 75)
+
+
+@pytest.mark.parametrize("method", ["fork", "forkserver"])
+def test_the_programs_that_a_protected_child_starts_can_be_terminated(run, method):
+    assert run(f"""
+        multiprocessing.set_start_method("{method}", force=True)
+        with raftkv.stoppable():
+            (child := multiprocessing.Process(target=terminate_programs)).start()
+            child.join()
+    """)[::2] == ([*[str(int(signal.SIGTERM))] * 3, "3"], 0)
 
 
 def test_a_later_block_is_protected_and_children_between_blocks_are_not(run):
