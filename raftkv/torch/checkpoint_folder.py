@@ -5,6 +5,7 @@
     (either folder)/.incomplete-TOKEN    the pending mark of one save, which is renamed to `complete`
 
 So a save whose folder was removed meanwhile cannot be marked, even if its ranks have made that folder again.
+The mark is empty, except that a job of `raftkv job submit --sweep` writes its queue and its id into it.
 """
 
 import errno
@@ -24,6 +25,7 @@ MARK: Final = "complete"
 STEP_MAX: Final = 10**18 - 1
 _CHECKPOINT: Final = re.compile(r"checkpoint-([1-9][0-9]{0,17})")
 _PARTIAL: Final = re.compile(r"\.checkpoint-[0-9]+\.[0-9a-f]+\.partial")
+_JOB_OF_SWEEP: Final = re.compile(r"(?P<sweep>.+)\.[0-9a-f]{12}(\.[0-9]+)?")
 _PENDING: Final = ".incomplete-"
 
 _log = logging.getLogger("raftkv.torch.checkpoints")
@@ -31,6 +33,11 @@ _log = logging.getLogger("raftkv.torch.checkpoints")
 
 def new_token() -> int:
     return secrets.randbits(62) + 1  # A training seeds `random` with the same number at each start.
+
+
+def _own_job() -> re.Match[str] | None:
+    """The queue and the id of this process's job, if that belongs to a sweep."""
+    return _JOB_OF_SWEEP.fullmatch(f"{os.getenv('RAFTKV_JOB_QUEUE')}/{os.getenv('RAFTKV_JOB_ID')}")
 
 
 def exists(path: Path) -> bool:
@@ -59,6 +66,23 @@ class CheckpointFolder:
 
     def last_step(self) -> int:
         return next(filter(self.is_complete, reversed(self._steps())), 0)
+
+    def refuse_if_of_sibling(self, step: int) -> None:
+        """Raise RuntimeError if another job of the same sweep has saved this checkpoint.
+
+        All jobs of a sweep run in one directory, so a copied example shares its folder. Any other job may be a
+        successor, which is meant to continue from the checkpoint.
+        """
+        if not step or (own := _own_job()) is None:
+            return
+        mark = self.of(step) / MARK
+        writer = _JOB_OF_SWEEP.fullmatch(os.fsdecode(mark.read_bytes()))
+        if writer and writer["sweep"] == own["sweep"] and writer[0] != own[0]:
+            raise RuntimeError(
+                f"{self.of(step)} was saved by {writer[0].rpartition('/')[2]}, another job of this sweep. Give each "
+                "job its own folder, as in f\"checkpoints/{os.environ['RAFTKV_JOB_ID']}\". If this job is meant to "
+                f"continue from there, empty the file {mark}"
+            )
 
     def note_leftovers(self, last_step: int) -> None:
         """List what earlier starts have left. It is done once, so a cut-off group never removes a later one's save."""
@@ -89,8 +113,9 @@ class CheckpointFolder:
             _log.warning("%s had no file %r, and is now %s", self.of(step), MARK, aside.name)
         pending.parent.mkdir(parents=True)
         try:
-            pending.touch()
+            pending.write_bytes(os.fsencode(own[0]) if (own := _own_job()) else b"")
         except OSError:
+            pending.unlink(missing_ok=True)
             pending.parent.rmdir()
             raise
 

@@ -48,7 +48,7 @@ class Checkpoints:
     All ranks make it, after `init_process_group`. That changes no file. A single process needs no group.
 
     Args:
-        folder: It gets a folder `checkpoint-STEP` for each checkpoint, with an empty file `complete` in it. Other names
+        folder: It gets a folder `checkpoint-STEP` for each checkpoint, with a file `complete` in it. Other names
             are ignored. A folder of the `checkpoints.py` in the manual of 0.9.0 opens as it is.
         keep: How many checkpoints stay, the one being written included. By default, none is deleted. **It also deletes
             those that a copy of `checkpoints.py` has marked as complete.** The newest complete one, the best one of
@@ -60,6 +60,7 @@ class Checkpoints:
 
     Raises:
         RuntimeError: A rank has not seen that checkpoint within 65 s, or there are several ranks but no process group.
+            Or another job of the same `raftkv job submit --sweep` has saved it.
         OSError: This rank cannot read the folder.
         ValueError: `keep` is below 1, or `folder` is a URL.
 
@@ -95,6 +96,7 @@ class Checkpoints:
             step = max(self._on_all(f"read {self._files.path}", self._files.last_step))
         if step:
             self._on_all(f"see {self.folder_of(step)}", lambda: _wait_until_visible(self.folder_of(step) / MARK))
+            self._on_all(f"resume from {self.folder_of(step)}", lambda: self._files.refuse_if_of_sibling(step))
         self._on_rank_0(f"read {self._files.path}", lambda: self._files.note_leftovers(step))
         self.last_step = step
 
@@ -169,6 +171,7 @@ class Checkpoints:
     def _begin(self, step: int, in_place: bool) -> int:
         """Make room and a folder. Returns the save's token, or 0 if nothing is to be written."""
         if (newest := self._files.last_step()) > self.last_step:
+            self._files.refuse_if_of_sibling(newest)
             _log.warning(
                 "%s was saved by another process. That is harmless only if it is a host of this job that was cut off: "
                 "each training needs its own folder",

@@ -355,3 +355,23 @@ def test_ranks_without_a_group_are_refused(tmp_path, monkeypatch):
     monkeypatch.setenv("WORLD_SIZE", "2")
     with pytest.raises(RuntimeError, match="init_process_group"):
         opened(tmp_path)
+
+
+def test_the_jobs_of_one_sweep_do_not_share_a_folder_but_a_successor_may(tmp_path, monkeypatch):
+    def opened_by(job_id, queue="jobs"):
+        monkeypatch.setenv("RAFTKV_JOB_QUEUE", queue)
+        monkeypatch.setenv("RAFTKV_JOB_ID", job_id)
+        return opened(tmp_path)
+
+    first, second = "lr.81f1c0074e0c", "lr.32f69daf1677"
+    started_together = opened_by(second)
+    opened_by(first).save(5, write)
+    for sibling in (second, f"{first}.2"):
+        with pytest.raises(RuntimeError, match=rf"saved by {first}, another job of this sweep.*RAFTKV_JOB_ID"):
+            opened_by(sibling)
+    with pytest.raises(RuntimeError, match="another job of this sweep"):
+        started_together.save(5, write)
+    others = [(first,), ("more.32f69daf1677",), ("resumed",), (second, "other-queue")]
+    assert [opened_by(*other).last_step for other in others] == [5] * len(others)
+    (tmp_path / "checkpoint-5/complete").write_text("")
+    assert opened_by(second).last_step == 5
