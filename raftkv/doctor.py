@@ -916,7 +916,7 @@ def _membership(members: Sequence[Member], answering: Sequence[StatusRow], has_m
 
 
 def _versions(answering: Sequence[StatusRow]) -> list[Finding]:
-    versions = sorted({str(row["version"]) for row in answering})
+    versions = sorted({str(row["version"]) for row in answering}, key=lambda text: (read_version(text) or (), text))
     if len(versions) < 2:
         return []
     return [Finding(NOTICE, "cluster", f"has members of versions {', '.join(versions)}", "upgrade the older ones")]

@@ -16,7 +16,14 @@ import raftkv
 from .record_values import behaviour, content, values
 
 HERE = Path(__file__).parent
-RECORDINGS = {path.stem: json.loads(path.read_text()) for path in sorted(HERE.glob("values-*.json"))}
+
+
+def release_of(path):
+    """As numbers, because "0.10" sorts before "0.9"."""
+    return [int(number) for number in path.stem.split("-")[1].split(".")]
+
+
+RECORDINGS = {path.stem: json.loads(path.read_text()) for path in sorted(HERE.glob("values-*.json"), key=release_of)}
 
 CORRECTED = {
     ("values-0.4", "RangeResult, empty", "truth"): "`if kv.range(...):` was always true",
@@ -67,7 +74,7 @@ def test_returned_values_behave_as_in_each_release():
 
 def test_the_newest_recording_has_each_value_type_of_its_surface():
     release, recording = [*RECORDINGS.items()][-1]
-    surface = max(HERE.glob("surface-*.json"), key=lambda path: [*map(int, path.stem.split("-")[1].split("."))])
+    surface = max(HERE.glob("surface-*.json"), key=release_of)
     assert release == surface.stem.replace("surface", "values")
     types = json.loads(surface.read_text())["library"]["types"]
     # The surface also has what examples/ imports to start local members.

@@ -42,6 +42,11 @@ SILENT = unreachable(causes.CONNECTION_REFUSED, "refused")
 NO_STORE = {"lacks": "store", "errors": ["repairing: x"]}
 
 
+def test_mixed_versions_are_listed_from_the_oldest_to_the_newest():
+    (found,) = diagnose([row(1, "leader", version="0.10.0"), row(2, version="0.9.0"), row(3, version="0.9.0")], MEMBERS)
+    assert found.text.endswith("versions 0.9.0, 0.10.0")
+
+
 def test_a_healthy_cluster_has_no_findings():
     assert diagnose(HEALTHY, MEMBERS) == []
 
