@@ -93,6 +93,27 @@ def test_submit_warns_only_of_what_will_not_happen(login, kv):
     ).stderr
 
 
+def test_a_drain_of_a_worker_leaves_the_same_node_to_the_dispatcher_of_another_queue(login, kv):
+    def drained(words):
+        done = login.run(f"raftkv job drain {words} -o json")
+        return json.loads(done.stdout)["queues"], "is also a node for the dispatcher of queue 'jobs'" in done.stderr
+
+    dispatch(login)
+    login.start("exec raftkv job work --queue other --name n0 --logs logs --state-dir state", "worker.out")
+    wait_until(lambda: kv.jobs("other").workers() and kv.count("jobs/raftkv.dispatchers/nodes/"), "both runners")
+    assert [drained(words) for words in ("n0", "n0", "n1")] == [(["other"], True), (["other"], True), (["jobs"], False)]
+    assert drained("n0 --queue jobs") == (["jobs"], False)
+    login.run("raftkv job reinstate n0")
+    assert [key.key for key in kv.get_prefix("") if b"/raftkv.drained/" in key.key] == [b"jobs/raftkv.drained/n1"]
+
+
+def test_the_copies_of_output_leave_a_checkout_clean(login, kv):
+    login.run("git init -q . && printf '%s\\n' bin/ slurm/ '*.out' header.sh > .git/info/exclude")
+    dispatch(login)
+    job = kv.jobs("jobs").submit('test -d raftkv-logs/jobs && test -z "$(git status --porcelain)"', attempts=1)
+    assert kv.jobs("jobs").wait(job.id, 30).state == "succeeded"
+
+
 def test_a_dispatcher_is_listed_only_on_request_and_its_failure_shows(login, kv, cluster):
     def states(options):
         return [row["state"] for row in json.loads(login.run(f"raftkv job workers -o json {options}").stdout)]

@@ -61,7 +61,7 @@ def sbatch(folder: Path, options: dict[str, str]) -> None:
 
 
 def squeue(folder: Path, options: dict[str, str]) -> None:
-    for path in sorted(folder.glob("*.json")):
+    for path in sorted(folder.glob("*.json"), key=lambda path: int(path.stem)):  # as `--sort=i` does
         states = ("COMPLETING", "CANCELLED") if path.with_suffix(".cancelled").exists() else ("RUNNING", "COMPLETED")
         row = {**json.loads(path.read_text()), "RestartCnt": "0", "State": states[path.with_suffix(".ended").exists()]}
         if options.get("--jobs", row["JobID"]) == row["JobID"]:

@@ -1,18 +1,22 @@
 """Members of an old version and of this one form one cluster, so that a cluster can be upgraded member by member."""
 
 import json
+import os
 import re
 import signal
 import time
 import urllib.request
 from base64 import b64encode
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
+from raftkv.wire.versions import read_version
 from raftkv_jepsen.machines.cluster import SMALL_LOG
 from raftkv_jepsen.machines.process import Process
 from tests.compatibility.states import wait_equal
+from tests.support import instant_slurm
 from tests.support.waiting import wait_until
 
 from .leadership import connect, move_leader
@@ -182,6 +186,55 @@ def test_members_are_upgraded_one_by_one_under_load(old_cluster, loads, old, new
         assert kv.get("unattended") == b"here"
     longest = {name: summary["longest_increment_s"] for name, summary in seen.items()}
     assert max(longest.values()) < WAIT_S_MAX, longest
+
+
+def test_members_and_then_the_dispatcher_are_upgraded_while_a_batch_job_runs(old_cluster, loads, old, new, tmp_path):
+    if read_version(old.release) < (0, 9, 0):
+        pytest.skip("the old version has no `job dispatch`")
+    instant_slurm.install(tmp_path / "slurm")
+    (tmp_path / "header.sh").write_text("#!/bin/bash\n")
+    variables = {"RAFTKV_ENDPOINTS": old_cluster.endpoints, "RAFTKV_USER": ROOT[0], "RAFTKV_PASSWORD": ROOT[1]}
+    variables["PATH"] = f"{tmp_path}/slurm{os.pathsep}{os.environ['PATH']}"
+
+    def start_dispatcher(version):
+        words = ["env", "-C", tmp_path, *version.raftkv, "job", "dispatch", "slurm", "header.sh", "--queue", "q"]
+        environment = version.environment(**variables)
+        process = Process([*map(str, words), "--interval", "0.2"], tmp_path / "dispatcher.log", environment=environment)
+        stack.callback(process.kill)
+        return process
+
+    def submit(version, name, command="true"):
+        line = f"echo {name} >> {tmp_path}/runs && {command}"
+        version.run(*version.raftkv, "job", "submit", "--queue", "q", "--id", name, line, **variables)
+        names.append(name)
+
+    def run_a_job_of_each_version(when):
+        for name, version in (("old", old), ("new", new)):
+            submit(version, f"{name}-{when}")
+            assert jobs.wait(names[-1], timeout=DEADLINE_S).state == "succeeded"
+        loads.wait_progress(when)
+
+    names = []
+    with ExitStack() as stack:
+        stack.callback(instant_slurm.kill_all, tmp_path / "slurm")
+        jobs = stack.enter_context(connect(old_cluster)).jobs("q")
+        dispatcher = start_dispatcher(old)
+        submit(old, "long", f"until test -e {tmp_path}/done; do sleep 0.2; done")
+        wait_until(lambda: jobs.show("long").state == "running", "the long job", deadline_s=DEADLINE_S)
+        leader = old_cluster.leader()
+        for node in (*old_cluster.others(leader), leader):
+            new.replace(node)
+            run_a_job_of_each_version(f"after-{node.name}")
+        assert dispatcher.exit_code is None, dispatcher.log_text()
+        dispatcher.send(signal.SIGTERM)
+        dispatcher.wait_exit(DEADLINE_S)
+        start_dispatcher(new)
+        run_a_job_of_each_version("after-the-dispatcher")
+        (tmp_path / "done").touch()
+        jobs.wait("long", timeout=DEADLINE_S)
+        assert [(job.id, job.state, job.attempt) for job in jobs.list()] == [(name, "succeeded", 1) for name in names]
+    assert sorted((tmp_path / "runs").read_text().split()) == sorted(names)
+    loads.finish()
 
 
 @pytest.mark.parametrize("leader_version", ["old", "new"])

@@ -66,6 +66,18 @@ def is_queue(call: Call, name: bytes) -> bool:
     return False
 
 
+def own_queues(machine: str, named: Sequence[bytes], queues: Mapping[bytes, QueueMachines]) -> list[bytes]:
+    """The queues that know the machine.
+
+    A dispatcher lists all nodes of its site, also one that another team runs a worker on. Such a machine belongs to
+    the dispatcher's queue only if that is named, or has used the machine.
+    """
+    known = [prefix for prefix, machines in queues.items() if machine in machines.known]
+    if named or all(machine in queues[prefix].dispatched for prefix in known):
+        return known
+    return [prefix for prefix in known if machine in queues[prefix]._replace(dispatched=set()).known]
+
+
 def drain(call: Call) -> None:
     """Drains the machine in the queues of --queue, or else in all queues that know it."""
     call.opened.enter_context(warnings_on_stderr(call.verb))
@@ -78,7 +90,7 @@ def drain(call: Call) -> None:
         if not named:
             raise
         warn("this login cannot search for queues, so %s may also work on other queues", machine)
-    own = [prefix for prefix, machines in queues.items() if machine in machines.known]
+    own = own_queues(machine, named, queues)
     if not set(own).intersection(named or own) and not call.flag("--force"):
         raise Failed(f"{unknown(machine, named, queues)}. Nothing was drained; if the machine is down, add --force")
     # A machine that is down and unknown may come back to any queue.
@@ -95,6 +107,8 @@ def drain(call: Call) -> None:
                 f"drained. Drain all its queues: {advice}"
             )
         warn("%s also works on %s, and may go on starting jobs there", machine, in_words(undrained))
+    if not named and (nodes := [each for each in queues if machine in queues[each].dispatched and each not in own]):
+        warn("%s is also a node for the dispatcher of %s. To drain it there too, use --queue", machine, in_words(nodes))
     # All queues are drained before the wait. Otherwise the machine would fill up with the jobs of the later ones.
     known = []
     with CallOutcome() as outcome:
@@ -117,7 +131,7 @@ def reinstate(call: Call) -> None:
     # If the user also lacks the right to write, `reinstate` below reports that.
     with suppress(PermissionDenied):
         queues = {prefix: run(machines_of(kv, prefix)) for prefix in named} or run(machines_by_queue(kv))
-    own = [prefix for prefix, machines in queues.items() if machine in machines.known]
+    own = own_queues(machine, named, queues)
     chosen = named or own or [prefix_of(queue_of(call))]
     with CallOutcome() as outcome:
         for count, prefix in enumerate(chosen, 1):

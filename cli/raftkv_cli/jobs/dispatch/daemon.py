@@ -32,6 +32,7 @@ from raftkv_cli.signals import Terminated
 from raftkv_cli.spec import Failed, UsageError
 
 TTL_S: Final = 4 * 3600
+DEFAULT_LOGS: Final = "raftkv-logs"
 INTERVAL_S: Final = 5
 PENDING_MAX: Final = 20
 KEEP_FAILED_S: Final = 24 * 3600
@@ -166,7 +167,13 @@ def _executor(call: Call, name: str, log: _Log) -> Executor:
 
 
 def _logs(call: Call) -> str:
-    folder = log_directory(os.path.abspath(call.text("--logs", "raftkv-logs")), os.fsdecode(queue_of(call)))
+    if "--logs" not in call.options:
+        # The directory is often a checkout, and its jobs may refuse to train on one that has untracked files.
+        with suppress(OSError):
+            os.makedirs(DEFAULT_LOGS, exist_ok=True)
+            with open(os.path.join(DEFAULT_LOGS, ".gitignore"), "x") as file:
+                file.write("*\n")
+    folder = log_directory(os.path.abspath(call.text("--logs", DEFAULT_LOGS)), os.fsdecode(queue_of(call)))
     # Old copies of pods are deleted, so they lie apart from the logs of other runners.
     return folder if call.arguments["EXECUTOR"] == SLURM else os.path.join(folder, "pods")
 

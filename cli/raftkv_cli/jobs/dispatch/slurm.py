@@ -282,7 +282,9 @@ class Slurm:
         )
         claim = claim_words(job, self._queue, self._ttl_s, assignment)
         # With --export=NONE, the batch job lacks the dispatcher's PATH.
-        own_folder = shlex.quote(os.path.dirname(os.path.abspath(shutil.which("raftkv") or sys.argv[0])))
+        # After `python -m raftkv`, the first argument is a module, and the command lies beside the interpreter.
+        started_as = sys.executable if sys.argv[0].endswith(".py") else sys.argv[0]
+        own_folder = shlex.quote(os.path.dirname(os.path.abspath(shutil.which("raftkv") or started_as)))
         command = f'command -v raftkv >/dev/null || PATH="$PATH":{own_folder}\nexec {shlex.join(claim)}'
 
         def on_warning(text: str) -> None:
