@@ -63,7 +63,7 @@ def page_start(jobs: BlockingJobs, after_id: str) -> Job:
 
 
 def explain_briefly(jobs: BlockingJobs, active: Sequence[Job]) -> dict[str, str]:
-    """Say in a few words what holds up these queued or running jobs, by id. Raises RaftKVError."""
+    """Say in a few words what holds up these unfinished jobs, by id. Raises RaftKVError."""
     return run(explain.short_reasons(jobs._async._table, active))
 
 

@@ -1,5 +1,6 @@
 """`raftkv job list` and `show`."""
 
+from collections import defaultdict
 from contextlib import suppress
 from dataclasses import asdict
 from datetime import datetime
@@ -7,14 +8,15 @@ from itertools import takewhile
 from time import time
 from typing import Any, Sequence
 
+from raftkv.api.blocking.jobs import Jobs
 from raftkv.client.recipes.base.adapter import blocking, run
 from raftkv.common.durations import plain_number
-from raftkv.errors import PermissionDenied
+from raftkv.errors import PermissionDenied, RaftKVError
 from raftkv.jobs import tooling
-from raftkv.jobs.model.job import QUEUED, RUNNING, SUBMITTED, Job, State, machine_of
+from raftkv.jobs.model.job import QUEUED, RUNNING, SUBMITTED, Job, State, machine_of, without_header
 from raftkv.jobs.model.options import user_resources
 from raftkv.jobs.model.run_time import run_seconds
-from raftkv.jobs.queries.explain import advice_on_silent, why_not_queued
+from raftkv.jobs.queries.explain import ITS_TURN, advice_on_silent, why_not_queued
 from raftkv.jobs.queries.machine_search import machines_by_queue
 from raftkv.jobs.queries.measured_use import uses_of, why_unmeasured
 from raftkv_cli.call import Call
@@ -52,6 +54,8 @@ ALWAYS = ("id", "state", "attempt", "payload")
 NEEDED_WIDTH_MAX = 20
 """A long cell, such as a command, is cut to this many characters before the time or the result is left out."""
 PAYLOAD_SHOWN_MAX = 2_000
+EXPLAINED_MAX = 1_000
+REASONS_SHOWN_MAX = 3
 
 
 def list_(call: Call) -> None:
@@ -85,6 +89,7 @@ def list_(call: Call) -> None:
     documents = (asdict(job) | {"owner": job.owner} for job in found)
     if call.output != "json" and terminal_width():
         write_for_people(found, is_sweep="sweep" in (labels(call) or ()))
+        say_what_holds_up(jobs, found)
     elif any(job.owner for job in found):  # the last column, so that scripts find the others where they were
         call.show(documents, table=((*headings, "owner"), ((*table_row(job), job.owner) for job in found)))
     else:
@@ -97,7 +102,7 @@ def write_for_people(jobs: Sequence[Job], *, is_sweep: bool) -> None:
     The commands of a sweep would be cut where they differ, so their common part is written once, above the table.
     """
     now, rows = time(), []
-    payloads: Sequence[str] = [job.payload[:PAYLOAD_SHOWN_MAX] for job in jobs]
+    payloads: Sequence[str] = [without_header(job.payload)[:PAYLOAD_SHOWN_MAX] for job in jobs]
     if is_sweep and len({*payloads}) > 1:
         import asyncio
 
@@ -108,12 +113,33 @@ def write_for_people(jobs: Sequence[Job], *, is_sweep: bool) -> None:
             write_line(f"each payload is: {common}")
     for job, payload in zip(jobs, payloads, strict=True):
         job_id, state, attempt, worker, progress, _ = table_row(job)
+        if job.logs and job.link.startswith("/") and job.state != SUBMITTED:
+            progress = job.progress  # The long path of Slurm's output is not needed, because `job logs` prints that.
         took = "" if (seconds := run_seconds(job, now)) is None else elapsed(seconds)
         result = (job.result or (job.error if job.has_ended else ""))[: 2 * CELL_CHARACTERS_MAX].strip()
         rows.append((job_id, state, attempt, took, worker, progress, result, payload, job.owner))
     kept = [place for place, name in enumerate(TERMINAL_HEADINGS) if name in ALWAYS or any(row[place] for row in rows)]
     headings, *cells = ([row[place] for place in kept] for row in (TERMINAL_HEADINGS, *rows))
     write_table(headings, cells, optional=("time", "result"), needed_width_max=NEEDED_WIDTH_MAX)
+
+
+def say_what_holds_up(jobs: Jobs, listed: Sequence[Job]) -> None:
+    """Names the obstacles below the table, whose states look the same after a runner or a dependency has failed."""
+    active = [job for state in (RUNNING, SUBMITTED, QUEUED) for job in listed if job.state == state]
+    by_reason: dict[str, list[str]] = defaultdict(list)
+    with suppress(RaftKVError):  # The list is complete without this.
+        for job_id, why in tooling.explain_briefly(jobs, active[:EXPLAINED_MAX]).items():
+            if not why.endswith(ITS_TURN):
+                by_reason[why].append(job_id)
+    for why, (first, *others) in [*by_reason.items()][:REASONS_SHOWN_MAX]:
+        write_message("job", f"{first}{' and others' if others else ''}: {why}")
+    if len(by_reason) > REASONS_SHOWN_MAX:
+        write_message("job", "`raftkv job list --active` has the reasons of all jobs")
+
+
+def command_cell(job: Job) -> str:
+    """Programs get the whole payload."""
+    return shortened(without_header(job.payload)) if terminal_width() else job.payload
 
 
 def past_time(text: str) -> float:
@@ -156,7 +182,7 @@ def list_active(call: Call) -> None:
     rows = (
         (
             *(queue, job.id, job.state, shown_owner(job), elapsed(now - since(job))),
-            *(",".join(dict.fromkeys(map(machine_of, job.owners))), needs_of(job), why, shortened(job.payload)),
+            *(",".join(dict.fromkeys(map(machine_of, job.owners))), needs_of(job), why, command_cell(job)),
         )
         for queue, job, why in found
     )

@@ -39,6 +39,7 @@ RETRY_S: Final = 5.0
 """How often it asks a worker that has not answered."""
 QUIET_S: Final = 3.0
 """After so long without an attempt, --follow says why the job waits."""
+EXPLAIN_AGAIN_S: Final = 10.0
 
 _LAYOUT: Final = re.compile(r"([\n\r\t])")
 
@@ -259,19 +260,24 @@ def wait_for_log(call: Call, reader: Reader) -> tuple[Job, Log | None]:
     """Returns the job and the log that follows the reader's. The log is None if the job has finished without one."""
     jobs, job_id = jobs_of(call), call.arguments["ID"]
     printed_token = token_of(reader.log["path"]) if reader.log else -1
-    quiet, is_explained, link = Deadline(QUIET_S), False, ""
+    quiet, again, said, link = Deadline(QUIET_S), Deadline(0), "", ""
+    skips_earlier = not reader.log  # Attempts that begin later are all printed, however short they are.
     while True:
         job = reader.retrying(partial(jobs.show, job_id))
         if later := [log for log in chosen_logs(call, job) if token_of(log["path"]) > printed_token]:
-            return job, later[0 if reader.log else -1]
+            return job, later[-1 if skips_earlier else 0]
+        skips_earlier = False
         if job.has_ended:
             return job, None
         if job.state == RUNNING and not job.logs and job.link not in ("", link):
             link = job.link
             reader.say(why_no_log(call, job))
-        if quiet.has_passed and not is_explained and (why := reader.retrying(partial(jobs.explain, job_id))):
-            reader.say(f"job {job_id} waits: {why}")
-            is_explained = True
+        # A wait for other jobs can last for days, and one of them can fail. Other reasons are said only once.
+        if quiet.has_passed and (not said or (job.waits_for and again.has_passed)):
+            again = Deadline(EXPLAIN_AGAIN_S)
+            if (why := reader.retrying(partial(jobs.explain, job_id))) not in ("", said):
+                reader.say(f"job {job_id} waits: {why}")
+                said = why
         time.sleep(SLOW_POLL_S if quiet.has_passed else POLL_S)
 
 

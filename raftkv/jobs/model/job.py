@@ -643,6 +643,12 @@ def machine_of(worker: str) -> str:
     return host if colon and (number.isdigit() or _LAUNCH_ID.fullmatch(number)) else worker
 
 
+def without_header(payload: str) -> str:
+    """A script from its first command on. In a list, its `#!` and `#SBATCH` lines would make all jobs look alike."""
+    header = re.match(r"(?:(?:#[^\n]*)?\n)*+", payload) if payload.startswith(("#!", "#SBATCH")) else None
+    return payload[header.end() if header else 0 :] or payload
+
+
 def shortened(text: str, bytes_max: int) -> str:
     """Escape control characters other than newlines and tabs, and cut the text to `bytes_max` bytes of UTF-8."""
     data = "".join(map(_printable, text[:bytes_max])).encode()

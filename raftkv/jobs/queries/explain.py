@@ -4,6 +4,7 @@
 further, for its position in the queue and in the pool.
 """
 
+from itertools import islice
 from typing import Callable, Final, Mapping, NamedTuple, Sequence
 
 from raftkv.client.process.clock import time
@@ -54,7 +55,11 @@ from raftkv.jobs.worker.drain import read_drained
 from raftkv.jobs.worker.handover import how_to_release
 from raftkv.jobs.worker.registry import Census, Worker, WorkerTable, avoided_among
 
+ITS_TURN: Final = "waits for its turn"
+"""Scripts find these words in the JSON of `job list`, so they stay."""
 NEEDED_READ: Final = 50
+WAITS_READ: Final = 20
+"""A list looks for failed dependencies only in so many different sets of them."""
 RUNNING_READ: Final = 1_000
 """If more jobs are running, every claim counts as a busy worker, even one that still waits for other workers."""
 
@@ -102,8 +107,13 @@ class _Obstacle(NamedTuple):
 
 
 async def short_reasons(table: JobTable, jobs: Sequence[Job]) -> dict[str, str]:
-    """A few words for each queued job among these, and for each running one whose machine does not answer, by id."""
+    """A few words on what holds up these jobs, by id.
+
+    Each queued job has some. A running one has them if its machine does not answer, and a submitted one if a job that
+    it needs has failed.
+    """
     reasons = {job_id: _not_answering(names) for job_id, names in (await silent_workers(table, jobs)).items()}
+    reasons |= await _blocked(table, jobs)
     if not (queued := [job for job in jobs if job.state == QUEUED]):
         return reasons
     state = await _read_state(table)
@@ -112,13 +122,44 @@ async def short_reasons(table: JobTable, jobs: Sequence[Job]) -> dict[str, str]:
     avoids = await _avoidance(table, WorkerTable(table, {}), failed, state.usable) if failed else {}
     for job, obstacle in zip(queued, obstacles, strict=True):
         machines = offered.get(job.id)
-        # Scripts find these words in the JSON of `job list`, so "its turn" stays.
-        waits = f"waits for room on {listed_machines(sorted(machines))}" if machines else "waits for its turn"
+        waits = f"waits for room on {listed_machines(sorted(machines))}" if machines else ITS_TURN
         if job.attempt:
             reasons[job.id] = f"{failed_attempts(job)}; {obstacle.words or avoids.get(kind_of(job), '') + waits}"
         else:
             reasons[job.id] = obstacle.words or waits
     return reasons
+
+
+async def _blocked(table: JobTable, jobs: Sequence[Job]) -> dict[str, str]:
+    """The reasons of the jobs that need a job which has finished without success, by id."""
+    # Jobs that need the same ones share the reads. A wait for labels has its own jobs: those that existed at its start.
+    by_wait: dict[tuple[object, ...], list[Job]] = {}
+    for job in jobs:
+        if job.state == SUBMITTED and not job.is_recurring and (needed := _still_needed(job)):
+            has_labels = any(map(is_label_entry, needed))
+            by_wait.setdefault((has_labels and job.id, *needed), []).append(job)
+    reasons: dict[str, str] = {}
+    for waiting in islice(by_wait.values(), WAITS_READ):
+        ids: list[str] = []
+        for entry in _still_needed(first := waiting[0]):
+            is_label = is_label_entry(entry)
+            ids += await label_waits.awaited_ids(table, label_waits.wait_of(first, entry)) if is_label else [entry]
+        if failed := await _first_failed(table, ids):
+            reasons |= {job.id: f"needs {failed[0]}, which is {failed[1]}" for job in waiting}
+        await runtime_of(table.kv).let_tasks_run()
+    return reasons
+
+
+def _still_needed(job: Job) -> list[str]:
+    """The first entries of `waits_for` that have to succeed."""
+    needs = set(job.needs)
+    return [entry for entry in job.waits_for if entry in needs][:NEEDED_READ]
+
+
+async def _first_failed(table: JobTable, ids: Sequence[str]) -> tuple[str, str] | None:
+    """The id and the state of one of the first of these jobs that has finished without success."""
+    states = await table.states(ids[:NEEDED_READ])
+    return next(((name, state) for name, state in states.items() if state in (FAILED, CANCELLED, TIMED_OUT)), None)
 
 
 async def silent_workers(table: JobTable, jobs: Sequence[Job]) -> dict[str, list[str]]:
@@ -456,10 +497,8 @@ async def _why_needing_labels(table: JobTable, job: Job, entry: str) -> str:
     ids = await label_waits.awaited_ids(table, wait)
     names, end = entry.removeprefix(LABEL), "succeeded" if wait.needs_success else "ended"
     why = f"It waits until the jobs with {names} have {end}: {len(ids)} {'is' if len(ids) == 1 else 'are'} left."
-    for name, state in (await table.states(ids[:NEEDED_READ])).items():
-        if wait.needs_success and state in (FAILED, CANCELLED, TIMED_OUT):
-            return f"{why} But {name} is {state}."
-    return why
+    failed = await _first_failed(table, ids) if wait.needs_success else None
+    return f"{why} But {failed[0]} is {failed[1]}." if failed else why
 
 
 def _why_submitted(job: Job) -> str:

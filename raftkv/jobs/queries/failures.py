@@ -13,7 +13,7 @@ from raftkv.client.recipes.base.paging import read
 from raftkv.client.results import KeyValue, RangeResult
 from raftkv.client.sansio.requests import range_
 from raftkv.client.sansio.txn import Get, Range
-from raftkv.jobs.model.job import TIMED_OUT, Job
+from raftkv.jobs.model.job import TIMED_OUT, Job, without_header
 from raftkv.jobs.storage.entries import entries_prefix, entry_key, id_of_entry
 from raftkv.jobs.storage.keys import COUNTER_KEY
 from raftkv.jobs.storage.reading import DOCUMENTS_READ, JobReader
@@ -131,7 +131,7 @@ def _failure_since(job: Job, since: float) -> Failure | None:
         ended = job.history[-1]["when"]
         if job.state not in FAILURES or not isfinite(ended) or ended < since:
             return None
-        payload, error = job.payload[:TEXT_LETTERS_MAX], cause_of(job)[:TEXT_LETTERS_MAX]
+        payload, error = without_header(job.payload)[:TEXT_LETTERS_MAX], cause_of(job)[:TEXT_LETTERS_MAX]
         return Failure(job.id, job.state, ended, payload, error, job.owner, job.labels.get("sweep"))
     except (LookupError, TypeError):  # Another program has written the document.
         return None

@@ -33,6 +33,7 @@ from raftkv.jobs.model.job import (
     replaced,
     shortened,
     unpack_job,
+    without_header,
 )
 from raftkv.jobs.model.tenants import expected_tenant, tenant_of
 from raftkv.jobs.older_clients.indexes import Snapshot
@@ -388,7 +389,7 @@ def _row(job: Job) -> Json:
         "progress": job.progress,
         "priority": job.priority,
         "error": job.error,
-        "summary": job.payload[:PAYLOAD_LISTED],
+        "summary": without_header(job.payload)[:PAYLOAD_LISTED],
         "link": job.link,
         "next_run": next_run_text(job) or None,
     }

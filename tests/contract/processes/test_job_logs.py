@@ -104,6 +104,22 @@ def test_a_job_is_followed_through_its_attempts_and_then_has_only_its_kept_lines
     assert (code, kept, "m1 is down" in said) == (1, "attempt 2\n", True)
 
 
+def test_a_follower_says_that_a_dependency_has_failed_and_misses_no_short_attempt(site, start):
+    site.submit("true", job_id="first", hold=True)
+    site.submit("echo attempt $RAFTKV_JOB_ATTEMPT; exit 1", job_id="a", needs=["first"])
+    reader = start(*RAFTKV, "job", "logs", "a", "--follow", "--queue", site.queue)
+    reader.wait_logged("waits until first", 60)
+    site.jobs.cancel("first")
+    reader.wait_logged("first is cancelled", 60)
+    reader.send(signal.SIGSTOP)  # All attempts pass between two of its polls.
+    site.jobs.retry("first")
+    site.worker(gpus=0)
+    site.ended("a")
+    reader.send(signal.SIGCONT)
+    assert reader.wait_exit(60) == 1
+    assert re.findall(r"^attempt (\d)$", reader.log_text(), re.MULTILINE) == ["1", "2", "3"]
+
+
 def test_ranks_and_files_that_the_reader_has(site):
     workers = [site.worker(name=name, gpus=0) for name in ("m1", "m2")]
     line = "echo rank $RAFTKV_JOB_RANK; touch $RAFTKV_JOB_RANK; [ $RAFTKV_JOB_RANK = 0 ] && exec sleep 600; "

@@ -88,3 +88,32 @@ def test_a_sweep_shows_where_its_commands_differ(listed):
     common, _, *rows = listed(80, "--sweep", "lr")
     assert (common, [row.split()[-1] for row in rows]) == (f"each payload is: {COMMAND}…", ["0.1", "0.003", "1e-4"])
     assert listed(0, "--sweep", "lr") == listed(0)
+
+
+def test_a_script_is_listed_from_its_first_command_on(listed, recording_cluster):
+    recording_cluster.kv.jobs("jobs").submit("#!/bin/sh\n#SBATCH -p gpu\n\n# fits\n./fit", job_id="script")
+    assert [listed(200, *words)[-1].split()[-1] for words in ((), ("--active",))] == ["./fit", "./fit"]
+    assert "#SBATCH -p gpu" in listed(0)[-1] and "#SBATCH -p gpu" in listed(0, "--active")[-1]
+
+
+def test_the_list_says_on_a_terminal_what_holds_its_jobs_up(listed, cli, recording_cluster):
+    def said(width):
+        listed(width)
+        return cli("job", "list").stderr
+
+    jobs = recording_cluster.kv.jobs("jobs")
+    jobs.submit("x", job_id="second")
+    jobs.pause()
+    assert (said(0), said(80)) == ("", "raftkv job: lr.02df5c4870b3 and others: the queue is paused\n")
+
+
+@pytest.mark.parametrize("dependency", [{"needs": ["lr.02df5c4870b3"]}, {"needs_labels": {"sweep": "lr"}}])
+def test_the_lists_name_a_dependency_that_has_failed(listed, cli, recording_cluster, dependency):
+    jobs, why = recording_cluster.kv.jobs("jobs"), "needs lr.02df5c4870b3, which is cancelled"
+    jobs.submit("x", job_id="fold", **dependency)
+    jobs.submit("x", job_id="follower", follows=["lr.02df5c4870b3", "fold"])
+    assert "which is" not in "".join(listed(0, "--active"))
+    jobs.cancel("lr.02df5c4870b3")
+    assert [why in line for line in listed(0, "--active")[1:]] == [True, False]
+    listed(80)
+    assert cli("job", "list").stderr == f"raftkv job: fold: {why}\n"

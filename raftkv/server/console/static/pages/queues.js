@@ -179,7 +179,7 @@ const Job = ({ data, path }) =>
       ["Submitted", data.submitted && html`<${When} time=${data.submitted} />`],
       ["Started", data.started && html`<${When} time=${data.started} />`],
       ["Ended", data.ended && html`<${When} time=${data.ended} />`],
-      ["Ran for", data.started && data.ended && duration(data.ended - data.started)],
+      ["Last run", data.started && data.ended && duration(data.ended - data.started)],
     ]} />
     <h3>Payload</h3><pre tabindex="0">${data.payload || html`<em>empty</em>`}</pre>
     ${data.result && html`<h3>Result</h3><pre tabindex="0">${data.result}</pre>`}
