@@ -1,4 +1,7 @@
-"""A platform: an installed wheel, three members with TLS and users, and Slurm. The folder `team` has the user's side."""
+"""A platform: an installed wheel, three members with TLS and users, and Slurm.
+
+The folder `team` has the user's side.
+"""
 
 import json
 import os
@@ -10,7 +13,7 @@ from contextlib import ExitStack, contextmanager
 import raftkv
 from raftkv_jepsen.machines.process import Process, log_tail
 from tests.slurm.daemons import DEADLINE_S, wait_for_slurm
-from tests.slurm.dispatcher import DISPATCH, HEADER
+from tests.slurm.dispatcher import HEADER
 from tests.support.replay import PROJECT
 from tests.support.wheel import build_wheel
 
@@ -38,9 +41,10 @@ class Site:
         words = ["sh", "-ec", script]
         return subprocess.check_output(words, cwd=self.folder, env=self._variables, text=True, timeout=DEADLINE_S)
 
-    def start_dispatcher(self):
-        words = ["sh", "-ec", f". ./dispatcher.env; {DISPATCH}"]
-        process = Process(words, self.folder / "dispatcher.out", environment=self._variables)
+    def start_runner(self, command):
+        """A dispatcher or a worker, with the login of `dispatcher`."""
+        words = ["sh", "-ec", f". ./dispatcher.env; {command}"]
+        process = Process(words, self.folder / "runner.out", environment=self._variables)
         self._stack.callback(process.kill)
         return process
 

@@ -10,7 +10,7 @@ from itertools import pairwise
 import pytest
 
 from tests.slurm.daemons import CPUS, wait_for_slurm
-from tests.slurm.dispatcher import batch_of
+from tests.slurm.dispatcher import DISPATCH, batch_of
 from tests.slurm.installed_site import OUTAGE_S, TORCH
 
 # For each training: its script and its nodes. An urgent job preempts what runs on n1.
@@ -70,7 +70,7 @@ def test_each_result_is_merged_once_and_each_record_is_true(slurm, site):
     jobs = site.client("ann").jobs("train")
     merger = site.client("merger")
     submit_all(site)
-    dispatcher = site.start_dispatcher()
+    dispatcher = site.start_runner(DISPATCH)
     site.wait_step("published", "merge-plain")
     site.release("merge-ddp", "began")  # It keeps the lock until the outage, so it must not be the first.
     site.wait_step(3, *DISTURBED)
@@ -86,7 +86,7 @@ def test_each_result_is_merged_once_and_each_record_is_true(slurm, site):
     assert (jobs.show("merge-plain").state, len(ranking())) == ("running", 1)
     site.release("merge-plain", "published")
     site.start_members()
-    dispatcher = site.start_dispatcher()
+    dispatcher = site.start_runner(DISPATCH)
     site.wait_step(6, *DISTURBED)
     wait_for_slurm(lambda: len(merger.get_prefix("speech/lock/")) == 2, "the killed merge to wait for the lock again")
 

@@ -21,3 +21,4 @@ add_program dispatcher train/
 add_program torchrun rdzv/speech_ rdzv-state/speech_
 add_program merger speech/lock/ speech/merged/
 raftkv role grant-permission merger readwrite speech/ranking
+raftkv role grant-permission merger readwrite raftkv.results/speech/ranking

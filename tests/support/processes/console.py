@@ -2,7 +2,9 @@
 
 import http.client
 import json
+import ssl
 from base64 import urlsafe_b64encode
+from functools import partial
 from typing import Any
 
 import raftkv
@@ -18,13 +20,14 @@ def to_id(name: str | bytes) -> str:
 class Browser:
     """Keeps the cookie and the change token, as the pages do."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, tls: ssl.SSLContext | None = None) -> None:
         self.endpoint = node.client_endpoint
+        self._connect = partial(http.client.HTTPSConnection, context=tls) if tls else http.client.HTTPConnection
         self.cookie = self.token = ""
         self.headers: dict[str, str] = {}
 
     def ask(self, path: str, body: Any = None, **headers: str) -> tuple[int, Any]:
-        connection = http.client.HTTPConnection(self.endpoint, timeout=20)
+        connection = self._connect(self.endpoint, timeout=20)
         given = {"Cookie": self.cookie, "X-Raftkv-Change": self.token, "Content-Type": "application/json", **headers}
         try:
             data = None if body is None else json.dumps(body)
@@ -42,6 +45,11 @@ class Browser:
 
     def get(self, path: str) -> Any:
         status, answer = self.ask(f"/api/v1/{path}")
+        assert status == 200, answer
+        return answer
+
+    def post(self, path: str, body: Any) -> Any:
+        status, answer = self.ask(f"/api/v1/{path}", body)
         assert status == 200, answer
         return answer
 
