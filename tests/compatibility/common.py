@@ -57,6 +57,10 @@ PUBLISHED = "published/"
 """The prefix of the pointers and records of `Lock.publish`."""
 STOPPED = "stopped"
 """The queue with an item that `stoppable` has returned."""
+KEPT = "kept/"
+"""The prefix of the pointer and the records of merges with `keep`."""
+MEASURED, LAUNCHED = "measured", "launched"
+"""The job queues with what version 0.10 has added."""
 
 
 def text(data: bytes) -> str:

@@ -16,7 +16,9 @@ from .common import (
     EXPIRING,
     FLEET,
     LAB,
+    LAUNCHED,
     LEASED,
+    MEASURED,
     MIXED,
     NIGHTLY,
     PODS,
@@ -312,6 +314,17 @@ def stopped(kv: raftkv.Client) -> Any:
     return {"items": [text(item.value) for item in items.items()], "failed": len(items.failed())}
 
 
+def measured(kv: raftkv.Client) -> Any:
+    """What an attempt has used."""
+    return [fields(job, ("id", "state", "resources", "logs")) for job in kv.jobs(MEASURED).list()]
+
+
+def launched(kv: raftkv.Client) -> Any:
+    """The jobs of a dispatcher, with their options for Slurm."""
+    names = ("id", "state", "resources", "labels", "directory", "logs", "history")
+    return [fields(job, names) for job in kv.jobs(LAUNCHED).list()]
+
+
 QUESTIONS_OF_0_1 = (keys, compaction, past, events, leases, queue, jobs, pool, recipes, access, members)
 QUESTIONS_OF_0_3 = (fleet, machines, letters)
 QUESTIONS_OF_0_4 = (limits, tenants, sweeps)
@@ -319,6 +332,7 @@ QUESTIONS_OF_0_6 = (expiring, teams, suspects)
 QUESTIONS_OF_0_7 = (pods, stops, leased)
 QUESTIONS_OF_0_8 = (reports, readers)
 QUESTIONS_OF_0_9 = (stopped,)
+QUESTIONS_OF_0_10 = (measured, launched)
 QUESTIONS: Mapping[str, Callable[[raftkv.Client], Any]] = {
     each.__name__: each
     for each in (
@@ -329,6 +343,7 @@ QUESTIONS: Mapping[str, Callable[[raftkv.Client], Any]] = {
         *QUESTIONS_OF_0_7,
         *QUESTIONS_OF_0_8,
         *QUESTIONS_OF_0_9,
+        *QUESTIONS_OF_0_10,
     )
 }
 
@@ -363,10 +378,16 @@ def has_0_9(release: str) -> bool:
     return [int(number) for number in release.split(".")[:2]] >= [0, 9]
 
 
+def has_0_10(release: str) -> bool:
+    """Whether a release has merges with `keep`, measured use, and the records of dispatchers."""
+    return [int(number) for number in release.split(".")[:2]] >= [0, 10]
+
+
 def questions_of(release: str) -> list[str]:
     known = QUESTIONS_OF_0_1 + QUESTIONS_OF_0_3 * has_0_3(release) + QUESTIONS_OF_0_4 * has_0_4(release)
     known += QUESTIONS_OF_0_6 * has_0_6(release) + QUESTIONS_OF_0_7 * has_0_7(release)
     known += QUESTIONS_OF_0_8 * has_0_8(release) + QUESTIONS_OF_0_9 * has_0_9(release)
+    known += QUESTIONS_OF_0_10 * has_0_10(release)
     return [each.__name__ for each in known]
 
 

@@ -7,7 +7,7 @@ internal module, so the source can be reorganised.
 
 To record release X.Y, at its commit:
 
-    python tests/compatibility/record_surface.py tests/compatibility/surface-0.9.json >
+    python tests/compatibility/record_surface.py tests/compatibility/surface-0.10.json >
     tests/compatibility/surface-X.Y.json
 
 The argument is the newest earlier recording. Its keys are what is tried: command lines, calls, HTTP paths, gRPC
@@ -1097,6 +1097,7 @@ def state_of(kv, pair):
 SHARED_KEYS = re.compile(
     r"(train|fleet|teams|merges|letters|celery|lab/jobs)/(?!idle/|lookout|tended|raftkv\.usage/day/)"
     r"|vision/jobs/(j|raftkv\.usage/new)/|suspects/(f|counted)/|(pods|stops|batch)/[jcu]/|stopped/n/"
+    r"|measured/(j|raftkv\.usage/unused/new)/|launched/(j|raftkv\.dispatchers/about)/|raftkv\.results/"
 )
 """Those of the queues that write_data.py fills. Whether the four others are written depends on timing or on chance."""
 

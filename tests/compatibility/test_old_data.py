@@ -25,6 +25,7 @@ from . import (
     contents_0_7,
     contents_0_8,
     contents_0_9,
+    contents_0_10,
     protocols,
     questions,
 )
@@ -193,6 +194,14 @@ def test_records_of_merges_and_stopped_claims_hold(opened: Opened) -> None:
     if "stopped" not in opened.expected:
         pytest.skip("versions up to 0.8.0 had none of these")
     contents_0_9.finish_0_9(opened.cluster.endpoints)
+    wait_equal(opened.cluster)
+
+
+@pytest.mark.slow
+def test_kept_results_measured_use_and_the_jobs_of_a_dispatcher_hold(opened: Opened) -> None:
+    if "launched" not in opened.expected:
+        pytest.skip("versions up to 0.9.0 had none of these")
+    contents_0_10.finish_0_10(opened.cluster.endpoints)
     wait_equal(opened.cluster)
 
 

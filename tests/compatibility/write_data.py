@@ -1,6 +1,6 @@
 """Writes the data of one release for the tests: data directories, backups, and what that release answers about them.
 
-    .venv/bin/python tests/compatibility/write_data.py tests/compatibility/format-3-v0.9
+    .venv/bin/python tests/compatibility/write_data.py tests/compatibility/format-3-v0.10
 
 This takes three minutes and writes cluster, repaired, imported, dev and backup, each as .tar.xz with the data and as
 .json with the answers. The member `restored` has the answers of its backup. A folder is named after the newest store
@@ -84,6 +84,7 @@ from tests.compatibility.contents_0_6 import console_cookies, finish_0_6, use_0_
 from tests.compatibility.contents_0_7 import certificate_files, finish_0_7, use_0_7
 from tests.compatibility.contents_0_8 import finish_0_8, use_0_8
 from tests.compatibility.contents_0_9 import finish_0_9, use_0_9
+from tests.compatibility.contents_0_10 import finish_0_10, use_0_10
 from tests.compatibility.etcd_file import etcd_snapshot
 from tests.compatibility.protocols import SESSION_WRITES_OF_0_7, http_status, root_token, snapshot_of, write_in_session
 from tests.compatibility.questions import (
@@ -97,6 +98,7 @@ from tests.compatibility.questions import (
     has_0_7,
     has_0_8,
     has_0_9,
+    has_0_10,
     keys,
     questions_of,
 )
@@ -214,6 +216,7 @@ def write_cluster(target: Path, directory: Path, members: Members) -> None:
     use_0_7(root)
     use_0_8(root)
     use_0_9(root)
+    use_0_10(root, ",".join(everybody))
     expected["cookies"] = console_cookies(second)
     wait_until(lambda: time.monotonic() > granted_s + FADING_SECONDS / 2 + 2, "half of the lease", FADING_SECONDS)
     session = os.urandom(16)
@@ -434,6 +437,8 @@ def fill_member(endpoint: str, release: str) -> None:
         use_0_8(root)
     if has_0_9(release):
         use_0_9(root)
+    if has_0_10(release):
+        use_0_10(root, endpoint)
 
 
 def end() -> NoReturn:
@@ -464,5 +469,7 @@ if __name__ == "__main__":
                 finish_0_8(endpoints)
             if has_0_9(release):
                 finish_0_9(endpoints)
+            if has_0_10(release):
+                finish_0_10(endpoints)
         case [target]:
             main(Path(target))
