@@ -172,15 +172,19 @@ class Scenario:
     async def _count(self) -> None:
         began, topology, shape = self._loop.time(), self._topology, self.shape
         topology.used.clear()
+        topology.connected.clear()
         await self._increment(self._random.choice((1, 1, 3)))
         took_s = self._loop.time() - began
         # Behind a balancer, any new or pooled connection may turn out to lead to the faulty member.
         has_met_victim = self._victim in topology.balanced and self._victim in topology.used
         if began - ELECTION_S <= self._fault_at <= began + took_s or has_met_victim:
             self._settled_steps = -1
-        # A call may need a new connection (two round trips) and a hint (one).
+        # A call may need a new connection (two round trips) and a hint (one). If a balancer leads that connection to a
+        # follower, its greeting is the hint, and the call needs a second connection to the leader's own address.
+        has_left_balancer = bool(topology.balanced) and set(topology.endpoints) < topology.connected
+        round_trips = 5 if has_left_balancer else 4
         if self._settled_steps >= 2 and not shape.idle_drop_s:
-            require(took_s <= 4 * shape.round_trip_s + SERVICE_S, f"delay: a call took {took_s:.3f} s")
+            require(took_s <= round_trips * shape.round_trip_s + SERVICE_S, f"delay: a call took {took_s:.3f} s")
         if (shape.network, shape.round_trip_s, shape.idle_drop_s, self.fault) == ("direct", LAN_S, 0, "unreachable"):
             require(took_s <= ATTEMPT_S + SERVICE_S, f"failover: a call took {took_s:.3f} s")
         self._settled_steps += 1

@@ -52,6 +52,11 @@ def test_an_upload_is_not_repeated_to_a_balancer_s_member_without_a_quorum():
 
 
 @pytest.mark.slow
+def test_a_new_connection_through_a_balancer_may_lead_to_a_second_one():
+    Scenario(310946936).run()
+
+
+@pytest.mark.slow
 def test_a_seed_with_threads_replays_exactly():
     first, second = [], []
     Scenario(59, first.append).run()

@@ -83,6 +83,7 @@ class Topology:
         self.connect_round_trips = 1  # TLS would add one.
         self.unreachable: set[Machine] = set()
         self.balanced: list[Machine] = []  # the balancer's choices so far
+        self.connected: set[str] = set()  # the addresses to which the client has begun to connect
         self.used: set[Machine] = set()  # the members on whose connections something was sent
         self.endpoints = {
             "direct": [machine.address for machine in self.machines],
@@ -91,6 +92,7 @@ class Topology:
 
     def connect(self, address: str, done: Callable[[Stream | None], None]) -> None:
         """Call `done` with the client's end, or with None if the connection is refused, or never."""
+        self.connected.add(address)
         self._world.after(2 * self.connect_round_trips * self.up.delay_us, self._accept, (address, done))
 
     def _accept(self, address: str, done: Callable[[Stream | None], None]) -> None:
