@@ -34,7 +34,7 @@ def use_0_10(root: raftkv.Client, endpoints: str) -> None:
         for inputs in ("a", "bc", "d"):
             publish(root, folder, inputs, keep=3)
 
-        root.jobs(MEASURED).submit("true", job_id="idles", resources={"cpu": 2})
+        root.jobs(MEASURED).submit("sleep 0.1", job_id="idles", resources={"cpu": 2}, directory="/")
         words = ["--queue", MEASURED, "--name", "cpu-2", "--address", "127.0.0.1", "--resources", "cpu=2"]
         words += ["--idle-timeout", "1", "--logs", f"{name}/logs", "--state-dir", f"{name}/state"]
         run("job", "work", *words, *login(endpoints))
@@ -108,8 +108,8 @@ def finish_measured_use(root: raftkv.Client, endpoints: str) -> None:
     """The sums outlive the job."""
     root.jobs(MEASURED).remove("idles")
     words = ("usage", "--unused", "--since", "2027-01-01", "--queue", MEASURED, "-o", "json")
-    (row,) = json.loads(run(*words, *login(endpoints)))
-    assert row["resource"] == "cpu" and 0 < row["unused_seconds"] <= row["measured_seconds"] <= row["seconds"], row
+    (row,) = json.loads(run(*words, *login(endpoints)))["unused"]["cpu"]
+    assert 0 < row["unused_seconds"] <= row["measured_seconds"], row
 
 
 def finish_launched_job(root: raftkv.Client, endpoints: str, folder: Path) -> None:

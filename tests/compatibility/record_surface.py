@@ -1050,7 +1050,7 @@ def documents(address, paths):
     """The fields of the JSON at each path, but not those of problems: whether a member has some depends
     on the machine. So do the resources in a report of usage, where an attempt of under a millisecond is missing.
     """
-    varying = re.compile(r"problems\[\]\.|\[\]\.seconds\.")
+    varying = re.compile(r"problems\[\]\.|\[\]\.seconds\.|^unused\.(?!cpu)")
     found = {path: fields_of(document(address, path)) for path in paths}
     fields = {path: sorted({name for name in names if not varying.search(name)}) for path, names in found.items()}
     return {path: {"json": " ".join(names)} for path, names in fields.items() if names}
@@ -1097,9 +1097,10 @@ def state_of(kv, pair):
 SHARED_KEYS = re.compile(
     r"(train|fleet|teams|merges|letters|celery|lab/jobs)/(?!idle/|lookout|tended|raftkv\.usage/day/)"
     r"|vision/jobs/(j|raftkv\.usage/new)/|suspects/(f|counted)/|(pods|stops|batch)/[jcu]/|stopped/n/"
-    r"|measured/(j|raftkv\.usage/unused/new)/|launched/(j|raftkv\.dispatchers/about)/|raftkv\.results/"
+    r"|measured/(j|raftkv\.usage/unused/new)/|launched/(j/waits|raftkv\.dispatchers/about/)|raftkv\.results/"
 )
 """Those of the queues that write_data.py fills. Whether the four others are written depends on timing or on chance."""
+RANDOM_PART = re.compile(r"(?:\b|(?<=/w))[0-9a-f][0-9a-f-]{10,}|(?<=/slurm-)[0-9a-f]{8}")
 
 
 def written_keys(address):
@@ -1113,7 +1114,7 @@ def written_keys(address):
             for batch in watch.batches():
                 for event in batch.events:
                     if event.type == "put" and SHARED_KEYS.match(key := event.key.decode("latin-1")):
-                        found[re.sub(r"(?:\b|(?<=/w))[0-9a-f][0-9a-f-]{10,}", "*", key)] = form_of(key, event.kv)
+                        found[RANDOM_PART.sub("*", key)] = form_of(key, event.kv)
                 if batch.revision >= last:
                     break
     return dict(sorted(found.items()))
