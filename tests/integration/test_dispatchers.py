@@ -32,7 +32,7 @@ with raftkv.stoppable(save=(lambda: None) if "save" in sys.argv else None) as ch
 
 @pytest.fixture
 def cluster(make_cluster):
-    return make_cluster(size=1).start()
+    return make_cluster(size=1, environment={"RAFTKV_ALLOW_INSECURE_PEERS": "true"}).start()
 
 
 @pytest.fixture
@@ -93,18 +93,30 @@ def test_submit_warns_only_of_what_will_not_happen(login, kv):
     ).stderr
 
 
-def test_a_drain_of_a_worker_leaves_the_same_node_to_the_dispatcher_of_another_queue(login, kv):
-    def drained(words):
-        done = login.run(f"raftkv job drain {words} -o json")
-        return json.loads(done.stdout)["queues"], "is also a node for the dispatcher of queue 'jobs'" in done.stderr
+def test_a_worker_is_drained_by_a_user_who_may_only_read_the_queue_of_a_dispatcher(login, kv):
+    def drain(user, words, code=0):
+        return login.run(f"RAFTKV_USER={user} RAFTKV_PASSWORD=secret raftkv job {words} -o json", code)
 
+    for user in ("root", "ann"):
+        kv.user_add(user, "secret")
+    login.run("""
+        raftkv role add team; raftkv user grant-role ann team; raftkv user grant-role root root
+        raftkv role grant-permission team readwrite other/ --prefix
+        raftkv role grant-permission team read '' --prefix --all
+        raftkv auth enable
+    """)
+    login.variables |= {"RAFTKV_USER": "root", "RAFTKV_PASSWORD": "secret"}
     dispatch(login)
     login.start("exec raftkv job work --queue other --name n0 --logs logs --state-dir state", "worker.out")
-    wait_until(lambda: kv.jobs("other").workers() and kv.count("jobs/raftkv.dispatchers/nodes/"), "both runners")
-    assert [drained(words) for words in ("n0", "n0", "n1")] == [(["other"], True), (["other"], True), (["jobs"], False)]
-    assert drained("n0 --queue jobs") == (["jobs"], False)
-    login.run("raftkv job reinstate n0")
-    assert [key.key for key in kv.get_prefix("") if b"/raftkv.drained/" in key.key] == [b"jobs/raftkv.drained/n1"]
+    both = "raftkv job workers --queue other; raftkv get jobs/raftkv.dispatchers/nodes/ --prefix || true"
+    wait_until(lambda: login.run(both).stdout.count("n0") >= 2, "both runners", interval_s=0.2)
+
+    done = drain("ann", "drain n0 --wait 30")
+    assert (json.loads(done.stdout)["queues"], "may not drain n0 in queue 'jobs'" in done.stderr) == (["other"], True)
+    drain("ann", "reinstate n0")
+    for words in ("drain n1", "drain n0 --queue jobs"):
+        assert "permission_denied" in drain("ann", words, 1).stderr
+    assert json.loads(drain("root", "drain n0 --wait 30").stdout)["queues"] == ["jobs", "other"]
 
 
 def test_the_copies_of_output_leave_a_checkout_clean(login, kv):

@@ -19,6 +19,7 @@ from raftkv.jobs import tooling
 from raftkv.jobs.fleet.log_files import PARTIAL, Piece, Wanted, read_piece, token_of
 from raftkv.jobs.model.job import RUNNING, Job, machine_of, run_id
 from raftkv.jobs.placement.dispatchers import is_launch, is_link_to_pod
+from raftkv.jobs.queries.explain import advice_on_silent
 from raftkv.jobs.storage.table import JobTable
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
@@ -285,8 +286,14 @@ def follow_log(call: Call, reader: Reader) -> None:
     """Prints the reader's file until its command has exited."""
     from raftkv.jobs.fleet.log_transfer import is_written
 
-    job_id, problem = call.arguments["ID"], ""
+    jobs, job_id, problem = jobs_of(call), call.arguments["ID"], ""
+    next_check, silent = Deadline(QUIET_S), list[str]()
     while reader.retrying(lambda: run(is_written(reader.table, job_id, reader.log))):
+        if next_check.has_passed and not problem:  # Otherwise a local file would only stop growing.
+            next_check, silent_before = Deadline(EXPLAIN_AGAIN_S), silent
+            silent = reader.retrying(lambda: tooling.silent_workers(jobs, jobs.show(job_id)))
+            if silent and not silent_before:
+                reader.say(f"{', '.join(silent)} is not answering; {advice_on_silent(silent)}")
         next_request, problem_before = Deadline(SLOW_POLL_S), problem
         if problem := reader.retrying(partial(reader.print_new, waits=True)):
             if not problem_before:
@@ -296,7 +303,7 @@ def follow_log(call: Call, reader: Reader) -> None:
             time.sleep(POLL_S if reader.is_local else next_request.remaining_s)
     # The command has exited, so this read gets the rest, and the job's entry has its last lines.
     problem = reader.retrying(reader.print_new)
-    entries = reader.retrying(partial(jobs_of(call).show, job_id)).logs
+    entries = reader.retrying(partial(jobs.show, job_id)).logs
     reader.log = next((each for each in entries if each["path"] == reader.log["path"]), reader.log)
     reader.finish(problem)
 

@@ -66,16 +66,14 @@ def is_queue(call: Call, name: bytes) -> bool:
     return False
 
 
-def own_queues(machine: str, named: Sequence[bytes], queues: Mapping[bytes, QueueMachines]) -> list[bytes]:
-    """The queues that know the machine.
+def only_listing(machine: str, named: Sequence[bytes], queues: Mapping[bytes, QueueMachines]) -> set[bytes]:
+    """The unnamed queues that know a worker's machine only because their dispatchers list all nodes of their sites.
 
-    A dispatcher lists all nodes of its site, also one that another team runs a worker on. Such a machine belongs to
-    the dispatcher's queue only if that is named, or has used the machine.
+    They may belong to other teams. So a user who lacks the right to write them must still be able to drain the worker.
     """
-    known = [prefix for prefix, machines in queues.items() if machine in machines.known]
-    if named or all(machine in queues[prefix].dispatched for prefix in known):
-        return known
-    return [prefix for prefix in known if machine in queues[prefix]._replace(dispatched=set()).known]
+    known = {prefix: machines for prefix, machines in queues.items() if machine in machines.known}
+    listing = {prefix for prefix, machines in known.items() if machine not in machines._replace(dispatched=set()).known}
+    return set() if named or listing == known.keys() else listing
 
 
 def drain(call: Call) -> None:
@@ -90,7 +88,7 @@ def drain(call: Call) -> None:
         if not named:
             raise
         warn("this login cannot search for queues, so %s may also work on other queues", machine)
-    own = own_queues(machine, named, queues)
+    own = [prefix for prefix, machines in queues.items() if machine in machines.known]
     if not set(own).intersection(named or own) and not call.flag("--force"):
         raise Failed(f"{unknown(machine, named, queues)}. Nothing was drained; if the machine is down, add --force")
     # A machine that is down and unknown may come back to any queue.
@@ -107,20 +105,25 @@ def drain(call: Call) -> None:
                 f"drained. Drain all its queues: {advice}"
             )
         warn("%s also works on %s, and may go on starting jobs there", machine, in_words(undrained))
-    if not named and (nodes := [each for each in queues if machine in queues[each].dispatched and each not in own]):
-        warn("%s is also a node for the dispatcher of %s. To drain it there too, use --queue", machine, in_words(nodes))
     # All queues are drained before the wait. Otherwise the machine would fill up with the jobs of the later ones.
-    known = []
+    known: dict[bytes, bool] = {}
     with CallOutcome() as outcome:
         for prefix in chosen:
-            known.append(jobs_at(call, prefix).drain(machine, reason=call.text("--reason")))
-            outcome.on_changed(f"{machine} is drained in {listed(chosen[: len(known)])}")
+            try:
+                known[prefix] = jobs_at(call, prefix).drain(machine, reason=call.text("--reason"))
+            except PermissionDenied:
+                if prefix not in only_listing(machine, named, queues):
+                    raise
+                warn("you may not drain %s in %s, whose dispatcher can still use it", machine, in_words([prefix]))
+            else:
+                outcome.on_changed(f"{machine} is drained in {listed([*known])}")
     if "--wait" in call.options:
         seconds = call.options["--wait"]
         deadline = Deadline(seconds)
-        for prefix in (*chosen, *sorted(others)):
+        for prefix in (*known, *sorted(others)):
             jobs_at(call, prefix).wait_drained(machine, None if seconds is None else deadline.remaining_s)
-    call.show({"ok": True, "has_workers": any(known), "queues": [readable(each[:-1]) for each in chosen]}, "OK")
+    drained = [readable(prefix[:-1]) for prefix in known]
+    call.show({"ok": True, "has_workers": any(known.values()), "queues": drained}, "OK")
 
 
 def reinstate(call: Call) -> None:
@@ -131,12 +134,19 @@ def reinstate(call: Call) -> None:
     # If the user also lacks the right to write, `reinstate` below reports that.
     with suppress(PermissionDenied):
         queues = {prefix: run(machines_of(kv, prefix)) for prefix in named} or run(machines_by_queue(kv))
-    own = own_queues(machine, named, queues)
+    own = [prefix for prefix, machines in queues.items() if machine in machines.known]
     chosen = named or own or [prefix_of(queue_of(call))]
+    reinstated = []
     with CallOutcome() as outcome:
-        for count, prefix in enumerate(chosen, 1):
-            jobs_at(call, prefix).reinstate(worker)
-            outcome.on_changed(f"{machine} is reinstated in {listed(chosen[:count])}")
+        for prefix in chosen:
+            try:
+                jobs_at(call, prefix).reinstate(worker)
+            except PermissionDenied:
+                if prefix not in only_listing(machine, named, queues):
+                    raise
+            else:
+                reinstated.append(prefix)
+                outcome.on_changed(f"{machine} is reinstated in {listed(reinstated)}")
     if not own:
         warn("%s, so there was nothing to reinstate", unknown(machine, named, queues))
     call.show_ok()

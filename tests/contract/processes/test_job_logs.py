@@ -120,6 +120,16 @@ def test_a_follower_says_that_a_dependency_has_failed_and_misses_no_short_attemp
     assert re.findall(r"^attempt (\d)$", reader.log_text(), re.MULTILINE) == ["1", "2", "3"]
 
 
+def test_the_follower_of_a_local_file_says_that_the_worker_does_not_answer(site, start):
+    worker = site.worker(gpus=0, is_forked=False)
+    site.submit("echo training; sleep 600", job_id="a")
+    reader = start(*RAFTKV, "job", "logs", "a", "--follow", "--queue", site.queue)
+    reader.wait_logged("training", 60)
+    assert "not answering" not in reader.log_text()
+    worker.kill()
+    reader.wait_logged("is not answering", 60)
+
+
 def test_ranks_and_files_that_the_reader_has(site):
     workers = [site.worker(name=name, gpus=0) for name in ("m1", "m2")]
     line = "echo rank $RAFTKV_JOB_RANK; touch $RAFTKV_JOB_RANK; [ $RAFTKV_JOB_RANK = 0 ] && exec sleep 600; "
