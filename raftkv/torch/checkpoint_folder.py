@@ -67,22 +67,28 @@ class CheckpointFolder:
     def last_step(self) -> int:
         return next(filter(self.is_complete, reversed(self._steps())), 0)
 
-    def refuse_if_of_sibling(self, step: int) -> None:
-        """Raise RuntimeError if another job of the same sweep has saved this checkpoint.
+    def check_writer(self, step: int) -> None:
+        """Raise RuntimeError if another job of the same sweep has saved this checkpoint, and warn of another sweep's.
 
-        All jobs of a sweep run in one directory, so a copied example shares its folder. Any other job may be a
+        All jobs of a sweep run in one directory, so a fixed name shares its folder. The job of another sweep may be a
         successor, which is meant to continue from the checkpoint.
         """
-        if not step or (own := _own_job()) is None:
+        if (own := _own_job()) is None:
             return
         mark = self.of(step) / MARK
         writer = _JOB_OF_SWEEP.fullmatch(os.fsdecode(mark.read_bytes()))
-        if writer and writer["sweep"] == own["sweep"] and writer[0] != own[0]:
+        if writer is None or writer[0] == own[0]:
+            return
+        saved = f"{self.of(step)} was saved by {writer[0].rpartition('/')[2]}"
+        advice = "each job its own folder, as in f\"checkpoints/{os.environ['RAFTKV_JOB_ID']}\""
+        if writer["sweep"] == own["sweep"]:
             raise RuntimeError(
-                f"{self.of(step)} was saved by {writer[0].rpartition('/')[2]}, another job of this sweep. Give each "
-                "job its own folder, as in f\"checkpoints/{os.environ['RAFTKV_JOB_ID']}\". If this job is meant to "
-                f"continue from there, empty the file {mark}"
+                f"{saved}, another job of this sweep. Give {advice}. If this job is meant to continue from there, "
+                f"empty the file {mark}"
             )
+        _log.warning(
+            "%s, a job of another sweep. Unless this job is meant to continue from there, give %s", saved, advice
+        )
 
     def note_leftovers(self, last_step: int) -> None:
         """List what earlier starts have left. It is done once, so a cut-off group never removes a later one's save."""

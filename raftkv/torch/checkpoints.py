@@ -96,7 +96,7 @@ class Checkpoints:
             step = max(self._on_all(f"read {self._files.path}", self._files.last_step))
         if step:
             self._on_all(f"see {self.folder_of(step)}", lambda: _wait_until_visible(self.folder_of(step) / MARK))
-            self._on_all(f"resume from {self.folder_of(step)}", lambda: self._files.refuse_if_of_sibling(step))
+            self._on_rank_0(f"resume from {self.folder_of(step)}", lambda: self._files.check_writer(step))
         self._on_rank_0(f"read {self._files.path}", lambda: self._files.note_leftovers(step))
         self.last_step = step
 
@@ -171,7 +171,7 @@ class Checkpoints:
     def _begin(self, step: int, in_place: bool) -> int:
         """Make room and a folder. Returns the save's token, or 0 if nothing is to be written."""
         if (newest := self._files.last_step()) > self.last_step:
-            self._files.refuse_if_of_sibling(newest)
+            self._files.check_writer(newest)
             _log.warning(
                 "%s was saved by another process. That is harmless only if it is a host of this job that was cut off: "
                 "each training needs its own folder",

@@ -357,7 +357,7 @@ def test_ranks_without_a_group_are_refused(tmp_path, monkeypatch):
         opened(tmp_path)
 
 
-def test_the_jobs_of_one_sweep_do_not_share_a_folder_but_a_successor_may(tmp_path, monkeypatch):
+def test_the_jobs_of_one_sweep_do_not_share_a_folder_but_a_successor_may(tmp_path, monkeypatch, caplog):
     def opened_by(job_id, queue="jobs"):
         monkeypatch.setenv("RAFTKV_JOB_QUEUE", queue)
         monkeypatch.setenv("RAFTKV_JOB_ID", job_id)
@@ -373,5 +373,6 @@ def test_the_jobs_of_one_sweep_do_not_share_a_folder_but_a_successor_may(tmp_pat
         started_together.save(5, write)
     others = [(first,), ("more.32f69daf1677",), ("resumed",), (second, "other-queue")]
     assert [opened_by(*other).last_step for other in others] == [5] * len(others)
+    assert [f"saved by {first}, a job of another sweep" in each for each in caplog.messages] == [True, True]
     (tmp_path / "checkpoint-5/complete").write_text("")
     assert opened_by(second).last_step == 5
