@@ -1,37 +1,49 @@
 """Failover: SIGKILL the leader again and again, and measure the longest time without an acknowledged write.
 
-    python bench/failover.py --kills 10 --rounds 2    raftkv with fast failover and without, in turn: A B A B
+    python bench/failover.py [--kills 5] [--rounds 2]
 
 With fast failover a follower that sees the connection of its leader reset starts an election at once; without, it waits
-for its election timeout of 1 to 2 s. Writes a JSON file with every single gap.
+for its election timeout of 1 to 2 s. Each round has a fresh cluster for each row of the table.
 """
 
 import argparse
 import bisect
 import contextlib
 import itertools
-import json
 import os
 import signal
 import socket
 import statistics
 import sys
 import time
-from pathlib import Path
-from typing import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import NamedTuple, Sequence
 
+import etcd_cluster
 from drivers.worker import Spec
-from generator import Row, answer, go, worker
-from machine import machine
-from processes import HOST, BenchError, Cluster, Member
+from etcd_cluster import EtcdKind
+from generator import answer, go, rate, worker
+from machine import describe, machine, use_optimized_python
+from processes import HOST, BenchError, Cluster, ClusterKind, Member
 from raftkv_cluster import RaftkvKind
+from ratios import in_turn, note
 
-RESULTS = Path(__file__).parent / "results" / "fast-failover.json"
-WITH_AND_WITHOUT = (
-    RaftkvKind("fast failover", ("--fast-failover",)),
-    RaftkvKind("election timeout", ("--no-fast-failover",)),
-)
 
+class Setup(NamedTuple):
+    """One row of the table."""
+
+    kind: ClusterKind
+    driver: str = "raftkv"
+    values_of_64_kib: int = 0
+
+
+SETUPS = {
+    "a small store": Setup(RaftkvKind()),
+    "a gigabyte of values": Setup(RaftkvKind(), values_of_64_kib=16_000),
+    "with `--no-fast-failover`": Setup(RaftkvKind(flags=("--no-fast-failover",))),
+    "etcd": Setup(EtcdKind(), driver="etcd-rust"),
+}
 WRITERS = 6
 STEADY_SECONDS = 1.0  # of writing before each kill and after each return
 
@@ -57,10 +69,8 @@ def kill(member: Member) -> float:
         return time.monotonic() - began
 
 
-def run_failover(cluster: Cluster, driver: str, kills: int, note: Callable[[str], None]) -> Row:
-    """Kill the leader `kills` times under a light write load; each dead member returns on its data before the next
-    kill.
-    """
+def run_failover(cluster: Cluster, driver: str, kills: int) -> list[float]:
+    """The pause in ms at each kill of the leader under a light load. A killed member returns before the next kill."""
     endpoints = [member.endpoint for member in cluster.members]
     spec = Spec(driver=driver, endpoints=endpoints, shape="failover", in_flight=WRITERS, keys=10_000)
     windows, resident_mib, closing_ms = [], [], []
@@ -82,67 +92,38 @@ def run_failover(cluster: Cluster, driver: str, kills: int, note: Callable[[str]
     gaps_ms = [1e3 * longest_gap(acknowledged, begin, end) for begin, end in windows]
     for gap, closing, resident in zip(gaps_ms, closing_ms, resident_mib, strict=True):
         note(f"a gap of {gap:.0f} ms; the leader had {resident:.0f} MiB, and its sockets closed after {closing:.0f} ms")
-    note(f"{cluster.kind.name} failover gap: median {statistics.median(gaps_ms):.0f} ms, worst {max(gaps_ms):.0f} ms")
-    return {
-        "system": cluster.kind.name,
-        "driver": driver,
-        "load": f"{kills} kills",
-        "median_ms": statistics.median(gaps_ms),
-        "worst_ms": max(gaps_ms),
-        "gaps_ms": gaps_ms,
-        "closing_ms": closing_ms,
-        "resident_mib": resident_mib,
-    }
-
-
-def percentile(values: Sequence[float], percent: float) -> float:
-    """Between the two nearest ranks; of few values the high ones are close to the worst."""
-    ordered = sorted(values)
-    position = (len(ordered) - 1) * percent / 100
-    low = int(position)
-    high = min(low + 1, len(ordered) - 1)
-    return ordered[low] + (ordered[high] - ordered[low]) * (position - low)
-
-
-def compare(rounds: int, kills: int, note: Callable[[str], None]) -> dict[str, list[float]]:
-    """All gaps in ms by name, measured in turn on fresh clusters."""
-    gaps_ms: dict[str, list[float]] = {kind.name: [] for kind in WITH_AND_WITHOUT}
-    for _ in range(rounds):
-        for kind in WITH_AND_WITHOUT:
-            with Cluster(kind) as cluster:
-                gaps_ms[kind.name] += run_failover(cluster, "raftkv", kills, note)["gaps_ms"]
     return gaps_ms
 
 
-def main() -> int:
+def gaps_of(setup: Setup, kills: int) -> list[float]:
+    os.sync()  # or the disk would still be busy with the deletion of the last cluster
+    with Cluster(setup.kind) as cluster:
+        if setup.values_of_64_kib:
+            # These keys are longer than those of the writers, which therefore do not replace them.
+            fill = Spec(driver=setup.driver, endpoints=[], shape="count", in_flight=8, key_bytes=24, value_bytes=2**16)
+            rate(cluster, replace(fill, count=setup.values_of_64_kib), seconds_max=600.0)
+        return run_failover(cluster, setup.driver, kills)
+
+
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--kills", type=int, default=10, help="in each round of each (default 10)")
-    parser.add_argument("--rounds", type=int, default=2, help="of both in turn (default 2)")
-    parser.add_argument("--output", type=Path, default=RESULTS, help="the JSON file")
-    chosen = parser.parse_args()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    facts = machine()
-    try:
-        gaps_ms = compare(chosen.rounds, chosen.kills, lambda text: print(text, file=sys.stderr, flush=True))
-    except BenchError as error:
-        print(f"stopped: {error}", file=sys.stderr)
-        return 1
-    facts["load_average_after"] = os.getloadavg()
-    summary = {
-        name: {
-            "kills": len(values),
-            "median_ms": statistics.median(values),
-            "p99_ms": percentile(values, 99),
-            "worst_ms": max(values),
-        }
-        for name, values in gaps_ms.items()
-    }
-    for name, figures in summary.items():
-        print(f"{name}: " + ", ".join(f"{figure} {value:.0f}" for figure, value in figures.items()))
-    report = {"machine": facts, "arguments": sys.argv[1:], "summary": summary, "gaps_ms": gaps_ms}
-    chosen.output.write_text(json.dumps(report, indent=1) + "\n")
-    return 0
+    parser.add_argument("--kills", type=int, default=5, help="the kills of a leader in each cluster (default 5)")
+    parser.add_argument("--rounds", type=int, default=2, help="the clusters for each row (default 2)")
+    given = parser.parse_args()
+    use_optimized_python()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the clusters' data is deleted
+    facts = machine() | {"etcd": etcd_cluster.version()}
+    found = in_turn(
+        "failover", given.rounds, {row: partial(gaps_of, each, given.kills) for row, each in SETUPS.items()}
+    )
+    print(f"{describe(facts)}\n\n| | median pause | longest pause |\n|---|---|---|")
+    for row, rounds in found.items():
+        gaps_ms = [gap for gaps in rounds for gap in gaps]
+        print(f"| {row} | {statistics.median(gaps_ms):,.0f} ms | {max(gaps_ms):,.0f} ms |")
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    try:
+        main()
+    except BenchError as error:
+        sys.exit(str(error))

@@ -4,55 +4,26 @@ The load is made in processes of their own, never in this one: the benchmark's b
 down.
 """
 
-import array
 import contextlib
 import json
-import statistics
 import subprocess
 import sys
-import tempfile
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, Iterator
 
-import go_client
 from drivers.worker import Spec
 from processes import BenchError, Cluster, die_with_parent
-
-Row = dict[str, Any]
-"""One measurement, as the JSON file has it."""
 
 WORKER = Path(__file__).parent / "drivers" / "worker.py"
 _ANSWER_SECONDS_MAX = 30.0
 
 
-@dataclass(slots=True)
-class Figures:
-    """One measurement. Times in ms; CPU in microseconds per operation."""
-
-    ops_per_second: float
-    p50_ms: float
-    p99_ms: float
-    p999_ms: float
-    max_ms: float
-    operations: int
-    errors: int
-    cpu_us_per_op: dict[str, float] = field(default_factory=dict)
-    error_example: str = ""
-
-
-def percentile(ordered: list[float], fraction: float) -> float:
-    """The value below which `fraction` of the ordered values lie (nearest rank); 0 for none."""
-    assert 0 <= fraction <= 1, "a fraction"
-    return ordered[min(len(ordered) - 1, int(len(ordered) * fraction))] if ordered else 0.0
-
-
 @contextlib.contextmanager
 def worker(spec: Spec) -> Iterator["subprocess.Popen[str]"]:
     """A worker that has connected and waits for its line; ended on leaving."""
-    program = [str(go_client.PROGRAM)] if spec.driver == go_client.DRIVER else [sys.executable, str(WORKER)]
     process = subprocess.Popen(
-        [*program, json.dumps(asdict(spec))],
+        [sys.executable, str(WORKER), json.dumps(asdict(spec))],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -88,42 +59,13 @@ def answer(process: "subprocess.Popen[str]", seconds_max: float) -> dict[str, An
     return result
 
 
-def measure(cluster: Cluster, spec: Spec, seconds_max: float | None = None) -> Figures:
-    """Run `spec` on the cluster's leader."""
+def rate(cluster: Cluster, spec: Spec, seconds_max: float | None = None) -> float:
+    """Run `spec` on the cluster's leader, and return its operations per second. Raises BenchError if one failed."""
     # The leader first: drivers that know nothing of leaders use the first endpoint.
-    leader = cluster.leader()
-    members = [leader, *(member for member in cluster.running() if member is not leader)]
-    limit = seconds_max if seconds_max is not None else spec.seconds + spec.warmup_seconds + _ANSWER_SECONDS_MAX
-    with tempfile.NamedTemporaryFile(prefix="bench-latencies-") as file:
-        endpoints, pids = [member.endpoint for member in members], [member.pid for member in members]
-        with worker(replace(spec, endpoints=endpoints, watch_pids=pids, latencies_path=file.name)) as process:
-            go(process)
-            result = answer(process, limit)
-        ordered = sorted(array.array("d", file.read()))
-    operations = spec.count if spec.shape == "count" else len(ordered)
-    if operations == 0:
-        raise BenchError(f"{spec.driver}: no {spec.op} succeeded, {result['errors']} failed: {result['error_example']}")
-    cpu = {}
-    if seconds := result["cpu_seconds"]:
-        of_leader, *of_followers = seconds["watched"]
-        used = {"client": seconds["client"], "leader": of_leader, "follower": statistics.mean(of_followers)}
-        cpu = {who: 1e6 * each / operations for who, each in used.items()}
-    return Figures(
-        ops_per_second=operations / result["seconds"],
-        p50_ms=1e3 * percentile(ordered, 0.5),
-        p99_ms=1e3 * percentile(ordered, 0.99),
-        p999_ms=1e3 * percentile(ordered, 0.999),
-        max_ms=1e3 * percentile(ordered, 1.0),
-        operations=operations,
-        errors=result["errors"],
-        cpu_us_per_op=cpu,
-        error_example=result["error_example"],
-    )
-
-
-def rate(cluster: Cluster, spec: Spec) -> float:
-    """Operations per second. Raises BenchError if any of them failed."""
-    figures = measure(cluster, spec)
-    if figures.errors:
-        raise BenchError(f"{cluster.kind.name}: {figures.errors} requests failed: {figures.error_example}")
-    return figures.ops_per_second
+    endpoints = [member.endpoint for member in (cluster.leader(), *cluster.followers())]
+    with worker(replace(spec, endpoints=endpoints)) as process:
+        go(process)
+        result = answer(process, seconds_max or spec.seconds + spec.warmup_seconds + _ANSWER_SECONDS_MAX)
+    if result["errors"] and spec.shape != "count":  # That shape repeats what has failed.
+        raise BenchError(f"{cluster.kind.name}: {result['errors']} requests failed: {result['error_example']}")
+    return float(result["operations"] / result["seconds"])

@@ -1,12 +1,10 @@
 """One client process of jobs.py: `job_queues.py PRODUCT ADDRESS STEP COUNT`. It prints what it has measured as JSON.
 
-It imports only its own product, so the peers can have an environment of their own. All run on uvloop.
+It imports only its own product, so pgqueuer can have an environment of its own. Both run on uvloop.
 """
 
 import asyncio
 import json
-import logging
-import statistics
 import sys
 import time
 from contextlib import asynccontextmanager
@@ -17,15 +15,12 @@ import uvloop
 PAYLOAD = "train --config a.yaml"
 AT_A_TIME = 16
 WARM_UP = 10
-IDLE_S = 0.03
-"""Before each job whose time to its start is measured, so that the worker waits again."""
 
 
 class Queue(NamedTuple):
     """What is measured of a product."""
 
     reset: Callable[[], Awaitable[object]]
-    submit: Callable[[], Awaitable[object]]
     submit_many: Callable[[int], Awaitable[object]]
     work: Callable[[], Awaitable[object]]
     is_done: Callable[[], Awaitable[bool]]
@@ -48,7 +43,6 @@ async def raftkv_queue(address: str, on_start: Callable[[], None]) -> AsyncItera
 
         yield Queue(
             lambda: kv.delete_prefix("bench/"),
-            lambda: jobs.submit(PAYLOAD),
             lambda count: jobs.submit_all([PAYLOAD] * count),
             lambda: jobs.work(handler, concurrency=AT_A_TIME, signals=False),
             is_done,
@@ -76,7 +70,6 @@ async def pgqueuer_queue(address: str, on_start: Callable[[], None]) -> AsyncIte
 
     yield Queue(
         reset,
-        lambda: queries.enqueue("job", PAYLOAD.encode()),
         lambda count: queries.enqueue(["job"] * count, [PAYLOAD.encode()] * count, [0] * count),
         # Half of the tasks is the largest batch that it allows.
         lambda: worker.qm.run(batch_size=AT_A_TIME // 2, max_concurrent_tasks=AT_A_TIME),
@@ -84,46 +77,6 @@ async def pgqueuer_queue(address: str, on_start: Callable[[], None]) -> AsyncIte
     )
     await connection.close()
     await for_worker.close()
-
-
-@asynccontextmanager
-async def procrastinate_queue(address: str, on_start: Callable[[], None]) -> AsyncIterator[Queue]:
-    import procrastinate
-
-    logging.getLogger("procrastinate").setLevel(logging.ERROR)  # it warns of an app in the main module
-    app = procrastinate.App(connector=procrastinate.PsycopgConnector(conninfo=address))
-
-    @app.task(name="job")
-    async def handler(payload: str) -> None:
-        on_start()
-
-    async def reset() -> None:
-        await app.connector.execute_query_async("drop schema public cascade; create schema public")
-        await app.schema_manager.apply_schema_async()
-
-    async def is_done() -> bool:
-        query = "select exists (select from procrastinate_jobs where status in ('todo', 'doing'))"
-        return not (await app.connector.execute_query_one_async(query))["exists"]
-
-    async with app.open_async():
-        yield Queue(
-            reset,
-            lambda: handler.defer_async(payload=PAYLOAD),
-            lambda count: handler.batch_defer_async(*[{"payload": PAYLOAD}] * count),
-            lambda: app.run_worker_async(concurrency=AT_A_TIME, install_signal_handlers=False),
-            is_done,
-        )
-
-
-async def one_by_one(queue: Queue, count: int) -> float:
-    """Jobs per second."""
-    await queue.reset()
-    for _ in range(WARM_UP):
-        await queue.submit()
-    began = time.monotonic()
-    for _ in range(count):
-        await queue.submit()
-    return count / (time.monotonic() - began)
 
 
 async def in_one_call(queue: Queue, count: int) -> float:
@@ -149,19 +102,6 @@ async def work(queue: Queue, starts: "asyncio.Queue[float]") -> dict[str, float]
                 return {"began": began, "ended": time.monotonic(), "jobs": starts.qsize()}
 
 
-async def to_start(queue: Queue, starts: "asyncio.Queue[float]", count: int) -> float:
-    """The median of the milliseconds from the call of submit to the start of the handler in a waiting worker."""
-    await queue.reset()
-    took = []
-    async with working(queue):
-        for _ in range(WARM_UP + count):
-            await asyncio.sleep(IDLE_S)
-            began = time.monotonic()
-            await queue.submit()
-            took.append(await starts.get() - began)
-    return 1e3 * statistics.median(took[WARM_UP:])
-
-
 @asynccontextmanager
 async def working(queue: Queue) -> AsyncIterator[None]:
     async def run() -> None:
@@ -175,13 +115,11 @@ async def working(queue: Queue) -> AsyncIterator[None]:
 
 async def main(product: str, address: str, step: str, count: str) -> None:
     starts: asyncio.Queue[float] = asyncio.Queue()
-    connect = {"raftkv": raftkv_queue, "pgqueuer": pgqueuer_queue, "procrastinate": procrastinate_queue}[product]
+    connect = {"raftkv": raftkv_queue, "pgqueuer": pgqueuer_queue}[product]
     async with connect(address, lambda: starts.put_nowait(time.monotonic())) as queue:
         steps: dict[str, Callable[[], Awaitable[object]]] = {
-            "one_by_one": lambda: one_by_one(queue, int(count)),
             "in_one_call": lambda: in_one_call(queue, int(count)),
             "work": lambda: work(queue, starts),
-            "to_start": lambda: to_start(queue, starts, int(count)),
         }
         print(json.dumps(await steps[step]()), flush=True)
 

@@ -1,17 +1,13 @@
-"""Locks of raftkv beside etcd's Lock service and ZooKeeper with kazoo: a free lock, and hand-overs among 8 processes.
-
-    python bench/locks.py --peers-python PATH [--rounds 15] [--seconds 0.5]
+"""Locks of raftkv beside etcd's Lock service, for summary.py: a free lock, and hand-overs among 8 processes.
 
 Each product has three durable members. The clients block, talk to the leader, and do nothing while they hold the lock.
-All clusters run all the time, and alternate in each round. `make bench-locks` installs the peers and runs this.
+Both clusters run all the time, and alternate in each round.
 """
 
-import argparse
-import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
 from itertools import pairwise
@@ -20,30 +16,24 @@ from typing import Any
 
 from etcd_cluster import EtcdKind
 from generator import answer
-from machine import describe, machine, peers_environment, use_optimized_python
 from processes import BenchError, Cluster, die_with_parent
 from raftkv_cluster import RaftkvKind
-from ratios import Ratio, in_turn, note, render
-from zookeeper_cluster import ZooKeeperKind
+from ratios import Ratio, in_turn
 
 WORKER = Path(__file__).parent / "drivers" / "lock_worker.py"
 CONTENDERS = 8
 WARM_UP_S = 0.2
-JAVA_WARM_UP_FACTOR = 3  # times the length of all rounds
 ANSWER_SECONDS_MAX = 60.0
-PEERS = {"etcd": "etcd's Lock service", "zookeeper": "ZooKeeper with kazoo"}
 
 
-def per_second(cluster: Cluster, processes: int, seconds: float, environment: Mapping[str, str] | None = None) -> float:
+def per_second(cluster: Cluster, processes: int, seconds: float) -> float:
     """How often one process acquires the lock, or how often the lock passes from one of several to another."""
     words = [sys.executable, str(WORKER), cluster.kind.name, cluster.leader().endpoint]
     with ExitStack() as stack:
         workers: list[Any] = []
         for _ in range(processes):
             pipe = subprocess.PIPE
-            worker = subprocess.Popen(
-                words, stdin=pipe, stdout=pipe, text=True, env=environment, preexec_fn=die_with_parent
-            )
+            worker = subprocess.Popen(words, stdin=pipe, stdout=pipe, text=True, preexec_fn=die_with_parent)
             workers.append(stack.enter_context(worker))
             stack.callback(worker.kill)
         if not all(worker.stdout.readline() for worker in workers):
@@ -61,40 +51,9 @@ def per_second(cluster: Cluster, processes: int, seconds: float, environment: Ma
     return count / seconds
 
 
-def run_locks(rounds: int, seconds: float, peers_python: str) -> Iterator[Ratio]:
-    """Both rows, each beside both peers."""
-    with_kazoo = peers_environment(peers_python)
-    with ExitStack() as stack:
-        zookeeper = stack.enter_context(Cluster(ZooKeeperKind()))
-        note("ZooKeeper warms up, because Java compiles what it runs often")
-        per_second(zookeeper, CONTENDERS, JAVA_WARM_UP_FACTOR * rounds * seconds, with_kazoo)
-        ours = stack.enter_context(Cluster(RaftkvKind()))
-        etcd = stack.enter_context(Cluster(EtcdKind()))
+def run_locks(rounds: int, seconds: float) -> Iterator[Ratio]:
+    with Cluster(RaftkvKind()) as ours, Cluster(EtcdKind()) as etcd:
         for what, processes in (("a free lock", 1), (f"hand-overs of a lock among {CONTENDERS}", CONTENDERS)):
-            measurements = {
-                "raftkv": partial(per_second, ours, processes, seconds),
-                "etcd": partial(per_second, etcd, processes, seconds),
-                "zookeeper": partial(per_second, zookeeper, processes, seconds, with_kazoo),
-                "control": partial(per_second, ours, processes, seconds),
-            }
-            rates = in_turn(what, rounds, measurements)
-            for peer, title in PEERS.items():
-                yield Ratio(f"{what}, to {title}", "/s", rates["raftkv"], rates[peer], rates["control"])
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--peers-python", default=sys.executable, help="a Python of this version that has kazoo")
-    parser.add_argument("--rounds", type=int, default=15, help="how often each product is measured (default 15)")
-    parser.add_argument("--seconds", type=float, default=0.5, help="the length of one measurement (default 0.5)")
-    given = parser.parse_args()
-    use_optimized_python()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the clusters' data is deleted
-    print(f"{describe(machine())}\n\n{render(run_locks(given.rounds, given.seconds, given.peers_python))}")
-
-
-if __name__ == "__main__":
-    try:
-        main()
-    except BenchError as error:
-        sys.exit(str(error))
+            clusters = {"raftkv": ours, "etcd": etcd, "control": ours}
+            measurements = {name: partial(per_second, each, processes, seconds) for name, each in clusters.items()}
+            yield Ratio(f"{what}, to etcd", "/s", *in_turn(what, rounds, measurements).values())

@@ -12,7 +12,7 @@ from raftkv.server.member.build import BUILD, is_optimized_python
 
 
 def machine() -> dict[str, Any]:
-    """As the JSON files in bench/results/ say it."""
+    """The processor, the interpreter, the build of raftkv and its commit."""
     cpu = next(
         (line.partition(":")[2].strip() for line in _lines("/proc/cpuinfo") if line.startswith("model name")), "?"
     )
@@ -36,7 +36,8 @@ def machine() -> dict[str, Any]:
 
 def describe(facts: dict[str, Any]) -> str:
     """The line above a table."""
-    return f"{facts['cpu']}, {facts['cores']} cores, Python {facts['python']}, commit {facts['commit']}"
+    peer = f", etcd {facts['etcd']}" if "etcd" in facts else ""
+    return f"{facts['cpu']}, {facts['cores']} cores, Python {facts['python']}, commit {facts['commit']}{peer}"
 
 
 def peers_environment(peers_python: str) -> dict[str, str]:

@@ -1,7 +1,7 @@
 """How long a rendezvous takes and what it costs the servers, beside torch's TCPStore: ranks that find each other, and
 many waiters on one key.
 
-    PYTHONPATH=.venv/torch python bench/rendezvous.py --rounds 3 --output bench/results/rendezvous.json
+    PYTHONPATH=.venv/torch python bench/rendezvous.py --rounds 3
 
 `make .venv/torch/.installed` installs torch there.
 

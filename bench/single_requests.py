@@ -2,13 +2,15 @@
 
     python bench/single_requests.py [TREE ...] [--rounds 60] [--seconds 0.1] [--only LOAD ...]
 
-A TREE is a checkout, or a build such as those in .venv/bench. All clusters run all the time, and one process has a
+A TREE is a checkout, or a build such as .venv/bench/checkout. All clusters run all the time, and one process has a
 client of this version for each. So a round needs no start, and the products meet the same state of the machine.
 """
 
 import argparse
 import asyncio
+import os
 import signal
+import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -24,8 +26,7 @@ from drivers.worker import Spec, operation_of
 from etcd_cluster import EtcdKind
 from job_queues import PAYLOAD
 from machine import describe, machine, use_optimized_python
-from overview import KEYS, busy_cores
-from processes import BenchError, Cluster
+from processes import BenchError, Cluster, die_with_parent
 from raftkv_cluster import RaftkvKind
 from ratios import Ratio, in_turn, render
 
@@ -33,7 +34,19 @@ import raftkv
 
 Load = Callable[[float], float]
 """Runs for so many seconds, and returns its operations per second."""
+KEYS = 10_000
 WARM_UP_S = 1.0  # a new member syncs in a thread until it knows that its disk is fast
+
+
+@contextmanager
+def busy_cores() -> Iterator[None]:
+    """A program on each core that never waits."""
+    with ExitStack() as stack:
+        for _ in os.sched_getaffinity(0):
+            program = subprocess.Popen([sys.executable, "-c", "while True: pass"], preexec_fn=die_with_parent)
+            stack.callback(program.wait)
+            stack.callback(program.kill)
+        yield
 
 
 def _rate(runner: asyncio.Runner, operation: Operation, seconds: float) -> float:
@@ -41,7 +54,7 @@ def _rate(runner: asyncio.Runner, operation: Operation, seconds: float) -> float
     outcome = runner.run(closed_loop(operation, 1, seconds, 0))
     if outcome.errors:
         raise BenchError(f"{outcome.errors} requests failed: {outcome.error_example}")
-    return (len(outcome.latencies) + 1) / (time.monotonic() - began)  # the last one has no latency
+    return (outcome.acknowledged + 1) / (time.monotonic() - began)  # the last one is not counted there
 
 
 @contextmanager
@@ -122,22 +135,16 @@ def run_single_requests(rounds: int, seconds: float, names: Sequence[str], trees
             yield from (Ratio(f"{what}, to {product}", "/s", ours, theirs) for product, theirs in rates.items())
 
 
-def parse_arguments(parser: argparse.ArgumentParser, loads: Sequence[str] = tuple(LOADS)) -> argparse.Namespace:
-    """Parse the arguments, with those that choose the loads and the versions."""
-    parser.add_argument("trees", nargs="*", type=Path, metavar="TREE", help="another version, built as this one")
-    parser.add_argument("--only", nargs="+", choices=loads, default=loads, help="these loads (default all)")
-    given = parser.parse_args()
-    for tree in given.trees:
-        if not (tree / "raftkv").is_dir():
-            parser.error(f"{tree} has no folder raftkv")
-    return given
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=60, help="how often each product is measured (default 60)")
     parser.add_argument("--seconds", type=float, default=0.1, help="the length of one measurement (default 0.1)")
-    given = parse_arguments(parser)
+    parser.add_argument("--only", nargs="+", choices=LOADS, default=list(LOADS), help="these loads (default all)")
+    parser.add_argument("trees", nargs="*", type=Path, metavar="TREE", help="another version, built as this one")
+    given = parser.parse_args()
+    for tree in given.trees:
+        if not (tree / "raftkv").is_dir():
+            parser.error(f"{tree} has no folder raftkv")
     use_optimized_python()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the clusters' data is deleted
     rows = run_single_requests(given.rounds, given.seconds, given.only, given.trees)

@@ -1,6 +1,6 @@
 """One slow member: the rate of writes in seconds 20 to 30 of a fault, to the healthy rate, for raftkv and etcd.
 
-    python bench/slow_member.py --output bench/results/slow-member.json    the whole table, in two minutes
+    python bench/slow_member.py    the whole table, in two minutes
     python bench/slow_member.py --only leader-sync
 
 A client writes through the JSON gateway of a healthy follower, and pauses for 50 ms after each write. Each product has
@@ -183,7 +183,7 @@ def main() -> int:
     except (BenchError, DiskFaultUnavailable, NamespacesUnavailable) as error:
         print(f"stopped: {error}", file=sys.stderr)
         return 1
-    print(f"{describe(facts)}, etcd {facts['etcd']}\n\n{table(results)}")
+    print(f"{describe(facts)}\n\n{table(results)}")
     if chosen.output:
         report = {"machine": facts, "arguments": sys.argv[1:], "faults": results}
         chosen.output.write_text(json.dumps(report, indent=1) + "\n")

@@ -60,6 +60,19 @@ unpack_all() {
     rm -rf "$folder"
 }
 
+# The programs of Debian's testing suite, which has the newest etcd. They need only glibc 2.34. apt keeps its lists in a
+# folder of its own, so the system's sources stay as they are.
+unpack_newest_etcd() {
+    folder=$(mktemp -d)
+    trap 'rm -rf "$folder"' EXIT
+    chmod 755 "$folder" && mkdir -p "$folder/lists/partial"
+    mirror=$(.venv/bin/python -c 'from tests.support.debian import MIRROR; print(MIRROR)')
+    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror testing main" > "$folder/sources.list"
+    options="-o Dir::Etc::sourcelist=$folder/sources.list -o Dir::Etc::sourceparts=- -o Dir::State::lists=$folder/lists -o Dir::Cache=$folder"
+    (cd "$folder" && apt_get $options update && apt_get $options download etcd-server etcd-client &&
+        for deb in *.deb; do dpkg-deb -x "$deb" files || exit; done) && mv "$folder/files/usr/bin" "$1"
+}
+
 # For tests that name their packages themselves. RUNLEVEL keeps a package from starting its service.
 if test "${1:-}" = --only; then
     shift
@@ -88,18 +101,18 @@ for group; do
         kubernetes)
             has debootstrap ip nft || install "real kubelets" --no-install-recommends debootstrap iproute2 nftables || true
             exists .venv/container-runtime || unpack_all .venv/container-runtime containerd runc containernetworking-plugins ;;
+        etcd)  # This needs no root. Delete the folder to get a newer one.
+            exists .venv/etcd || unpack_newest_etcd .venv/etcd ||
+                { echo "etcd could not be taken from Debian's testing suite: name a folder with etcd and etcdctl in ETCD_BIN" >&2 && exit 1; } ;;
         postgresql)
             exists /usr/lib/postgresql/*/bin/postgres || install "the tests with Patroni" postgresql || true ;;
-        zookeeper)  # only its library, which has the server's code; the package `zookeeperd` would start a service
-            { has java && exists /usr/share/java/zookeeper.jar; } ||
-                install "the benchmarks of locks" --no-install-recommends libzookeeper-java default-jre-headless || true ;;
         slurm)  # the tests start daemons of their own
             has munged slurmctld slurmd sbatch debootstrap ||
                 (export RUNLEVEL=1 && install "the tests with Slurm" --no-install-recommends slurm-wlm debootstrap) || true ;;
         systemd)
             has systemd-nspawn debootstrap || install "the runbooks" systemd-container debootstrap || true ;;
         *)
-            echo "usage: $0 network|browser|promtool|kubernetes|postgresql|zookeeper|slurm|systemd ..." >&2
+            echo "usage: $0 network|browser|promtool|kubernetes|etcd|postgresql|slurm|systemd ..." >&2
             echo "   or: $0 --only PACKAGE..., or $0 --conda FOLDER PROGRAM" >&2
             exit 2 ;;
     esac

@@ -39,7 +39,15 @@ STAGES: Final = (
         ),
         # These mostly compute or install. Containers miss their health checks on busy cores, so the targets with
         # several workers come first.
-        ("test-newest", "test-long-units", "test-compiled", "test-lowest", "test-installs", "test-integrations"),
+        (
+            "test-newest",
+            "test-long-units",
+            "test-compiled",
+            "test-newest-etcd",
+            "test-lowest",
+            "test-installs",
+            "test-integrations",
+        ),
     ),
     # These need the machine to themselves.
     (("test-expensive", "torch-replicas", "test-long-crowds"),),

@@ -1,11 +1,8 @@
-"""Shapes of load on one target: a closed loop, and a fixed count.
-
-Latencies are collected raw, in seconds, and judged by the process that started this one.
-"""
+"""Shapes of load on one target: a closed loop, and a fixed count."""
 
 import asyncio
 import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Awaitable, Callable
 
 Operation = Callable[[int], Awaitable[None]]
@@ -19,7 +16,7 @@ class Outcome:
     """What one process saw."""
 
     seconds: float = 0.0
-    latencies: list[float] = field(default_factory=list)  # acknowledged operations only
+    acknowledged: int = 0
     errors: int = 0
     error_example: str = ""
 
@@ -32,20 +29,15 @@ async def closed_loop(operation: Operation, in_flight: int, seconds: float, warm
     next_number = iter(range(1 << 62)).__next__
 
     async def keep_one_going() -> None:
-        latencies = outcome.latencies
-        while True:
-            sent = _clock()
-            if sent >= end:
-                return
+        while _clock() < end:
             try:
                 await operation(next_number())
             except Exception as error:  # any library's error: not acknowledged
                 _note(outcome, error)
                 await asyncio.sleep(0)
                 continue
-            now = _clock()
-            if start <= now < end:
-                latencies.append(now - sent)
+            if start <= _clock() < end:
+                outcome.acknowledged += 1
 
     await asyncio.gather(*(keep_one_going() for _ in range(in_flight)))
     outcome.seconds = seconds

@@ -48,21 +48,8 @@ def etcd_lock(address: str) -> Iterator[Any]:
         yield Lock()
 
 
-@contextmanager
-def zookeeper_lock(address: str) -> Iterator[Any]:
-    from kazoo.client import KazooClient
-
-    client = KazooClient(address)
-    client.start(timeout=60)
-    try:
-        yield client.Lock(f"/{NAME}")
-    finally:
-        client.stop()
-        client.close()
-
-
 def main(product: str, address: str) -> None:
-    with {"raftkv": raftkv_lock, "etcd": etcd_lock, "zookeeper": zookeeper_lock}[product](address) as lock:
+    with {"raftkv": raftkv_lock, "etcd": etcd_lock}[product](address) as lock:
         with lock:  # the first use connects, and imports what the lock needs
             pass
         print("ready", flush=True)

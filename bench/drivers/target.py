@@ -1,6 +1,6 @@
 """What a load generator needs from a client library, and the table of those there are.
 
-Three are libraries that an application would use. etcd-h2 is hand-written and as thin as Python allows, so that a
+Two are libraries that an application would use. etcd-h2 is hand-written and as thin as Python allows, so that a
 library's own cost does not count against etcd.
 
 Targets never retry by themselves unless their library does so by design (raftkv's sessions make a retry exactly-once).
@@ -12,7 +12,6 @@ from typing import Protocol, Sequence
 DRIVERS = {
     "raftkv": ("raftkv_target", "RaftkvTarget"),
     "etcd-rust": ("etcd_rust", "EtcdRustTarget"),
-    "etcd-grpcio": ("etcd_grpcio", "EtcdGrpcioTarget"),
     "etcd-h2": ("etcd_h2", "EtcdH2Target"),
 }
 """Module and class of each. A process imports only the library that it uses."""

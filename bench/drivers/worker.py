@@ -1,17 +1,14 @@
 """One load-generating process: connects, prints `ready`, waits for a line on stdin, runs, prints one JSON line.
 
-Started by bench/generator.py as `python worker.py SPEC`, where SPEC is the JSON of a Spec. Latencies go to a file as
-raw doubles.
+Started by bench/generator.py as `python worker.py SPEC`, where SPEC is the JSON of a Spec.
 """
 
-import array
 import asyncio
 import gc
 import json
-import os
 import random
 import sys
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +16,6 @@ import uvloop
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from processes import cpu_seconds_of
 
 from drivers.failover import open_writers, write_until
 from drivers.load import Operation, closed_loop, fixed_count
@@ -43,8 +39,6 @@ class Spec:
     value_bytes: int = 128
     seed: int = 0
     attempt_seconds: float = 0.5  # failover
-    latencies_path: str = ""
-    watch_pids: list[int] = field(default_factory=list)  # whose CPU time to read at both ends of the counted time
 
 
 def key_of(number: int, key_bytes: int) -> bytes:
@@ -66,30 +60,9 @@ def operation_of(spec: Spec, target: Target) -> Operation:
     return lambda number: get(names[number % keys])
 
 
-class CpuWatch:
-    """CPU seconds of this process and of the watched ones, within the counted time."""
-
-    def __init__(self, spec: Spec) -> None:
-        self._pids = [os.getpid(), *spec.watch_pids]
-        self._begin: list[float] = []
-        self._end: list[float] = []
-        loop = asyncio.get_running_loop()
-        loop.call_later(spec.warmup_seconds, lambda: self._begin.extend(map(cpu_seconds_of, self._pids)))
-        loop.call_later(spec.warmup_seconds + spec.seconds, lambda: self._end.extend(map(cpu_seconds_of, self._pids)))
-
-    def result(self) -> dict[str, Any]:
-        """Empty when the run was too short for both readings."""
-        used = [end - begin for begin, end in zip(self._begin, self._end, strict=False)]
-        return {"client": used[0], "watched": used[1:]} if used else {}
-
-
 async def wait_for_go() -> None:
     print("ready", flush=True)
     await asyncio.get_running_loop().run_in_executor(None, sys.stdin.readline)
-
-
-def save(latencies: list[float], path: Path) -> None:
-    path.write_bytes(array.array("d", latencies).tobytes())
 
 
 async def run_load(spec: Spec) -> dict[str, Any]:
@@ -100,19 +73,16 @@ async def run_load(spec: Spec) -> dict[str, Any]:
     await wait_for_go()
     gc.collect()
     gc.freeze()  # a full collection over prepared keys is no part of what is measured
-    watch = CpuWatch(spec)
     if spec.shape == "count":
         outcome = await fixed_count(operation, spec.in_flight, spec.count)
     else:
         outcome = await closed_loop(operation, spec.in_flight, spec.seconds, spec.warmup_seconds)
     await target.close()
-    if spec.latencies_path:
-        save(outcome.latencies, Path(spec.latencies_path))
     return {
+        "operations": spec.count or outcome.acknowledged,
         "seconds": outcome.seconds,
         "errors": outcome.errors,
         "error_example": outcome.error_example,
-        "cpu_seconds": watch.result(),
     }
 
 
@@ -140,7 +110,9 @@ async def run_failover(spec: Spec) -> dict[str, Any]:
 def main() -> None:
     spec = Spec(**json.loads(sys.argv[1]))
     result = uvloop.run(run_failover(spec) if spec.shape == "failover" else run_load(spec))
-    print(json.dumps(result), flush=True)
+    # With PYTHONUNBUFFERED, `print` would drop the rest of a long line after a short write.
+    with open(sys.stdout.fileno(), "w", closefd=False) as output:
+        print(json.dumps(result), file=output)
 
 
 if __name__ == "__main__":

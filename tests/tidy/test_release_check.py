@@ -65,7 +65,7 @@ def test_the_table_tells_passed_from_failed_and_skipped_and_only_passed_is_final
         "test-long-units", "echo '3 passed in 1.00s'; echo 'SKIPPED [1] a.py:1: no root'; echo '1 skipped in 1.00s'"
     )
     done, ran = checkout.check()
-    assert done.returncode == 1 and len(ran) == len(set(ran)) == 18 and "jepsen 5" in ran
+    assert done.returncode == 1 and len(ran) == len(set(ran)) == 19 and "jepsen 5" in ran
     assert f"| test-compose | skipped | {checkout.head()} | 0 | 20 skipped; no Docker engine |" in done.stdout
     assert f"| test-upgrade | failed | {checkout.head()} | 0 | 4 passed, 1 failed; tests/a.py::test_b |" in done.stdout
     assert f"| test-long-units | passed | {checkout.head()} | 0 | 3 passed, 1 skipped; no root |" in done.stdout

@@ -43,7 +43,7 @@ LIKE_THE_FIRST = {
 
 @cache
 def is_second_generation() -> bool:
-    """Whether the etcd under test is. Its version does not say so, but Go keeps the names of functions in the program."""
+    """Whether the etcd under test is. Its version does not say so, but the program has its functions' names."""
     return b"runtime.DefaultRoutingErrorHandler" in Path(binary()).read_bytes()
 
 
