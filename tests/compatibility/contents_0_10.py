@@ -108,7 +108,7 @@ def finish_measured_use(root: raftkv.Client, endpoints: str) -> None:
     """The sums outlive the job."""
     root.jobs(MEASURED).remove("idles")
     words = ("usage", "--unused", "--since", "2027-01-01", "--queue", MEASURED, "-o", "json")
-    (row,) = json.loads(run(*words, *login(endpoints)))["unused"]["cpu"]
+    (row,) = json.loads(run(*words, *login(endpoints)))["tenants"]
     assert 0 < row["unused_seconds"] <= row["measured_seconds"], row
 
 

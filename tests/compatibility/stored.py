@@ -15,7 +15,7 @@ from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions, Place
 from . import common
 
 FORMATS = sorted(Path(__file__).parent.glob("format-*"))
-LONG_FORMATS = ("format-3-v0.6", "format-3-v0.7")
+LONG_FORMATS = ("format-3-v0.6", "format-3-v0.7", "format-3-v0.8")
 """CI leaves these to the release check. Later folders have the same store format and all their kinds of data."""
 QUICK_REFUSAL = {"RAFTKV_LIMITS_LOGIN_REFUSAL_MS": "1"}  # by default a wrong password is refused after one second
 ALONE = {**QUICK_REFUSAL, "RAFTKV_ELECTION_TIMEOUT_MS": "300"}  # a cluster of one member elects it after this time
