@@ -163,16 +163,20 @@ def _executor(call: Call, name: str, log: _Log) -> Executor:
     if call.settings.user is not None:
         variables |= {"RAFTKV_USER": call.settings.user, "RAFTKV_PASSWORD": call.settings.password or ""}
     endpoints = CommandEndpoints(call.settings, call.client._kv_engine.cluster_view)
+    if "--logs" not in call.options:
+        _hide_from_git(DEFAULT_LOGS)
     return Slurm(template, queue, ttl_s, variables, endpoints, log.say, _logs(call))
 
 
+def _hide_from_git(folder: str) -> None:
+    """The dispatcher's directory is often a checkout, and its jobs may refuse to train on one with untracked files."""
+    with suppress(OSError):
+        os.makedirs(folder, exist_ok=True)
+        with open(os.path.join(folder, ".gitignore"), "x") as file:
+            file.write("*\n")
+
+
 def _logs(call: Call) -> str:
-    if "--logs" not in call.options:
-        # The directory is often a checkout, and its jobs may refuse to train on one that has untracked files.
-        with suppress(OSError):
-            os.makedirs(DEFAULT_LOGS, exist_ok=True)
-            with open(os.path.join(DEFAULT_LOGS, ".gitignore"), "x") as file:
-                file.write("*\n")
     folder = log_directory(os.path.abspath(call.text("--logs", DEFAULT_LOGS)), os.fsdecode(queue_of(call)))
     # Old copies of pods are deleted, so they lie apart from the logs of other runners.
     return folder if call.arguments["EXECUTOR"] == SLURM else os.path.join(folder, "pods")
