@@ -87,14 +87,24 @@ def _unblock_for_subprocesses(numbers: Collection[int]) -> None:
 
         return start_unblocked
 
+    def with_own_mask(spawn: Callable[..., int]) -> Callable[..., int]:
+        # This process stays protected meanwhile, also from a signal that the new program sends at once.
+        def spawn_unblocked(*arguments: Any, **options: Any) -> int:
+            options.setdefault("setsigmask", signal.pthread_sigmask(signal.SIG_BLOCK, ()) - {*numbers})
+            return spawn(*arguments, **options)
+
+        return spawn_unblocked
+
     def system(command: Any) -> int:
         # The original starts the shell and waits for it in one call, so this process would be unprotected meanwhile.
         return os.waitpid(os.posix_spawn("/bin/sh", ["sh", "-c", command], None), 0)[1]
 
     popen: Any = subprocess.Popen
     popen.__init__ = unblocked(popen.__init__)
-    for name in ("posix_spawn", "posix_spawnp", "execv", "execve"):  # The other forms of `exec` call these two.
+    for name in ("execv", "execve"):  # The other forms of `exec` call these two.
         setattr(os, name, unblocked(getattr(os, name)))
+    for name in ("posix_spawn", "posix_spawnp"):
+        setattr(os, name, with_own_mask(getattr(os, name)))
     os.system = system
 
 
