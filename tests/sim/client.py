@@ -98,6 +98,25 @@ class Link:
         self.waiters: dict[int, Call] = {}  # by request id, in the order of sending
 
 
+class Probe:
+    """A handshake in the background. Only its success is reported."""
+
+    def __init__(self, client: "SimClient", address: str) -> None:
+        self.place = client.place
+        self._view, self._address = client.directory, address
+        Connection(self, client.world.machine_at(address), None).connect()
+
+    def on_greeted(self, connection: Connection, hello: dict[str, Any]) -> None:
+        connection.close()
+        self._view.on_probed(self._address, parse_handshake(hello), 0.0)
+
+    def on_answers(self, connection: Connection, answers: list[tuple[int, Answer]]) -> None:
+        pass
+
+    def on_reset(self, connection: Connection) -> None:
+        pass
+
+
 class SimClient:
     """A client of the library, as far as it is sans-IO."""
 
@@ -379,6 +398,11 @@ class SimClient:
     def _after(self) -> None:
         self._flush()
         self._arm()
+        # Without probes, a client would avoid a member for ever that has once timed out. They only help progress, which
+        # is demanded after the faults. tests/sim/networks runs the real ones under faults.
+        if self.world.nemesis.is_over and not self.gone:
+            for address, _ in self.directory.take_probes(self._attempt_timeout_s):
+                Probe(self, address)
 
     # Deadlines.
 

@@ -34,7 +34,7 @@ class Nemesis:
     def __init__(self, world: "World") -> None:
         self._world = world
         self._random = world.stream("nemesis")
-        self._over = False
+        self.is_over = False
         self._leaps = 0
         self.newcomer: NodeId = 0  # whose id the cluster is about to draw
         self.backups = 0  # that were given
@@ -46,7 +46,7 @@ class Nemesis:
 
     def stop(self) -> None:
         """Faults are over: everything heals, except for what `faulty_minority` keeps broken."""
-        self._over = True
+        self.is_over = True
         world = self._world
         world.network.heal()
         broken = self._broken_minority() if world.knobs.faulty_minority else []
@@ -69,7 +69,7 @@ class Nemesis:
         self._world.after(delay_us, self._strike)
 
     def _strike(self) -> None:
-        if self._over:
+        if self.is_over:
             return
         name = self._random.choice(self._world.knobs.disasters)
         machine = self._draw_machine()
@@ -83,7 +83,7 @@ class Nemesis:
         self._world.after(delay_us, self._heal, (heal,))
 
     def _heal(self, heal: Callable[[], None]) -> None:
-        if not self._over:
+        if not self.is_over:
             heal()
 
     def _draw_machine(self) -> "Machine":
