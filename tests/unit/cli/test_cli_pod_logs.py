@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from raftkv.jobs.fleet.log_files import Wanted
@@ -50,6 +50,7 @@ def append(path, stream, piece_bytes=2**16):
     breaks=st.lists(st.integers(0, 300), max_size=4),
     piece_bytes=st.integers(1, 100),
 )
+@example(texts=[b"", b"loss 0.5"], ends_with_newline=False, breaks=[118], piece_bytes=59)
 def test_a_copy_is_exact_wherever_its_streams_break(tmp_path_factory, texts, ends_with_newline, breaks, piece_bytes):
     path = tmp_path_factory.getbasetemp() / "copy"
     path.write_bytes(b"")

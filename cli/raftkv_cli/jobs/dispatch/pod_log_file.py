@@ -46,7 +46,7 @@ class PodLogFile:
             with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as whole:
                 self._open_line_bytes = found.st_size - whole.rfind(b"\n") - 1
         self._head = b""
-        """The start of a line whose time is not complete yet."""
+        """The start of a line that has no text behind its time yet."""
         self._skip_bytes: int | None = None
         """How much of the present line is still to be dropped. It is None at the start of a line."""
 
@@ -64,7 +64,8 @@ class PodLogFile:
         for line in [*(each + b"\n" for each in whole), *([rest] if rest else [])]:
             is_whole = line.endswith(b"\n")
             if self._skip_bytes is None:
-                if not is_whole and b" " not in line and len(line) < _TIME_BYTES_MAX:
+                # A time counts only with some of its text. Otherwise the next stream would skip that line as copied.
+                if not is_whole and b" " not in line[:-1] and len(line) <= _TIME_BYTES_MAX:
                     self._head = line
                     break
                 found = _TIME.match(line)
