@@ -46,9 +46,9 @@ from raftkv.jobs.queries.summary import JobSummary, summarize, wait_for_all
 from raftkv.jobs.queries.watching import changes_of, wait_for_end
 from raftkv.jobs.storage.bulk import IS_POSSIBLE, Action, BulkChange
 from raftkv.jobs.storage.dependencies import (
-    check_needed_labels,
     read_dependencies,
     recheck_dependencies,
+    renew_needed_labels,
     retried,
 )
 from raftkv.jobs.storage.runs import retry_change
@@ -289,7 +289,7 @@ class AsyncJobs(AsyncWorkQueue):
         """
         while True:
             job = await self._table.get(job_id)
-            await check_needed_labels(self._table, job)
+            await renew_needed_labels(self._table, job)
             known = await read_dependencies(self._table, [job])
             is_held_back = bool(job.failed_on) and (await self._workers.failures.read()).holds_back(job)
             change = await retry_change(self._table, job, retried(job, known, self._worker, is_held_back=is_held_back))

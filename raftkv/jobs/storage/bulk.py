@@ -10,9 +10,9 @@ from raftkv.client.sansio.txn import Compare
 from raftkv.errors import JobNotFound, JobState, RequestTooLarge, TooManyOperations
 from raftkv.jobs.model.job import QUEUED, RETRYABLE, RUNNING, SUBMITTED, SUCCEEDED, Job
 from raftkv.jobs.storage.dependencies import (
-    check_needed_labels,
     read_dependencies,
     recheck_dependencies,
+    renew_needed_labels,
     retried,
 )
 from raftkv.jobs.storage.runs import recurring_id, retry_change
@@ -163,7 +163,7 @@ class BulkChange:
                 warn("job %s is not retried, because another run of %s is, and runs do not overlap", job.id, recurring)
                 continue
             try:
-                await check_needed_labels(self._table, job)
+                await renew_needed_labels(self._table, job)
                 again = retried(job, known, self._who, is_held_back=job.state == QUEUED)
                 changes.append(await retry_change(self._table, job, again))
                 # Later jobs of this batch must see this dependency as retried.

@@ -41,16 +41,22 @@ def check_chain(job: Job, known: Mapping[str, Job]) -> None:
             raise InvalidRequest(f"a job with cron can need only jobs with cron, and {name!r} has none")
 
 
-async def check_needed_labels(table: JobTable, job: Job) -> None:
-    """Raise JobNotFound if a finished job was still waiting, by label, for a job that has been removed."""
+async def renew_needed_labels(table: JobTable, job: Job) -> None:
+    """Before a retry, let a finished job wait again for the jobs that it still needs by label.
+
+    Raises JobNotFound if one of them has been removed, and was not submitted again.
+    """
     for entry in job.unmet:
         if is_label_entry(entry) and entry in job.needs:
-            states = await table.states(await label_waits.awaited_ids(table, label_waits.wait_of(job, entry)))
-            if removed := [other for other, state in states.items() if state is None]:
+            wait = label_waits.wait_of(job, entry)
+            ids = await label_waits.awaited_ids(table, wait)
+            needed = await table.find_all(ids)
+            if None in needed:
                 raise JobNotFound(
-                    f"there is no job {removed[0]!r}, for which this job waits: submit that one again, "
+                    f"there is no job {ids[needed.index(None)]!r}, for which this job waits: submit that one again, "
                     "or remove this job and submit it again"
                 )
+            await label_waits.register_again(table, wait, [one.id for one in needed if one and one.order > job.order])
 
 
 def retried(job: Job, known: Mapping[str, Job], who: str, *, is_held_back: bool = False) -> Job:

@@ -17,7 +17,7 @@ from typing import Final, Iterable, NamedTuple, Protocol, Sequence
 from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import after, page, pages, read
 from raftkv.client.results import KeyValue
-from raftkv.client.sansio.txn import Compare, Delete, ModRevision, Operation, Put, exists
+from raftkv.client.sansio.txn import Compare, Delete, ModRevision, Operation, Put, exists, nested
 from raftkv.jobs.model.job import ENDED, NO_WORKER, SUCCEEDED, Job, as_id
 from raftkv.jobs.model.label_entries import LABEL, is_label_entry
 from raftkv.jobs.storage.keys import AWAITED_TABLE, FOLLOWED_TABLE, LABEL_WAIT_TABLE, has_no_keys
@@ -107,6 +107,17 @@ async def register(table: Table, wait: LabelWait, awaited: Sequence[str]) -> Non
             for key in (*(prefix + other.encode() for prefix in prefixes), table.need_prefix(other) + wait.name)
         ]
         await table.kv.txn().then(*(Put(key, ENTRY_VALUE) for key in keys)).commit()
+
+
+async def register_again(table: Table, wait: LabelWait, resubmitted: Sequence[str]) -> None:
+    """Let awaited jobs that were removed and submitted again call `tell`, which has deleted their entries in `w/`."""
+    prefix = wait.awaited_prefix(table.prefix)
+    for first in range(0, len(resubmitted), REGISTERED_AT_ONCE):
+        entries = (
+            nested([exists(prefix + other.encode())], [Put(table.need_prefix(other) + wait.name, ENTRY_VALUE)])
+            for other in resubmitted[first : first + REGISTERED_AT_ONCE]
+        )
+        await table.kv.txn().then(*entries).commit()
 
 
 async def awaited_ids(table: Table, wait: LabelWait) -> list[str]:

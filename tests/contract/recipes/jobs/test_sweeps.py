@@ -107,6 +107,24 @@ async def test_a_job_fails_when_one_that_it_needs_by_label_is_removed(jobs, kv):
     assert await own_keys(kv) == []
 
 
+@pytest.mark.parametrize("in_bulk", [False, True])
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_a_retried_job_is_queued_at_once_by_one_that_was_submitted_again(jobs, kv, in_bulk, is_cancelled):
+    await sweep(jobs, 2)
+    await jobs.submit("x", job_id="last", needs_labels=RUN)
+    await do(jobs, "-+")
+    if is_cancelled:
+        await jobs.cancel("last")
+    await jobs.remove("s0")
+    await sweep(jobs, 1)
+    claim = await jobs.claim(0)
+    await (jobs.change_all("retry", state=await state(jobs)) if in_bulk else jobs.retry("last"))
+    assert await state(jobs) == "submitted"
+    await claim.complete()
+    assert await state(jobs) == "queued"
+    assert await own_keys(kv) == []
+
+
 async def test_labels_whose_jobs_have_succeeded_hold_up_nothing_and_unknown_ones_are_refused(jobs):
     labels = {"a,b": "c=d/é"}
     await sweep(jobs, 1, labels=labels)
