@@ -13,7 +13,7 @@ from raftkv.errors import Corruption
 from tests.sim.planted.scripted_world import Stage
 
 from .checks import Violation
-from .planted import consensus, data, digests, disk, leases, membership, pools, reads, store, takes, users, writes
+from .planted import consensus, data, digests, disk, leases, membership, pools, reads, store, takes, users
 from .planted.registry import BUGS, Bug
 from .world import World
 
@@ -149,5 +149,4 @@ __all__ = [
     "store",
     "takes",
     "users",
-    "writes",
 ]

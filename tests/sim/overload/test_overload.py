@@ -67,3 +67,22 @@ def test_a_missing_rule_is_caught(monkeypatch, promise, case, change):
     monkeypatch.setattr(*change)
     with pytest.raises(Broken, match=f"^({promise}):"):
         Scenario(CASES.index(case)).run()
+
+
+@pytest.mark.long
+def test_a_leader_that_proposes_writes_whose_time_is_nearly_over_is_caught(monkeypatch):
+    take = write_queue.WriteQueue.pop_entry
+
+    def pop_in_order(self, now_ms, commit_latency_ms):
+        deadlines = [group.deadline_ms for group in self._groups]
+        for group in self._groups:
+            group.deadline_ms = 1 << 62
+        taken = take(self, now_ms, commit_latency_ms)
+        for group, deadline_ms in zip([*taken, *self._groups], deadlines, strict=True):
+            group.deadline_ms = deadline_ms
+        return taken
+
+    monkeypatch.setattr(write_queue.WriteQueue, "pop_entry", pop_in_order)
+    monkeypatch.setattr(write_queue.WriteQueue, "shed", lambda *_: None)
+    with pytest.raises(Broken, match=r"^goodput:"):
+        Scenario(CASES.index(("threads", "transactions", 1))).run()
