@@ -218,9 +218,10 @@ async def test_a_pool_with_machines_chooses_among_those_that_are_present(site):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("seed", "seconds"), [(1, 120), *(pytest.param(n, 900, marks=pytest.mark.long) for n in (2, 3))]
+    ("seed", "seconds"), [(1, 120), *(pytest.param(n, 2700, marks=pytest.mark.long) for n in (2, 3))]
 )
 def test_tenants_use_the_machines_by_their_weights(monkeypatch, seed, seconds):
+    """Jobs take whole devices, so the smallest tenant gets about 7% more. A long run averages out the rest."""
     weights, chance = {"a": 3, "b": 2, "c": 1}, Random(seed)
 
     async def scenario(site):
