@@ -80,8 +80,10 @@ RELEASED_PART := $(addprefix tests/contract/,cli client recipes) --ignore tests/
 test-released-part: $(DEV) ## ci: a part of the last release's tests on this version
 	$(BIN)/python -m tests.released $(PYTEST_OPTIONS) $(CI_TIERS) -n 2 --dist loadfile --only-changed $(RELEASED_PART)
 
-# The modules of this build are found before those of the checkout.
-ON_COMPILED := $(PYTEST) $(CI_TIERS) -o pythonpath="$(COMPILED) . jepsen-like examples"
+# The modules of this build are found before those of the checkout. mypyc passes a cancellation on to the awaited coroutine
+# with a deprecated form of `throw`. Python hides that warning by default, but the tests would turn it into an error.
+ON_COMPILED := $(PYTEST) $(CI_TIERS) -o pythonpath="$(COMPILED) . jepsen-like examples" \
+	-W "ignore:the (type, exc, tb) signature of throw() is deprecated:DeprecationWarning"
 compiled-units compiled-main-job test-compiled: export PYTHONPATH := $(CURDIR)/$(COMPILED)
 check-compiled: compiled-units compiled-main-job
 compiled-units: compiled
