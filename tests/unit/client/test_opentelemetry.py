@@ -26,6 +26,7 @@ def spans():
     RaftKVInstrumentor().uninstrument()
 
 
+@pytest.mark.filterwarnings("ignore:datetime.datetime.utcfromtimestamp")  # in `to_json` of the oldest SDK
 async def test_a_call_has_one_span_with_its_retries(spans, fake_cluster, open_client):
     kv = open_client(fake_cluster.endpoints, timeout=3.0)
     first, second = fake_cluster.members[:2]
