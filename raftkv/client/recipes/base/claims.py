@@ -334,7 +334,8 @@ class AsyncClaimBase:
             if not self._is_release_late and (is_expired or isinstance(error, LockLost)):
                 self._watch.lose()
                 if is_temporary(error):
-                    raise LockLost(f"{self._lease.what}: its lease has ended") from error
+                    problem = f"{self._lease.what}: its lease has ended"
+                    raise LockLost(problem, may_have_happened=may_have_happened) from error
             self._is_open = not isinstance(error, LockLost) and (waits or not is_temporary(error))
             raise
 
