@@ -1,4 +1,4 @@
-"""The pickles of each release load in this version, and those of this version load in the last release.
+"""The pickles of each release load in this version, and those of this version load in 0.9 and the last one.
 
 Both directions are needed while a fleet is upgraded. The other release runs from its source in git, in a new process.
 """
@@ -36,6 +36,7 @@ RELEASES = {
     "0.6": old_version.RELEASE_0_6_0,
     "0.7": old_version.RELEASE_0_7_0,
     "0.8": old_version.RELEASE_0_8_0,
+    "0.9": old_version.RELEASE_0_9_0,
     "last": old_version.LAST_RELEASE,
 }
 LOAD_AND_PICKLE_AGAIN = """
@@ -77,6 +78,12 @@ def endpoint():
         yield address
 
 
+@pytest.fixture(scope="module", params=["0.9", "last"])
+def sources(request, tmp_path_factory):
+    """The source of a release in which this version's pickles have to load."""
+    return unpacked(RELEASES[request.param], tmp_path_factory.mktemp("release"), "raftkv")
+
+
 @pytest.mark.slow
 @pytest.mark.integration
 @pytest.mark.parametrize("release", RELEASES)
@@ -104,10 +111,9 @@ def test_the_pickles_of_a_release_load_and_can_be_used(release, endpoint, tmp_pa
 
 @pytest.mark.slow
 @pytest.mark.integration
-def test_the_pickles_of_this_version_load_in_the_last_release(endpoint, tmp_path):
-    made = [pickle.loads(pickled) for *_, pickled in pickles_program.pickles(endpoint, "from-today")]
+def test_the_pickles_of_this_version_load_in_a_recent_release(endpoint, sources):
+    made = [pickle.loads(pickled) for *_, pickled in pickles_program.pickles(endpoint, f"to-{sources.name}")]
     returned = values()
-    sources = unpacked(old_version.LAST_RELEASE, tmp_path, "raftkv")
     back = run(sources, "-c", LOAD_AND_PICKLE_AGAIN, str(sources), stdin=pickle.dumps((made, returned)))
     assert {"Client", "AsyncClient", "Guarded", "Jobs", "Lock", "Store"} <= {type(value).__name__ for value in made}
     assert [*map(type, back[0])] == [*map(type, made)]
@@ -115,8 +121,7 @@ def test_the_pickles_of_this_version_load_in_the_last_release(endpoint, tmp_path
 
 
 @pytest.mark.slow
-def test_a_client_that_has_followed_a_move_loads_in_the_last_release(tmp_path):
-    sources = unpacked(old_version.LAST_RELEASE, tmp_path, "raftkv")
+def test_a_client_that_has_followed_a_move_loads_in_a_recent_release(sources):
     with raftkv.Client("n1:1") as kv:
         for members in ("n1:1", "n2:1"):
             move(kv._kv_engine.cluster_view, members)
@@ -127,9 +132,8 @@ def test_a_client_that_has_followed_a_move_loads_in_the_last_release(tmp_path):
 
 
 @pytest.mark.slow
-def test_references_to_the_classes_and_methods_of_the_last_release_load_there(tmp_path):
+def test_references_to_the_classes_and_methods_of_a_recent_release_load_there(sources):
     """cloudpickle and dill send these with a function that uses a class, and with a bound method such as `kv.put`."""
-    sources = unpacked(old_version.LAST_RELEASE, tmp_path, "raftkv")
     members = run(sources, "-c", LIST_METHODS)
     classes = [getattr(raftkv, name) for name in members]
     methods = [
@@ -145,11 +149,10 @@ def test_references_to_the_classes_and_methods_of_the_last_release_load_there(tm
 
 @pytest.mark.slow
 @pytest.mark.integration
-def test_a_task_that_cloudpickle_sends_runs_in_the_last_release(endpoint, tmp_path):
+def test_a_task_that_cloudpickle_sends_runs_in_a_recent_release(endpoint, sources):
     """Ray and Dask send functions in this way."""
     import cloudpickle
 
-    sources = unpacked(old_version.LAST_RELEASE, tmp_path, "raftkv")
     with raftkv.Client(endpoint, timeout=60) as kv:
         submit, connect = kv.jobs("sent").submit, raftkv.connect
         kv.rendezvous("sent")  # cloudpickle sends only modules that are imported.

@@ -1,4 +1,4 @@
-"""A `raftkv job work` of the last release goes on running jobs after its package has been replaced by this version."""
+"""An earlier release's `raftkv job work` keeps running jobs after its package has been replaced by this version."""
 
 import os
 import shutil
@@ -26,9 +26,10 @@ def install(checkout, site):
         shutil.copytree(package, site / package.name)
 
 
-def test_a_running_worker_starts_the_supervisors_of_this_version(project, tmp_path):
+@pytest.mark.parametrize("commit", [old_version.RELEASE_0_9_0, old_version.LAST_RELEASE], ids=["0.9", "last"])
+def test_a_running_worker_starts_the_supervisors_of_this_version(commit, project, tmp_path):
     site = tmp_path / "site-packages"
-    install(unpacked(old_version.LAST_RELEASE, tmp_path, "raftkv", "cli"), site)
+    install(unpacked(commit, tmp_path, "raftkv", "cli"), site)
     # Without -S, the finder of an editable installation would supply the modules that the folder lacks.
     words = [sys.executable, "-S", "-P", "-m", "raftkv_cli", "job", "work", "--queue", "q", "--name", "m"]
     words += ["--logs", tmp_path / "logs", "--state-dir", tmp_path / "state"]

@@ -22,12 +22,12 @@ from tests.integration import merger
 from tests.integration.merger import KEEP, LOCK, POINTER, RECORDS, RESULT_BYTES, TTL_S
 from tests.support.waiting import wait_until
 from tests.upgrade.installation import installed
+from tests.upgrade.old_version import RELEASE_0_9_0
 
 pytestmark = pytest.mark.long
 
 SECONDS = 60 * float(os.environ.get("MERGE_MINUTES", "1"))
 PHASE_S_MAX = int(SECONDS) + 600
-VERSION_0_9 = "86beb571"
 DEADLINE_S = 60
 
 
@@ -190,7 +190,7 @@ def is_complete(path):
 
 def test_the_files_of_publishers_of_0_9_all_stay(make_site, tmp_path):
     (folder := tmp_path / "results").mkdir()
-    site = make_site(folder, once=installed(VERSION_0_9).python)
+    site = make_site(folder, once=installed(RELEASE_0_9_0).python)
     site.run([site.kill, site.kill, site.pause, site.undo, site.undo, site.lose_leader])
     foreign, found = set(os.listdir(tmp_path / "written-by-once")), set(os.listdir(folder))
     print(f"{len(foreign)} files of 0.9")

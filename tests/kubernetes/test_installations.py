@@ -21,9 +21,9 @@ from raftkv.server.config.config import DaemonConfig, add_arguments, load_config
 from raftkv_jepsen.machines.process import run_raftkv
 from tests.etcd_clients.environments import missing
 from tests.support.runbook import block, row, section, steps
+from tests.upgrade.old_version import RELEASE_0_9_0
 
 from .control_plane import HELM, KUBECTL_SECONDS_MAX, ControlPlane, custom_resource
-from .rig.images import RELEASE_0_9_0
 
 pytestmark = pytest.mark.integration
 

@@ -24,7 +24,8 @@ RELEASE_0_5_0 = "d0f3b0e6"  # its product is that of 0.5.0, which had no tests/c
 RELEASE_0_6_0 = "916bfca3"
 RELEASE_0_7_0 = "4e67491d"
 RELEASE_0_8_0 = "a3a187dd"
-LAST_RELEASE = "394327b2"  # 0.9.0
+RELEASE_0_9_0 = "394327b2"
+LAST_RELEASE = "d9152d67"  # 0.10.0
 EXTRAS = "server,etcd,celery"  # pip only warns about one that a version does not have
 INSTALL_SECONDS_MAX = 900.0
 ADVICE = "run `git fetch --unshallow` in a shallow clone, or choose another version with OLD=COMMIT"

@@ -9,7 +9,9 @@ from raftkv_jepsen.machines.etcd_program import binary
 from tests.support.etcd import OverEtcd
 from tests.support.processes.users import ENVIRONMENT
 
+from .installation import installed
 from .leadership import move_leader
+from .old_version import RELEASE_0_8_0
 from .version import DEADLINE_S
 
 pytestmark = pytest.mark.integration
@@ -22,6 +24,12 @@ with raftkv.Client(sys.argv[1], timeout={DEADLINE_S}) as kv:
         raftkv.NewJob(str(n), tenant=f"é{{n % 300}}", labels={{"seed": n % 100}}) for n in range({JOBS})
     )
 """
+
+
+@pytest.fixture(scope="module")
+def old():
+    """A release whose members refuse the hints of a search."""
+    return installed(RELEASE_0_8_0)
 
 
 def check_searches(kv):

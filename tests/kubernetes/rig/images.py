@@ -1,7 +1,7 @@
 """Assembles the rig's images, without an engine or a registry.
 
 RAFTKV has the user, variables and entry point of the Dockerfile with KUBECTL=1. TRAINER is a user's image with the same
-files, and OLD_TRAINER has the last release instead of this checkout.
+files, and OLD_TRAINER has release 0.9.0 instead of this checkout.
 """
 
 import hashlib
@@ -15,12 +15,12 @@ from pathlib import Path
 from tests.support.debian import SUITE_PYTHON, debian
 from tests.support.replay import PROJECT
 from tests.support.wheel import build_wheel
+from tests.upgrade.old_version import RELEASE_0_9_0
 
 RAFTKV = "localhost/raftkv:new"
 RAFTKV_OF_MANIFESTS = "raftkv:local"  # the same image, by the name that deploy/kubernetes has
 TRAINER = "localhost/trainer:new"
 OLD_TRAINER = "localhost/trainer:0.9.0"
-RELEASE_0_9_0 = "86beb571"
 PYTHON = ".".join(map(str, SUITE_PYTHON))
 USER_ID = 10001
 PAUSE = """#include <signal.h>
