@@ -48,6 +48,12 @@ class Renewer(Protocol):
         This may be called from the garbage collector.
         """
 
+    def abandon(self, lease_id: int) -> None:
+        """Revoke a lease that is no longer renewed, but only when the client is closed or the program exits.
+
+        Its holder was interrupted, and may still be working under it until then.
+        """
+
 
 class AsyncEngine(Protocol[AsyncWatch_co]):
     """The engine of an asyncio client. It opens nothing until its first use, and then belongs to that event loop."""

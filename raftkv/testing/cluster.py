@@ -481,6 +481,7 @@ class _Line:
         self.newest_lease: Renewal | None = None
         self._granting: set[int] = set()
         self._dropped: deque[int] = deque()
+        self._abandoned: list[int] = []
         cluster.add(self)
 
     @property
@@ -546,7 +547,7 @@ class _Line:
                 return
             is_connected, self.is_closed = self.is_connected, True
             if is_connected:
-                for lease_id in [*self.unshared_ids(), *self._dropped, *self._granting.copy()]:
+                for lease_id in [*self.unshared_ids(), *self._dropped, *self._granting.copy(), *self._abandoned]:
                     self.cluster.end_lease(lease_id)
             self.end()
 
@@ -589,6 +590,10 @@ class _Line:
         """
         self._dropped.append(lease_id)
         self.cluster.expect(self.cluster.now_s)
+
+    def abandon(self, lease_id: int) -> None:
+        """Have `close` revoke this lease, which is no longer renewed."""
+        self._abandoned.append(lease_id)
 
     def unshared_ids(self) -> list[int]:
         """The ids of the leases that are not shared."""

@@ -303,14 +303,13 @@ class KeptLease:
         renewer.remove(renewal)
         if self._shared_id or self._is_ended:
             return None  # other clients need a shared one
-        self._is_ended = True
-        if renewal.lost:
-            renewer.drop(renewal.lease_id)  # no lease expires without a leader, so the cluster may still have it
-            return None
-        timeout = release_timeout(renewal.ends_at - clock(), self._client._timeout_s)
         keys: int | None = None
         is_settled = False
+        self._is_ended = True  # No call follows before the `try`, so no signal handler can raise in between.
         try:
+            if renewal.lost:
+                return None  # It is dropped below: no lease expires without a leader, so the cluster may still have it.
+            timeout = release_timeout(renewal.ends_at - clock(), self._client._timeout_s)
             if create_revision and self._idle is not None and len(self._idle) < IDLE_MAX:
                 delete = self._client.txn().if_(CreateRevision(key) == create_revision).then(Delete(key))
                 keys = int(delete.commit(timeout=timeout).succeeded)
@@ -334,10 +333,15 @@ class KeptLease:
         return keys
 
     def _let_expire(self) -> None:
-        """Stop renewing the lease, even if an exception from a signal handler has kept `revoke` from doing so."""
+        """Stop renewing the lease, even if an exception from a signal handler has kept `revoke` from doing so.
+
+        In that case, closing the client revokes the lease, so that nobody has to wait for it to expire.
+        """
         if self._renewal is not None:
             self._renewal.released = True
             self._renewal.stop_sharing()
+            if self._renewer is not None and not (self._is_ended or self._shared_id):
+                self._renewer.abandon(self._renewal.lease_id)
 
     def _disown(self) -> None:
         """Stop renewing the lease, and never revoke it, because another process will renew it."""

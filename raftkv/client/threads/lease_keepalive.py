@@ -44,6 +44,7 @@ REVOKE_S: Final = 1.0
 REVOKE_S_MIN: Final = 0.2  # the shortest attempt to revoke; it can delay a renewal by this much
 REVOKE_PAUSE_S: Final = 0.25
 REVOKE_OUTAGE_S_MAX: Final = 3600.0  # after an outage this long, dropped leases are left to expire
+ABANDONED_MAX: Final = 64  # how many abandoned leases a closing client revokes; older ones are left to expire
 PING_S: Final = 1.0
 PAUSED_POLL_S: Final = 0.2
 IDLE_POLL_S: Final = 5.0  # how often a thread without leases checks whether its client still exists
@@ -156,6 +157,7 @@ class LeaseRenewer:
         owner.on_collected = self._wake
         self._granting: set[int] = set()
         self._dropped: deque[int] = deque()
+        self._abandoned: deque[int] = deque(maxlen=ABANDONED_MAX)
         self._revokes_at = 0.0
         self._revokes_fail_since: float | None = None
         self._is_paused = False
@@ -223,6 +225,10 @@ class LeaseRenewer:
             self._dropped.append(lease_id)
             self._wake()
 
+    def abandon(self, lease_id: int) -> None:
+        """Have `stop` return this lease, which is no longer renewed."""
+        self._abandoned.appendleft(lease_id)  # the newest first, because the time for revoking is limited
+
     def close(self) -> None:
         """Stop renewing all leases.
 
@@ -257,6 +263,7 @@ class LeaseRenewer:
                 return []
             self._closed = True
             held = [*self._schedule.unshared_ids(), *self._dropped.copy(), *self._granting.copy()]
+            held += self._abandoned.copy()
             lost = self._schedule.lose_all()
         self._wake()
         if self._process is not None:

@@ -244,6 +244,38 @@ def test_leases_of_an_interrupted_block_are_not_kept_alive(fake_cluster, kept, h
     assert len(stays) <= 3, f"only between the call of __exit__ and its first `try`, not at {stays}"
 
 
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.parametrize(
+    "holder",
+    ["lock", pytest.param("semaphore", marks=pytest.mark.long), pytest.param("double barrier", marks=pytest.mark.long)],
+)
+def test_closing_the_client_frees_what_an_interrupted_block_has_left(fake_cluster, kept, holder, monkeypatch):
+    """`raftkv lock` relies on that after Ctrl-C. Otherwise the next holder would have to wait for the TTL."""
+    monkeypatch.setattr("raftkv.client.threads.lease_keepalive.REVOKE_S", 30.0)  # for a busy machine
+    with raftkv.Client(fake_cluster.endpoints, timeout=5.0) as observer:
+        for place in itertools.count(1):
+            with raftkv.Client(fake_cluster.endpoints, timeout=5.0) as kv:
+                with kv.lease(10):
+                    pass  # starts the thread that renews
+                held = LEASE_HOLDERS[holder](kv, f"{holder}-{place}")
+
+                def hold(held=held):
+                    with held:
+                        pass
+
+                try:
+                    interrupted = interrupt(AtSignalChecks, place, hold, kept)
+                except AssertionError:
+                    continue  # the exception ended a generator, whose destructor only reports it
+            left = [entry.key for entry in observer.range(prefix=f"{holder}-{place}/").kvs if entry.lease]
+            assert not left, "".join(traceback.format_exception(kept[-1]))
+            kept.clear()
+            if not interrupted:
+                break
+    assert place > 30
+
+
 @pytest.mark.parametrize(
     ("kind", "attributes"), [(NativeWatch, {}), (NativeWatch, {"_closed": None}), (SharedLease, {})]
 )

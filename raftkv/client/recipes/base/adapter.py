@@ -48,7 +48,8 @@ def run_or_abandon(kv: ClientOperations, coroutine: Coroutine[Any, Any, T]) -> T
     """Like `run`, for a call that acquires or releases the one thing that a thread holds through a recipe object.
 
     An exception from a signal handler can interrupt the call anywhere, so that neither the object nor the program knows
-    what is held. In that case the lease is no longer renewed, and whatever it holds is freed when it expires.
+    what is held. In that case the lease is no longer renewed, and whatever it holds is freed when it expires or
+    the client is closed.
     """
     try:
         return run(coroutine)
