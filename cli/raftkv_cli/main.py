@@ -130,6 +130,9 @@ def main(argv: Sequence[str]) -> int:
         )
         return print_error(name, problem, exit_codes.UNKNOWN if writes else exit_codes.FAILED)
     except Exception as error:
+        if str(error) == "release unlocked lock" and isinstance(interrupt := error.__context__, KeyboardInterrupt):
+            # `threading` replaces the exception of a signal handler with this one, for example while a thread starts.
+            return interrupt.exit_code if isinstance(interrupt, Terminated) else exit_codes.INTERRUPTED
         if os.environ.get("RAFTKV_DEBUG"):
             raise
         text = f"internal: {type(error).__name__}: {error} (RAFTKV_DEBUG=1 shows where)"

@@ -4,6 +4,7 @@ import importlib
 import os
 import signal
 import sys
+import threading
 from contextlib import nullcontext, suppress
 from types import FrameType
 from typing import Any
@@ -89,6 +90,20 @@ def test_a_signal_right_after_acquiring_releases(name, number, code, monkeypatch
         sys.settrace(before)
     assert held.did == ["acquired", "told", "released"]
     assert ended_with == code
+
+
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
+def test_a_signal_within_threading_is_no_internal_error(number, code, monkeypatch, capfd):
+    """`Condition.wait` has released its lock when the signal arrives, and the `with` around it releases it again."""
+
+    def acquire(*_):
+        with (lock := threading.Lock()):
+            lock.release()
+            signal.raise_signal(number)
+
+    held = Held()
+    monkeypatch.setattr(held, "acquire", acquire)
+    assert (run_verb("lock", held, monkeypatch), capfd.readouterr().err) == (code, "")
 
 
 @pytest.mark.parametrize("name", VERBS)
