@@ -28,7 +28,7 @@ def run(call: Call) -> int:
     endpoints, settings = call.settings.endpoints, call.settings
     require_raftkv(settings, "health", "`raftkv status` or `etcdctl endpoint health`")
     tls = None if settings.tls is None else TlsConnector(settings.tls)
-    probed = ask_all(endpoints, lambda endpoint: probe(endpoint, "/readyz?verbose", settings.timeout_seconds, tls))
+    probed = ask_all(endpoints, lambda endpoint: readiness(endpoint, settings.timeout_seconds, tls))
     ready = [endpoint for endpoint, reply in probed.items() if reply.ok]
     for endpoint, text in cluster_mismatches(ready, settings, tls).items():
         probed[endpoint] = probed[endpoint]._replace(status=MISDIRECTED, text=text)
@@ -45,6 +45,12 @@ def run(call: Call) -> int:
     if all(reply.ok for _, reply in replies):
         return exit_codes.OK
     return exit_codes.FAILED if any(reply.status for _, reply in replies) else exit_codes.NOT_DONE
+
+
+def readiness(endpoint: str, timeout_seconds: float, tls: TlsConnector | None) -> ProbeReply:
+    """Returns the endpoint's reply to /readyz, with its lines joined into one."""
+    reply = probe(endpoint, "/readyz?verbose", timeout_seconds, tls)
+    return reply._replace(text=" ".join(reply.text.split()))
 
 
 def cluster_mismatches(ready: Sequence[str], settings: Settings, tls: TlsConnector | None) -> dict[str, str]:
@@ -100,7 +106,7 @@ def reason(reply: ProbeReply) -> str:
 
 
 def marked_lines(reply: ProbeReply, mark: str) -> list[str]:
-    """Returns the lines of /readyz with this mark. `probe` has joined the lines, and they may contain brackets."""
+    """Returns the lines of /readyz with this mark. They were joined into one, and may contain brackets."""
     lines = re.split(r" (?=\[[-+!]\])", reply.text.removesuffix(" ok") if reply.ok else reply.text)
     return [line.removeprefix(mark) for line in lines if line.startswith(mark)]
 

@@ -5,6 +5,7 @@ That is lists of names, and the times since which locks and Celery's messages ha
 
 import json
 from base64 import b64encode, urlsafe_b64encode
+from contextlib import suppress
 from typing import Any, Iterator, Sequence
 
 from raftkv.client.tls import TlsConnector
@@ -12,8 +13,11 @@ from raftkv.locks.lock import Holder
 from raftkv_cli.connection.connect import is_etcd
 from raftkv_cli.connection.probe import probe
 from raftkv_cli.connection.settings import Settings
+from raftkv_cli.exit_codes import Failed
 
+ENDPOINTS_ASKED = 3
 TIMEOUT_SECONDS = 1.0
+"""For what a verb can do without. A busy member can need longer, because it loads its console at the first request."""
 
 
 def answers(settings: Settings, route: str, timeout_s: float = TIMEOUT_SECONDS) -> Iterator[Any]:
@@ -24,16 +28,41 @@ def answers(settings: Settings, route: str, timeout_s: float = TIMEOUT_SECONDS) 
     if is_etcd(settings) or (settings.user is not None and settings.password is None):
         # Etcd has no console; a password that was prompted for is not in the settings, and is not asked for twice.
         return
+    for endpoint in settings.endpoints[:ENDPOINTS_ASKED]:
+        with suppress(Failed):
+            yield ask(settings, endpoint, route, timeout_s)
+
+
+def required_answer(settings: Settings, route: str, failure: str) -> Any:
+    """Returns the first response to `route`, for a verb that cannot do without it. Each member gets --timeout.
+
+    Raises Failed with the text `failure` and the reason of each member.
+    """
+    reasons = []
+    for endpoint in settings.endpoints[:ENDPOINTS_ASKED]:
+        try:
+            return ask(settings, endpoint, route, settings.timeout_seconds)
+        except Failed as error:
+            reasons.append(f"{endpoint}: {error}")
+    raise Failed(f"{failure}: {'; '.join(reasons)}")
+
+
+def ask(settings: Settings, endpoint: str, route: str, timeout_s: float) -> Any:
+    """Returns one member's JSON response to GET /api/v1/`route`. Raises Failed with the reason if there is none."""
     tls = None if settings.tls is None else TlsConnector(settings.tls)
     login = f"{settings.user}:{settings.password}".encode()
     credentials = None if settings.user is None else b64encode(login).decode()
-    for endpoint in settings.endpoints[:3]:
-        reply = probe(endpoint, f"/api/v1/{route}", timeout_s, tls, credentials)
+    reply = probe(endpoint, f"/api/v1/{route}", timeout_s, tls, credentials)
+    if not reply.status:
+        raise Failed(reply.text)
+    try:
+        document = json.loads(reply.text)
         if reply.ok:
-            try:
-                yield json.loads(reply.text)
-            except ValueError:
-                pass
+            return document
+        reason = str(document["message"])
+    except (ValueError, LookupError, TypeError):
+        reason = f"the response (HTTP status {reply.status}) is not one of the console"
+    raise Failed(reason)
 
 
 def to_id(name: bytes) -> str:

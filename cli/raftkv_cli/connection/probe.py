@@ -98,4 +98,4 @@ def exchange(
     words = head.split(b" ", 2)
     if not head.startswith(b"HTTP/1.") or len(words) < 3 or not words[1].isdigit():
         return 0, "the response is not HTTP"
-    return int(words[1]), " ".join(body.decode("utf-8", "replace").split())
+    return int(words[1]), body.decode("utf-8", "replace")

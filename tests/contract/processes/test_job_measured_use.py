@@ -116,8 +116,9 @@ def test_workers_are_not_listed_as_locks(site, kv):
     with kv.lock(f"{site.queue}/mine"):
 
         def listed():
-            locks = json.loads(raftkv_(site.cluster, "lock", "--queue", "-o", "json")[1])
-            return [lock["name"] for lock in locks if lock["name"].startswith(site.queue)]
+            code, output, error = raftkv_(site.cluster, "lock", "--queue", "-o", "json", "--timeout", "20")
+            assert code == 0, error
+            return [lock["name"] for lock in json.loads(output) if lock["name"].startswith(site.queue)]
 
         assert wait_until(listed, "the user's lock") == [f"{site.queue}/mine"]
 

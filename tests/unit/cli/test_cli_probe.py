@@ -1,5 +1,6 @@
-"""The minimal HTTP client and `raftkv health`, against servers with fixed responses."""
+"""The minimal HTTP client, `raftkv health` and `raftkv lock --queue`, against servers with fixed responses."""
 
+import json
 import socket
 import threading
 
@@ -58,7 +59,7 @@ def test_the_request_and_the_reply(servers):
         Server(b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain\r\n\r\nno\nleader\n", slowly=True)
     )
     reply = probe(servers[0].endpoint, "/readyz", TIMEOUT_SECONDS)
-    assert (reply.status, reply.text, reply.ok) == (503, "no leader", False)
+    assert (reply.status, reply.text, reply.ok) == (503, "no\nleader\n", False)
     assert servers[0].requests[0].startswith(b"GET /readyz HTTP/1.1\r\nHost: 127.0.0.1:")
     assert b"Connection: close" in servers[0].requests[0]
 
@@ -98,7 +99,7 @@ def test_health_has_a_line_for_a_silent_endpoint(cli):
 def test_health(cli, servers):
     servers += [
         Server(b"HTTP/1.1 200 OK\r\n\r\nok"),
-        Server(b"HTTP/1.1 503 Service Unavailable\r\n\r\nno leader"),
+        Server(b"HTTP/1.1 503 Service Unavailable\r\n\r\nno\nleader\n"),
     ]
     ready, unready = (server.endpoint for server in servers)
     with socket.create_server(("127.0.0.1", 0)) as closing:
@@ -185,3 +186,47 @@ def test_a_warning_changes_neither_the_exit_code_nor_the_line_of_health(cli, ser
     result = cli("health", "--endpoints", servers[0].endpoint)
     assert (result.code, result.stdout.endswith(b" ms)\n")) == (0, True)
     assert ": puts are refused; " in result.stderr
+
+
+def list_of_locks(*names):
+    items = [{"name": name, "kind": "lock", "holders": [], "waiting": 1} for name in names]
+    return json.dumps({"complete": True, "items": items, "next": None})
+
+
+@pytest.mark.parametrize(("options", "seconds"), [((), 5.0), (("--timeout", "30"), 30.0)])
+def test_the_list_of_locks_waits_for_a_member_as_long_as_any_request(cli, monkeypatch, options, seconds):
+    """A busy member needs more than a second to load its console."""
+    timeouts = []
+
+    def answer(endpoint, path, timeout_seconds, *_):
+        timeouts.append(timeout_seconds)
+        return ProbeReply(200, list_of_locks(), 0.1)
+
+    monkeypatch.setattr("raftkv_cli.connection.console.probe", answer)
+    assert cli("lock", "--queue", "-o", "json", *options) == (0, b"[]\n", "")
+    assert timeouts == [seconds]
+
+
+def test_the_list_of_locks_keeps_the_spaces_in_names(cli, servers):
+    servers.append(Server(b"HTTP/1.1 404 Not Found\r\n\r\n"))
+    servers.append(Server(b"HTTP/1.1 200 OK\r\n\r\n" + list_of_locks("a  b").encode()))
+    result = cli("lock", "--queue", "-o", "json", "--endpoints", ",".join(server.endpoint for server in servers))
+    assert [lock["name"] for lock in result.document] == ["a  b"]
+
+
+def test_without_a_list_of_locks_the_error_has_the_reason_of_each_member(cli, servers):
+    servers.append(Server(b'HTTP/1.1 401 Unauthorized\r\n\r\n{"message": "wrong\\npassword"}'))
+    servers.append(Server(b"HTTP/1.1 502 Bad Gateway\r\n\r\n<html>"))
+    with socket.create_server(("127.0.0.1", 0)) as closing:
+        nobody = f"127.0.0.1:{closing.getsockname()[1]}"
+    refusing, proxy = (server.endpoint for server in servers)
+    code, output, error = cli("lock", "--queue", "--endpoints", f"{refusing},{proxy},{nobody}")
+    assert (code, output, error.count("\n")) == (1, b"", 1)
+    assert f"{refusing}: wrong" in error
+    assert f"{proxy}: the response (HTTP status 502)" in error
+    assert f"{nobody}: connection refused" in error
+
+
+def test_etcd_has_no_list_of_locks(cli):
+    code, _, error = cli("lock", "--queue", "--endpoints", "etcd://127.0.0.1:1")
+    assert (code, "use `raftkv lock NAME --queue`" in error) == (1, True)
