@@ -203,6 +203,14 @@ LEASE_HOLDERS = {
 }
 
 
+def empty_block(held):
+    def hold():
+        with held:
+            pass
+
+    return hold
+
+
 # An exception in a generator that is being closed is only reported.
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
@@ -222,12 +230,7 @@ def test_leases_of_an_interrupted_block_are_not_kept_alive(fake_cluster, kept, h
         with kv.lease(10):
             pass  # starts the thread that renews
         for place in itertools.count(1, step):
-            held = LEASE_HOLDERS[holder](kv, f"{holder}-{place}")
-
-            def hold(held=held):
-                with held:
-                    pass
-
+            hold = empty_block(LEASE_HOLDERS[holder](kv, f"{holder}-{place}"))
             try:
                 interrupted = interrupt(AtSignalChecks, place, hold, kept)
             except AssertionError:
@@ -258,12 +261,7 @@ def test_closing_the_client_frees_what_an_interrupted_block_has_left(fake_cluste
             with raftkv.Client(fake_cluster.endpoints, timeout=5.0) as kv:
                 with kv.lease(10):
                     pass  # starts the thread that renews
-                held = LEASE_HOLDERS[holder](kv, f"{holder}-{place}")
-
-                def hold(held=held):
-                    with held:
-                        pass
-
+                hold = empty_block(LEASE_HOLDERS[holder](kv, f"{holder}-{place}"))
                 try:
                     interrupted = interrupt(AtSignalChecks, place, hold, kept)
                 except AssertionError:
