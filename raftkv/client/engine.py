@@ -48,7 +48,7 @@ class Renewer(Protocol):
         This may be called from the garbage collector.
         """
 
-    def abandon(self, lease_id: int) -> None:
+    def revoke_at_close(self, lease_id: int) -> None:
         """Revoke a lease that is no longer renewed, but only when the client is closed or the program exits.
 
         Its holder was interrupted, and may still be working under it until then.

@@ -591,7 +591,7 @@ class _Line:
         self._dropped.append(lease_id)
         self.cluster.expect(self.cluster.now_s)
 
-    def abandon(self, lease_id: int) -> None:
+    def revoke_at_close(self, lease_id: int) -> None:
         """Have `close` revoke this lease, which is no longer renewed."""
         self._abandoned.append(lease_id)
 

@@ -341,7 +341,7 @@ class KeptLease:
             self._renewal.released = True
             self._renewal.stop_sharing()
             if self._renewer is not None and not (self._is_ended or self._shared_id):
-                self._renewer.abandon(self._renewal.lease_id)
+                self._renewer.revoke_at_close(self._renewal.lease_id)
 
     def _disown(self) -> None:
         """Stop renewing the lease, and never revoke it, because another process will renew it."""

@@ -225,7 +225,7 @@ class LeaseRenewer:
             self._dropped.append(lease_id)
             self._wake()
 
-    def abandon(self, lease_id: int) -> None:
+    def revoke_at_close(self, lease_id: int) -> None:
         """Have `stop` return this lease, which is no longer renewed."""
         self._abandoned.appendleft(lease_id)  # the newest first, because the time for revoking is limited
 
