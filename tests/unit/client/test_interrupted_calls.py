@@ -13,6 +13,7 @@ import sys
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
@@ -272,6 +273,29 @@ def test_closing_the_client_frees_what_an_interrupted_block_has_left(fake_cluste
             if not interrupted:
                 break
     assert place > 30
+
+
+def test_an_interrupted_holder_keeps_its_lock_until_its_client_is_closed(raftkv_cluster, monkeypatch):
+    """It may still be cleaning up in the outer block, so the next holder must not start at once."""
+    with raftkv.Client() as observer:
+        with raftkv.Client() as kv:
+            lock = kv.lock("merge", ttl=60, reentrant=True)
+            lock.acquire()
+            monkeypatch.setattr(lock._async, "_may_reenter", Mock(side_effect=KeyboardInterrupt))
+            with pytest.raises(KeyboardInterrupt):
+                lock.acquire()
+            raftkv_cluster.advance(30)
+            assert lock.lost.is_set()
+            assert observer.lock("merge").locked()
+        assert not observer.lock("merge").locked()
+
+
+def test_a_shared_lease_outlives_an_interrupted_client(raftkv_cluster, monkeypatch):
+    """Other clients still need it."""
+    with pytest.raises(KeyboardInterrupt), raftkv.Client() as kv, kv.lease(60, shared_id=7) as lease:
+        monkeypatch.setattr(lease, "revoke", Mock(side_effect=KeyboardInterrupt))
+    with raftkv.Client() as other:
+        assert other.lease_keep_alive_once(7) == 60
 
 
 @pytest.mark.parametrize(
