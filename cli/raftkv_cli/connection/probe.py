@@ -94,6 +94,8 @@ def exchange(
             if not data:
                 break
             reply += data
+    if len(reply) >= REPLY_BYTES_MAX:
+        return 0, f"the response has reached the limit of {REPLY_BYTES_MAX:,} bytes"
     head, _, body = bytes(reply).partition(b"\r\n\r\n")
     words = head.split(b" ", 2)
     if not head.startswith(b"HTTP/1.") or len(words) < 3 or not words[1].isdigit():

@@ -74,6 +74,13 @@ def test_a_response_that_is_not_http_is_reported(servers, answer):
     assert "is not HTTP" in reply.text
 
 
+def test_a_response_that_is_too_large_is_not_cut_short_in_silence(servers, monkeypatch):
+    monkeypatch.setattr("raftkv_cli.connection.probe.REPLY_BYTES_MAX", 1000)
+    servers.append(Server(b"HTTP/1.1 200 OK\r\n\r\n" + b"x" * 1000))
+    reply = probe(servers[0].endpoint, "/api/v1/locks", TIMEOUT_SECONDS)
+    assert (reply.status, reply.text) == (0, "the response has reached the limit of 1,000 bytes")
+
+
 def test_a_silent_server_times_out():
     with socket.create_server(("127.0.0.1", 0)) as silent:
         reply = probe(f"127.0.0.1:{silent.getsockname()[1]}", "/readyz", 0.05)
