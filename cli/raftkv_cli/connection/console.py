@@ -38,12 +38,13 @@ def required_answer(settings: Settings, route: str, failure: str) -> Any:
 
     Raises Failed with the text `failure` and the reason of each member.
     """
-    reasons = []
+    by_reason: dict[str, list[str]] = {}
     for endpoint in settings.endpoints[:ENDPOINTS_ASKED]:
         try:
             return ask(settings, endpoint, route, settings.timeout_seconds)
         except Failed as error:
-            reasons.append(f"{endpoint}: {error}")
+            by_reason.setdefault(str(error), []).append(endpoint)
+    reasons = (f"{', '.join(endpoints)}: {reason}" for reason, endpoints in by_reason.items())
     raise Failed(f"{failure}: {'; '.join(reasons)}")
 
 

@@ -234,6 +234,13 @@ def test_without_a_list_of_locks_the_error_has_the_reason_of_each_member(cli, se
     assert f"{nobody}: connection refused" in error
 
 
+def test_a_reason_that_members_share_is_said_once(cli, servers):
+    servers += [Server(b'HTTP/1.1 401 Unauthorized\r\n\r\n{"message": "Log in."}') for _ in range(2)]
+    first, second = (server.endpoint for server in servers)
+    error = cli("lock", "--queue", "--endpoints", f"{first},{second}").stderr
+    assert error == f"raftkv lock: no member lists its locks: {first}, {second}: Log in.\n"
+
+
 def test_etcd_has_no_list_of_locks(cli):
     code, _, error = cli("lock", "--queue", "--endpoints", "etcd://127.0.0.1:1")
     assert (code, "use `raftkv lock NAME --queue`" in error) == (1, True)
