@@ -277,7 +277,6 @@ class Checks:
         hard = (observed.durable_term, observed.durable_vote)
         found = (recovered.hard_state.term, recovered.hard_state.vote)
         has_log = self._is_same(log, recovered)
-        # An old version ignores that copy, so a vote that was never given can be found only after the next upgrade.
         is_later = Vote(*found).is_newer_than(Vote(*hard))
         if has_log and (hard == found or (is_later and found in observed.pending_votes)):
             return True

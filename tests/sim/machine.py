@@ -19,7 +19,6 @@ from tests.support.fakedisk import FakeDisk
 from .clock import Clock
 from .damage import LOG_DIRECTORY, Damage
 from .founding import EmptyVolume
-from .old_version import disk_of_old_version
 from .process import Process
 from .storage import SimKeyspace
 
@@ -58,7 +57,6 @@ class Machine:
         self.process: Process | None = None
         self.lives = 0
         self.damage = Damage(self, random)
-        self.runs_old_version = False  # from the next start on, too (old_version.py)
         self.empty_volume: EmptyVolume | None = None  # its own is not mounted
         self.rotten = False  # it cannot repair its data: it never starts again
         self.lacks_store = False  # its store was damaged, and the log may not have everything
@@ -103,12 +101,8 @@ class Machine:
 
     def _on_corruption(self, error: Corruption) -> None:
         self.world.tell(f"{self.name} stops: {error.message}")
-        if self.runs_old_version:
-            self.runs_old_version = False  # the operator upgrades it again
-            self.restart_later()
-        else:
-            self.world.checks.expect_corruption(self, error)
-            self.rotten = True
+        self.world.checks.expect_corruption(self, error)
+        self.rotten = True
 
     @property
     def identity(self) -> Identity:
@@ -116,21 +110,15 @@ class Machine:
 
     def read_log(self) -> LogFiles:
         """As server/storage/data_directory.py does. Raises Corruption, DiskFailure, NoSpace, PowerLoss."""
-        disk = disk_of_old_version(self.disk, LOG_DIRECTORY) if self.runs_old_version else self.disk
-        if not Wal.exists(disk, LOG_DIRECTORY):
-            Wal.create(disk, LOG_DIRECTORY, self.identity, self.world.knobs.limits).close()
-        return Wal.read(disk, LOG_DIRECTORY)
+        if not Wal.exists(self.disk, LOG_DIRECTORY):
+            Wal.create(self.disk, LOG_DIRECTORY, self.identity, self.world.knobs.limits).close()
+        return Wal.read(self.disk, LOG_DIRECTORY)
 
     def change_volume(self, *, empty: bool) -> None:
         """Its next start finds an empty data directory, or its own one again."""
         self.kill()
         self.empty_volume = EmptyVolume(self) if empty else None
         self.restart_later()
-
-    def change_version(self, *, old: bool) -> None:
-        """A rollback, or the upgrade after it."""
-        self.kill()
-        self.runs_old_version = old
 
     def restart_later(self) -> None:
         delay_us = self.world.knobs.start_us + int(self._random.random() * RESTART_US)

@@ -266,16 +266,16 @@ class Nemesis:
         if (machine.node_id not in damaged and len(damaged) >= minority) or machine.process is None:
             return
         is_store = self._random.random() < 0.5
-        machine.change_version(old=False)  # the old version repairs nothing, and takes a bad last frame for a torn one
+        machine.kill()
         if is_store and not machine.lacks_store:
             machine.lose_store()
         elif not is_store and machine.damage.can_rot():
             machine.damage.rot()
 
     def _is_healthy(self, machine: "Machine") -> bool:
-        """Whether it runs this version with all of its data, and its log is not about to be replaced by a snapshot."""
+        """Whether it runs with all of its data, and its log is not about to be replaced by a snapshot."""
         process = machine.process
-        if process is None or machine.runs_old_version or machine.lacks_store or process.storage.is_replacing:
+        if process is None or machine.lacks_store or process.storage.is_replacing:
             return False
         is_log_behind = machine.observed.durable.last < process.storage.store.applied_index
         return machine.node_id not in self._world.checks.rotten and not is_log_behind
@@ -292,12 +292,6 @@ class Nemesis:
             if self._is_healthy(victim):
                 victim.kill()
                 victim.damage.copy_without_deleting()
-
-    def _roll_back(self, machine: "Machine") -> None:
-        """Also in the middle of a repair, but not with damage that the member has not seen yet."""
-        if machine.process is not None:
-            machine.change_version(old=True)
-            self._heal_later(lambda: machine.change_version(old=False))
 
     def _unmount(self, machine: "Machine") -> None:
         """Up to all founders but one start again without their volumes. That one may be down, too."""
@@ -414,7 +408,6 @@ DISASTERS: dict[str, "Callable[[Nemesis, Machine], None]"] = {
     "bit_rot": Nemesis._rot,
     "old_damage": Nemesis._damage_old_frames,
     "copied_twice": Nemesis._copy_twice,
-    "rollback": Nemesis._roll_back,
     "unmounted": Nemesis._unmount,
     "clock_jump": Nemesis._leap_clock,
     "drift": Nemesis._drift,

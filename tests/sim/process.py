@@ -53,7 +53,7 @@ class Process:
         self.storage = SimStorage(self)
         initial = world.configuration_known_by(machine.node_id)
         wal, recovered, saved = open_state(
-            files, machine.identity, self.storage.store, initial, knobs.limits, may_repair=not machine.runs_old_version
+            files, machine.identity, self.storage.store, initial, knobs.limits, may_repair=True
         )
         machine.lacks_store = saved.lacks_store
         world.checks.on_start(machine.observed, recovered, saved, self.storage.store)
@@ -157,8 +157,7 @@ class Process:
         self._carry(target, "on_forward_answer", request_id, payload)
 
     def _probe(self, target: NodeId, payload: bytes) -> None:
-        if not self.machine.runs_old_version:
-            self._carry(target, "on_probe", self.machine.node_id, payload)
+        self._carry(target, "on_probe", self.machine.node_id, payload)
 
     def _carry(self, target: NodeId, method: str, *arguments: Any) -> None:
         machine = self.world.machines.get(target)

@@ -209,8 +209,7 @@ class DataDirectory:
             for leftover in [*directory.glob("*" + TEMPORARY_SUFFIX), *directory.glob("*" + TEMPORARY_SUFFIX + "-*")]:
                 if leftover.is_dir() and not leftover.is_symlink():
                     shutil.rmtree(leftover)
-                # Keep the marker that says that the vote file is current (wal/vote.py). Its name ends in `.tmp` on
-                # purpose: older releases do not update the vote file, and they delete the marker as a temporary file.
+                # The marker that says that the vote file is current (wal/vote.py) is only named like a temporary file.
                 elif leftover.name != vote.PROOF_NAME:
                     leftover.unlink()
 

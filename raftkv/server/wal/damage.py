@@ -20,10 +20,9 @@ from raftkv.server.wal.vote import Vote
 
 def knows_last_vote(files: LogFiles) -> bool:
     """Whether the last term and vote are known, from a record after the last damage or from the file `vote`."""
-    # The file `vote` may be outdated, because version 0.1.0 does not update it. Normally the file `vote-is-current.tmp`
-    # proves that it is current. But an older version deletes that proof at startup, even if it then stops without
-    # writing anything. So a no-vote mark (mark.py), which keeps a member from voting, also counts as proof. Version
-    # 0.3.0 keeps the mark inside the file `vote`; such a mark counts only until a later term is saved.
+    # The file `vote` may be outdated (vote.py). Releases up to 0.3.0 deleted its proof at their start, even if they
+    # then wrote nothing. So a no-vote mark (mark.py), which keeps a member from voting, also counts as proof. Version
+    # 0.3.0 has stored the mark inside the file `vote`; such a mark counts only until a later term is saved.
     is_marked = files.copy is not None and (files.has_mark_file or 0 < files.copy.term == files.copy.lacks_before)
     return files.replay.stretches[-1].knows_vote or files.is_copy_current or is_marked
 

@@ -32,7 +32,7 @@ HARD_STATE: Final = 2
 ENTRIES: Final = 3
 LOG_START: Final = 4
 SNAPSHOT: Final = 5
-OLD_CHECK: Final = 6  # This kind is no longer written, because version 0.1.0 does not know it.
+OLD_CHECK: Final = 6  # Stored logs have this kind, but it is not written any more.
 
 OLD_CHECK_BYTES: Final = 5
 
@@ -84,7 +84,6 @@ class SegmentHeader:
     """The first record of a segment. `state` is that of the log before this segment's own records.
 
     The record is written again when the log is closed, so that the state is known even without the earlier frames.
-    Older versions ignore the repeated record.
     """
 
     identity: Identity
@@ -138,8 +137,7 @@ def begin_check(padding_bytes: int) -> bytes:
     """Encode the record that ends a long frame, without its last 8 bytes, which hold the second checksum.
 
     The complete record has CHECK_BYTES plus `padding_bytes` bytes. It is encoded as a segment header, with the checksum
-    in the name field. This keeps the log readable for all versions, because they ignore a segment header that is not at
-    the start of a segment.
+    in the name field.
     """
     return _SEGMENT.pack(SEGMENT, FORMAT_VERSION, *[0] * 4, padding_bytes, 8, *[0] * 6) + b" " * padding_bytes
 

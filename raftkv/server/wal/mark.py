@@ -3,9 +3,7 @@
 The mark is a term, `lacks_before`. The member neither votes nor starts elections until its log has an entry of that
 term or a later one (raft/state.py). Then the mark is deleted.
 
-The mark is an empty file with the term in its name. It is named like a segment with the highest possible number, so
-older versions cannot overlook it: to them, the segments in between are missing. Version 0.1.0 then stops. Version 0.3.0
-treats the gap as damage and also stops voting.
+The mark is an empty file with the term in its name. It is named like a segment with the highest possible number.
 """
 
 from os.path import join

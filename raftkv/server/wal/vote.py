@@ -7,8 +7,8 @@ The file holds two copies of its content, in separate sectors.
 `configuration` is the one in effect before the first entry of the log. The store has it too, but may be damaged. A
 member that counts votes by an outdated configuration could become a second leader (4.1).
 
-A downgrade to 0.1.0 leaves `vote` outdated, as that version ignores it. The empty file `vote-is-current.tmp` proves
-that no older version has run since, because each of them durably deletes `*.tmp` files before it writes to the log.
+In a log that version 0.1.0 has written last, `vote` is missing or outdated. Such a log lacks the empty file
+`vote-is-current.tmp`, because that version deleted all `*.tmp` files at its start.
 """
 
 import struct
@@ -101,7 +101,7 @@ def write_configuration(file: File, configuration: bytes) -> None:
 
 
 def is_current(disk: Disk, directory: str) -> bool:
-    """Whether the file `vote` is current: no older raftkv version has used the log since. Raises OSError."""
+    """Whether the file `vote` is proved to be current. Raises OSError."""
     return PROOF_NAME in disk.list(directory)
 
 

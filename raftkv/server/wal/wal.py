@@ -190,7 +190,7 @@ class Wal:
         wal._prepare()
         if (hard_state.term, hard_state.vote) != (wal._synced.term, wal._synced.vote):
             # Another file (see vote.py and mark.py) has a newer term or vote than the log, and the member will use it.
-            # Save it in the log too: after a downgrade, an older version would read only the log.
+            # Save it in the log too, or the loss of that one file would let the member vote twice in a term (3.4).
             wal.write(hard_state, (), None)
             try:
                 wal.sync()
@@ -230,7 +230,7 @@ class Wal:
         return wal
 
     def _open_vote(self, current: Vote, files: LogFiles | None = None) -> None:
-        """Bring the file `vote` up to date, whichever version wrote it last. Raises OSError.
+        """Bring the file `vote` up to date. Raises OSError.
 
         A member that may have lost entries has a marker that suspends its voting (mark.py). Version 0.3.0 kept that
         marker in `vote`, where this method erases it. So the separate marker file must be durable before the call.
@@ -383,7 +383,7 @@ class Wal:
     def keep_configuration(self, configuration: Configuration) -> None:
         """Copy the cluster configuration from the store to the file `vote`. Raises NoSpace, DiskFailure.
 
-        Compaction normally makes this copy. Older raftkv versions did not, so it is missing if one of them compacted.
+        Compaction normally makes this copy. It is missing in a log that one of the first releases has compacted.
         """
         self._configurations.insert(0, (self._synced.start_index, encode_configuration(configuration)))
         self._copy_configuration(self._synced.start_index)

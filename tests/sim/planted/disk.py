@@ -14,7 +14,7 @@ from raftkv.server.raft.state import State
 from raftkv.server.replica.no_store import NoStore, StoreCheck
 from raftkv.server.replica.service import Service
 from raftkv.server.store.store import Store
-from raftkv.server.wal import damage, frame, mark, recovery, vote
+from raftkv.server.wal import damage, frame, recovery, vote
 from raftkv.server.wal.disk import Disk, File
 from raftkv.server.wal.frame import Frame
 from raftkv.server.wal.replay import SegmentEnd
@@ -259,24 +259,10 @@ def mark_of_the_first_repair_used_again() -> Iterator[None]:
 
 
 @bug(
-    "mark that the old version ignores",
-    "the mark of a damaged log is in a file of its own kind",
-    "what was acknowledged is in the log of every new leader, also after a rollback (3.6.3)",
-    story=scripts.rollback_during_a_repair,
-)
-def mark_that_the_old_version_ignores() -> Iterator[None]:
-    def parse(name: str) -> tuple[int, int] | None:
-        return (mark.SEQUENCE, int(name[5:])) if name.startswith("mark-") else None
-
-    with swapped(mark, "segment_name", lambda sequence, term: f"mark-{term}"), swapped(mark, "parse_name", parse):
-        yield
-
-
-@bug(
     "outdated copy of the vote trusted",
     "the file `vote` counts although a version that does not update it has used the log",
     "a damaged member leaves all terms that it took part in (3.4)",
-    story=scripts.repair_after_a_rollback,
+    story=scripts.repair_with_an_outdated_vote,
 )
 def outdated_copy_of_the_vote_trusted() -> Iterator[None]:
     with swapped(vote, "is_current", lambda disk, directory: True):

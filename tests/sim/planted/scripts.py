@@ -10,7 +10,8 @@ from collections.abc import Callable
 from raftkv.server.raft.messages import AppendEntries, AppendEntriesResponse, Configuration, Heartbeat, Message
 from raftkv.server.raft.state import TIMEOUTS_WITHOUT_STORE
 from raftkv.server.replica.service import LEADER
-from tests.sim.damage import Damage
+from raftkv.server.wal import vote
+from tests.sim.damage import LOG_DIRECTORY, Damage
 from tests.sim.planted.scripted_world import Stage
 
 ONE_ENTRY_A_MESSAGE = {"value_bytes_max": 320, "request_bytes_max": 350, "append_message_bytes_max": 351}
@@ -356,35 +357,20 @@ def second_repair(stage: Stage) -> None:
         _repair_n2(stage)
 
 
-def rollback_during_a_repair(stage: Stage) -> None:
-    """3.6.3: the member waits for the entries that it has lost, and the operator starts the old version."""
+def repair_with_an_outdated_vote(stage: Stage) -> None:
+    """3.4: version 0.1.0 has written the end of the log. The damage takes it, with two terms that `vote` lacks."""
     stage.open(3, limits=NO_COMMITS)
     stage.elect(1)
     stage.rest()
-    _acknowledge_on_two(stage)
-    stage.machine(2).damage.damage_tail()
-    stage.start(2)
-    stage.expect("n2 does not vote", stage.process(2).raft.lacks_before > 0)
-    stage.machine(2).change_version(old=True)
-    _elect_without_the_entry(stage)
-    _repair_n2(stage)
-
-
-def repair_after_a_rollback(stage: Stage) -> None:
-    """3.4: the damage takes all that the old version wrote, and with it two terms that the file `vote` lacks."""
-    stage.open(3, limits=NO_COMMITS)
-    stage.elect(1)
-    stage.rest()
-    damage = stage.machine(2).damage
-    frames = damage.count_frames()
-    stage.machine(2).change_version(old=True)
-    stage.rest(2_000_000)
+    damage, disk = stage.machine(2).damage, stage.machine(2).disk
+    frames, outdated = damage.count_frames(), disk.contents(f"{LOG_DIRECTORY}/{vote.NAME}")
     for leader in (3, 1):
         stage.elect(leader)
         stage.rest()
     _acknowledge_on_two(stage)
     damage.damage_tail(damage.count_frames() - frames)
-    stage.machine(2).change_version(old=False)
+    disk.put(f"{LOG_DIRECTORY}/{vote.NAME}", outdated)
+    disk.unlink(f"{LOG_DIRECTORY}/{vote.PROOF_NAME}")
     _elect_without_the_entry(stage)
     stage.expect("n2 has stopped: it does not know its last vote", stage.machine(2).rotten)
 

@@ -288,7 +288,7 @@ def test_the_configuration_of_the_copy_is_not_used_after_an_older_version_has_ru
 
 
 @pytest.mark.parametrize(("lacks_before", "is_marked"), [(TERM, False), (TERM + 1, True)])
-def test_the_mark_of_the_last_release_is_moved_or_cleared(lacks_before, is_marked):
+def test_the_mark_of_0_3_is_moved_or_cleared(lacks_before, is_marked):
     disk = written_log()
     vote.write(disk.open(f"{DIRECTORY}/{vote.NAME}"), vote.Vote(lacks_before, 0, lacks_before))
     assert start(disk, 20)[1].lacks_before == mark.read(disk, DIRECTORY) == lacks_before * is_marked
@@ -338,7 +338,7 @@ def test_no_torn_write_is_called_damage(value):
 
 
 def test_a_vote_that_only_the_copy_has_is_in_the_log_before_the_member_acts_on_it():
-    """Otherwise a rollback to a version without the copy would let it vote again."""
+    """Otherwise the loss of the copy would let it vote again."""
     disk = written_log()
     vote.write(disk.open(f"{DIRECTORY}/{vote.NAME}"), vote.Vote(TERM + 1, 9))
     start(disk, 20)
@@ -346,7 +346,7 @@ def test_a_vote_that_only_the_copy_has_is_in_the_log_before_the_member_acts_on_i
     assert recovered(disk).hard_state == HardState(TERM + 1, 9, 0)
 
 
-def test_a_repair_that_the_last_release_has_begun_goes_on():
+def test_a_repair_that_0_3_has_begun_goes_on():
     disk = written_log()
     damage_entry(disk, LAST)
     disk.unlink(PROOF)
