@@ -209,7 +209,7 @@ def test_without_a_quorum_there_is_only_a_stale_backup(real_cluster, tmp_path):
     assert (refused.returncode, list(folder.iterdir())) == (4, [old]), refused.stderr
     assert "--stale" in refused.stderr
     with ahead.connect() as connection, pytest.raises((NoQuorum, NotLeader)):
-        connection.call([BACKUP_OPEN])  # as released clients ask
+        connection.call([BACKUP_OPEN, {}])
     stale = snapshot("save", str(folder), "--stale", "--endpoints", endpoints, "-o", "json")
     saved = json.loads(stale.stdout)
     assert (saved["revision"], saved["stale"]) == (revision, True) and saved["file"].endswith("-stale.rkv")

@@ -65,7 +65,7 @@ REQUESTS: dict[int, list[Any]] = {
     protocol.WATCH_CREATE: [protocol.WATCH_CREATE, b"\0", b"\0", 0, 0],
     protocol.WAIT: [protocol.WAIT, UNTIL_EXISTS, True, [b"a/1"], 0],
     protocol.WAIT_VALUES: [protocol.WAIT_VALUES, b"a/", b"1"],
-    protocol.BACKUP_OPEN: [protocol.BACKUP_OPEN],
+    protocol.BACKUP_OPEN: [protocol.BACKUP_OPEN, {}],
     protocol.BACKUP_WAIT: [protocol.BACKUP_WAIT, 1],
     protocol.BACKUP_READ: [protocol.BACKUP_READ, 1, 0, 10],
     protocol.BACKUP_CLOSE: [protocol.BACKUP_CLOSE, 1],

@@ -17,7 +17,7 @@ from raftkv.wire.commands import DOWNGRADE
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.etcd.statuses import FAILED_PRECONDITION, INVALID_ARGUMENT, Status
 from raftkv.wire.etcd.versions import CLUSTER_MINOR_VERSION, CLUSTER_VERSION, SERVER_VERSION, STORAGE_VERSION
-from raftkv.wire.protocol import BACKUP_OPEN, DEFRAGMENT, MOVE_LEADER, STATUS
+from raftkv.wire.protocol import BACKUP_OPEN, BACKUP_WAIT, DEFRAGMENT, MOVE_LEADER, STATUS
 
 NOT_LEADER: Final = Status(FAILED_PRECONDITION, "etcdserver: not leader")
 BAD_TRANSFEREE: Final = Status(FAILED_PRECONDITION, "etcdserver: bad leader transferee")
@@ -109,7 +109,7 @@ async def alarm(server: EtcdServer, call: RpcCall, request: rpc.AlarmRequest) ->
 
 
 async def downgrade(server: EtcdServer, call: RpcCall, request: rpc.DowngradeRequest) -> rpc.DowngradeResponse:
-    """Record the target version of a downgrade. Nothing else happens, because no older raftkv exists."""
+    """Record the target version of a downgrade. Nothing else happens, because that version is one of etcd."""
     action = request.action
     authorize_audited(server, [DOWNGRADE, 0, request.version], call.caller)
     if action == rpc.DowngradeRequest.CANCEL:
@@ -176,9 +176,11 @@ async def snapshot(
     authorize_audited(server, [BACKUP_OPEN], call.caller)
     # BACKUP_OPEN is refused during an election. The read barrier waits until any election is over.
     await barrier(server, call.timeout_ms)
-    _, made = await admin_request(server, [BACKUP_OPEN], call.caller, is_long=True)
-    stream = SnapshotStream(made["size_bytes"], TRAILER_BYTES, trailer)
+    _, made = await admin_request(server, [BACKUP_OPEN, {}], call.caller, is_long=True)
     try:
+        while "size_bytes" not in made:
+            _, made = await admin_request(server, [BACKUP_WAIT, made["id"]], call.caller, is_long=True)
+        stream = SnapshotStream(made["size_bytes"], TRAILER_BYTES, trailer)
         for offset in range(0, made["size_bytes"], PIECE_BYTES):
             _, data = await admin_request(server, builders.backup_read(made["id"], offset, PIECE_BYTES), call.caller)
             for message in stream.feed(data):

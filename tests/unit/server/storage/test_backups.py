@@ -89,21 +89,20 @@ def started(tmp_path, monkeypatch):
     return start
 
 
-async def test_progress_is_reported_only_to_clients_that_expect_it(started):
+async def test_progress_is_reported_until_the_copy_is_complete(started):
     async with started() as member:
-        released = member.ask(BACKUP_OPEN)
+        first = await member.ask(BACKUP_OPEN, {})
         answer = await member.ask(BACKUP_OPEN, {})
         assert answer[1].keys() == {"id", "copied_bytes", "expected_bytes"} and answer[1]["expected_bytes"] > 0
         assert (await member.ask(BACKUP_WAIT, answer[1]["id"]))[1]["copied_bytes"] == 0
         assert (await member.ask(BACKUP_READ, answer[1]["id"], 0, 10))[1] == "invalid_request"
         assert (await member.ask(BACKUP_OPEN, {}))[1] == "overloaded"
-        assert not released.done()
         member.may_copy.set()
-        for made in (await released, await member.wait_for_copy(answer)):
+        for made in (await member.wait_for_copy(first), await member.wait_for_copy(answer)):
             assert made[1]["revision"] == member.rig.storage.store.revision
 
 
-@pytest.mark.parametrize("options", [(), ({},), ({"stale": False},)])
+@pytest.mark.parametrize("options", [({},), ({"stale": False},)])
 async def test_no_copy_begins_without_a_confirmation(started, options):
     async with started() as member:
         member.refusal = NoQuorum()
@@ -111,7 +110,7 @@ async def test_no_copy_begins_without_a_confirmation(started, options):
         assert not member.is_copying.is_set()
 
 
-@pytest.mark.parametrize("options", [(1,), ({"stale": "no"},), ({"confirms": 1},), ({}, {})])
+@pytest.mark.parametrize("options", [(), (1,), ({"stale": "no"},), ({"confirms": 1},), ({}, {})])
 async def test_malformed_options_are_refused(started, options):
     async with started() as member:
         with pytest.raises(ProtocolError):
@@ -147,8 +146,9 @@ async def test_a_backup_counts_when_its_client_has_saved_it(started, stale, save
 async def test_the_copy_stops_when_its_client_has_gone(started, monkeypatch, how):
     async with started() as member:
         if how in ("disconnects", "times out"):
-            opening = member.ask(BACKUP_OPEN)
+            _, opened = await member.ask(BACKUP_OPEN, {})
             await eventually(member.is_copying.is_set)
+            opening = member.ask(BACKUP_WAIT, opened["id"])
             member.is_abandoned, member.service.now_ms = (True, 0) if how == "disconnects" else (False, 5_000)
             assert (await opening)[1] == "deadline_exceeded"
         else:
@@ -185,10 +185,11 @@ async def test_a_failed_copy_is_reported_and_frees_its_place(started, monkeypatc
 async def test_a_download_whose_client_has_gone_makes_room_for_a_new_one(started):
     async with started() as member:
         member.may_copy.set()
-        kept, left = [(await member.ask(BACKUP_OPEN))[1]["id"] for _ in range(backups.OPEN_MAX)]
-        assert (await member.ask(BACKUP_OPEN))[1] == "overloaded"
+        opened = [await member.wait_for_copy(await member.ask(BACKUP_OPEN, {})) for _ in range(backups.OPEN_MAX)]
+        kept, left = (made["id"] for _, made in opened)
+        assert (await member.ask(BACKUP_OPEN, {}))[1] == "overloaded"
         await member.ask(BACKUP_READ, left, 0, 10, is_disconnected=lambda: True)
-        assert (await member.ask(BACKUP_OPEN))[0] == OK
+        assert (await member.ask(BACKUP_OPEN, {}))[0] == OK
         assert (await member.ask(BACKUP_READ, left, 10, 10))[1] == "invalid_request"
         assert (await member.ask(BACKUP_READ, kept, 0, 10))[0] == OK
 
@@ -197,7 +198,7 @@ async def test_a_paused_download_stays_open_while_its_client_is_connected(starte
     monkeypatch.setattr(backups, "IDLE_SECONDS_MAX", 0.001)
     async with started() as member:
         member.may_copy.set()
-        _, made = await member.ask(BACKUP_OPEN)
+        _, made = await member.wait_for_copy(await member.ask(BACKUP_OPEN, {}))
         asked, gone = [], []
 
         def is_disconnected():

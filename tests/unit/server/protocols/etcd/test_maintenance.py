@@ -285,6 +285,7 @@ def test_a_snapshot_is_closed_when_its_call_ends_during_the_copy(run: Run) -> No
         await eventually(lambda: waiting, interval_s=0)
         rig.cluster.pass_time(2 * rig.server.api.request_timeout_ms)
         waiting.pop()([OK, {"id": 9, "copied_bytes": 1}])
+        await eventually(lambda: waiting, interval_s=0)
         assert backups.open_ids, "a copy may take longer than a request"
         receiver.on_abort()
         waiting.pop()([OK, {"id": 9, "copied_bytes": 2}])
