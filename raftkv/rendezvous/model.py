@@ -23,7 +23,7 @@ class Participant(NamedTuple):
         rank: Its rank, or None if it has no rank yet.
         name: Its host and process id, or the id and the address of a replica. Empty if unknown.
         state: `present`, `waiting`, `spare`, `missing` or `finished`. A node can also be `stopping` its workers, or
-            `leaving` after SIGTERM. A rank of an init method is `unknown` if it has raftkv 0.4 or older.
+            `leaving` after SIGTERM.
     """
 
     rank: int | None
