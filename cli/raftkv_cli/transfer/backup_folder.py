@@ -15,13 +15,12 @@ from raftkv.server.store.backup import PART_SUFFIX, BackupInfo, delete_abandoned
 FILE_NAME = "raftkv-%Y-%m-%dT%H%M%SZ.rkv"
 """The name contains the time at which the backup began, in UTC."""
 STALE_FILE_NAME = "raftkv-%Y-%m-%dT%H%M%SZ-stale.rkv"
-"""The name of a backup made with --stale. --keep never deletes such a file, not even in earlier versions of raftkv."""
+"""The name of a backup made with --stale. --keep never deletes such a file."""
 NAMES = re.compile(r"raftkv-\d{4}-\d\d-\d\dT\d{6}Z(-stale)?\.rkv")
 PART_IDLE_SECONDS = 3600
 """A partial backup is deleted only if it has not been modified for this long.
 
-The file's lock is not enough: earlier versions do not lock the file that they write, and some file systems have no
-locks.
+The file's lock is not enough, because some file systems have no locks.
 """
 
 

@@ -20,7 +20,7 @@ from tests.support.moves import endpoints_of, move
 
 SCOPE = "0123abcd"
 TEMPLATE = "#!/bin/bash\n#SBATCH --time=4:00:00\n"
-COMMENT = f"raftkv:{SCOPE}:{digest(TEMPLATE)}:7:fit"
+COMMENT = f"raftkv:{SCOPE}:{digest(TEMPLATE)}_{digest('n1:1')[:4]}:7:fit"
 HOLDERS = {"fit": f"n0:{SCOPE}/12/0"}
 """The first run of the batch job 12 has claimed the job."""
 
