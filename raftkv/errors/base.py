@@ -46,8 +46,6 @@ class RaftKVError(Exception):
         assert "code" in cls.__dict__, f"{cls.__name__} must define its own code"
         assert cls.code not in _BY_CODE, f"error code {cls.code} is already used by {_BY_CODE[cls.code].__name__}"
         _BY_CODE[cls.code] = cls
-        if "default_message" not in cls.__dict__:  # Subclasses in programs for earlier releases rely on this.
-            cls.default_message = " ".join((cls.__doc__ or cls.code).partition("\n\n")[0].split())
 
     @property
     def message(self) -> str:

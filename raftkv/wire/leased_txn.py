@@ -1,7 +1,7 @@
 """LEASED_TXN: a transaction that grants the lease of its put, in one request.
 
 The command itself is never logged. The leader logs a LEASE_GRANT and the transaction together
-(server/replica/leased_txns.py). Every version can apply those, so the command does not prevent a rollback.
+(server/replica/leased_txns.py).
 """
 
 from raftkv.errors import LeaseNotFound

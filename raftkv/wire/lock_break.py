@@ -1,7 +1,7 @@
 """Recognizes the transaction that forcibly takes a lock from its holder, so that members can audit it.
 
-A normal release deletes the same key. A forced break has one more comparison: that the key has a lease. Older members
-and etcd treat it as an ordinary transaction.
+A normal release deletes the same key. A forced break has one more comparison: that the key has a lease. etcd treats it
+as an ordinary transaction.
 """
 
 from raftkv.wire.commands import COMPARE_CREATE, COMPARE_LEASE, DELETE_RANGE, EQUAL, NOT_EQUAL, Command

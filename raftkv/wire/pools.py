@@ -59,8 +59,7 @@ RESOURCES_MAX: Final = 16
 POOLS_PER_REQUEST_MAX: Final = 16
 NAMES_MAX: Final = 1_000
 MACHINES_MAX: Final = 2_000
-# Older versions allowed only this many machines. The limit still applies to POOL_SET_MACHINES and POOL_ASK, and to all
-# pools while the store has the data format of those versions (FIRST_FORMAT in versions.py).
+# This limit applies to POOL_SET_MACHINES and POOL_ASK, and to all pools in a store of FIRST_FORMAT (versions.py).
 FIRST_MACHINES_MAX: Final = 500
 AMOUNT_MAX: Final = 2**53
 WEIGHT_MAX: Final = 10**9

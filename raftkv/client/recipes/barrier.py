@@ -7,7 +7,7 @@ participant that finds no keys left deletes `ready`. Nobody can enter while `rea
 name serves many rounds. If a failed round left `ready` behind, the next round deletes it once no participant is left.
 
 Other programs can have keys below the name. A key counts as a participant only if it is named after its own lease.
-Clients of all versions wait for the same key `ready`, so the barrier refuses a name whose `ready` holds other data.
+All participants wait for the key `ready`, so the barrier refuses a name whose `ready` holds other data.
 """
 
 from contextlib import suppress

@@ -245,7 +245,7 @@ async def _oldest_sent_s(kv: ClientOperations, folder: _Folder) -> float | None:
 async def _declared(kv: ClientOperations, prefix: bytes) -> tuple[set[bytes], set[bytes]]:
     """Return the durable queues (declared or bound without a lease) and the temporary ones (bound with a lease)."""
     lasting, temporary = set[bytes](), set[bytes]()
-    # Clients up to version 0.3.2 write only bindings.
+    # A temporary queue has only bindings, and so has a durable one that a release up to 0.3.2 has stored.
     for table, shape in ((prefix + b"d/", _DECLARED), (prefix + b"b/", _BINDING)):
         start = table
         while start:

@@ -311,7 +311,6 @@ def parse_handshake(mapping: Greeting) -> Handshake:
         value_bytes_max=int(limits.get("value_bytes_max", request_bytes_max)),
         session_ttl_s=int(limits.get("session_ttl_ms", DEFAULT_TTL_S * 1000)) / 1000,
         request_bytes_ceiling=int(limits.get("request_bytes_ceiling", 0)),
-        forwards_control=mapping.get("forwards_control") is True,
         is_slow=mapping.get("slow") is True,
         applied_index=int(mapping.get("applied_index") or 0),
         predecessor_ids=tuple(map(int, mapping.get("predecessor_ids") or ())),

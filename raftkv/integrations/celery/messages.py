@@ -55,7 +55,7 @@ def packable(value: Any, name: object = None) -> Any:
     if isinstance(value, list | tuple):
         return [packable(each) for each in value]
     if isinstance(value, str) and _SURROGATE.search(value):
-        # Celery only displays these two headers. They stay text, so that workers of all versions can read them.
+        # Celery only displays these two headers, so escapes will do.
         return _escaped(value) if name in ("argsrepr", "kwargsrepr") else {_AS_JSON: json.dumps(value)}
     if isinstance(value, int) and not -(2**63) <= value < 2**64:
         return {_AS_JSON: json.dumps(value)}

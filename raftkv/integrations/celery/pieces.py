@@ -1,6 +1,6 @@
 """Data above the cluster's limit for one value, stored in pieces, and the leases that chords and pieces share.
 
-Pieces are written only after the cluster has refused the whole value, because versions before 0.3.3 cannot read them.
+Pieces are written only after the cluster has refused the whole value, because the limit can change at any time.
 """
 
 from contextlib import suppress

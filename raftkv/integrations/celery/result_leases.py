@@ -2,8 +2,7 @@
 
 For each lifetime of results, one key is attached to the lease that is in use. Its value counts the *places* that
 processes have reserved on the lease, one for each result. A process reserves one place at first and twice as many each
-time, so a busy process seldom has to ask. Nothing renews these leases. Versions up to 0.3.2 do not know the key, and
-grant leases of their own.
+time, so a busy process seldom has to ask. Nothing renews these leases.
 """
 
 import threading

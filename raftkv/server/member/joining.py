@@ -235,14 +235,10 @@ def _login_advice(refusal: RaftKVError, config: DaemonConfig) -> str:
 
 
 def _advice(refusal: RaftKVError, config: DaemonConfig) -> str:
-    if not isinstance(refusal, MembershipRefused) or isinstance(refusal, QuorumWouldBeLost):
+    if not isinstance(refusal, MembershipRefused) or not (member_id := refusal.details.get("id")):
         return ""
-    # By name, a repeated command would remove this member again. Leaders up to 0.8.0 do not give the id.
-    if member_id := refusal.details.get("id"):
-        remove = f"`raftkv member remove {member_id}`"
-    else:
-        remove = f"`raftkv member remove ID` with the id of {config.name} from `raftkv member list`"
-    return f". This data directory is empty: run {remove}, and this member joins by itself"
+    # By name, a repeated command would remove this member again.
+    return f". This data directory is empty: run `raftkv member remove {member_id}`, and this member joins by itself"
 
 
 async def wait_for_cluster(config: DaemonConfig, on_found: Callable[[str], None]) -> None:
@@ -342,7 +338,7 @@ async def _ask(address: str, config: DaemonConfig, command: Command | None = Non
                     asked[0] == AUTHENTICATE and view(Failure, answer).code == AuthNotEnabled.code
                 ):
                     break
-                if asked[0] == HELLO and commands[-1][0] == CHANGE_MEMBERS and answer[1].get("forwards_control"):
+                if asked[0] == HELLO and commands[-1][0] == CHANGE_MEMBERS:
                     # The address that the leader advertises may be unreachable from here, or lead to something else.
                     commands[-1] = [FORWARD, None, False, 0, command]
             return answer

@@ -140,8 +140,7 @@ def on_append_entries_response(state: State, message: AppendEntriesResponse) -> 
         _on_rejected(state, progress, message)
         return
     if message.match_index > state.log.last_index:
-        # A follower of version 0.3.0 or older acknowledges all its committed entries without comparing them. Its log
-        # has diverged from this leader's (see `_check_committed`), so the acknowledgement is ignored.
+        # No correct follower sends this. Counting it could commit entries that the follower does not have.
         text = "ignored %(peer)s: it has committed entry %(index)d, which the log of this leader does not have"
         state.trace(text, peer=message.source, index=message.match_index)
         return

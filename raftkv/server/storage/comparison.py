@@ -52,8 +52,7 @@ class _Walk:
 class Comparison:
     """Runs the comparison for one member. Used by the event loop only.
 
-    `ask` fetches the hash of a range from another member. It returns None if that member runs an older version or does
-    not answer.
+    `ask` fetches the hash of a range from another member. It returns None if that member does not answer.
     """
 
     def __init__(

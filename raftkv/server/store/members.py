@@ -227,8 +227,7 @@ class Cluster:
         """Serialize the cluster record. The bytes must be equal on all members, because their checksum is compared."""
         members = [self.members[node_id] for node_id in sorted(self.members)]
         raised = self.operator_alarms()
-        # Fields that later releases added are omitted until they are used, so that members on an older release produce
-        # the same bytes.
+        # The last fields are omitted until they are used, so that a stored record keeps its bytes.
         later: list[Any] = []
         if self.format > FIRST_FORMAT:
             later = [raised, self.downgrade, self.format]

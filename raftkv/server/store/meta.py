@@ -25,8 +25,8 @@ PREDECESSORS_KEY: Final = b"predecessors"
 class StoredState:
     """The scalars of the state machine. `compact_revision` is -1 if nothing was ever compacted, as in etcd."""
 
-    # A copy of the store's format version. The cluster record has the authoritative value, but older versions of raftkv
-    # read it from here.
+    # A copy of the store's format version. The cluster record has the authoritative value, but this one is checked
+    # when the store is opened.
     format: int = FIRST_FORMAT
     applied_index: Index = 0
     applied_term: Term = 0

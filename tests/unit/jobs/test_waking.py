@@ -23,11 +23,9 @@ def sent(monkeypatch, kv):
     return commands
 
 
-@pytest.mark.parametrize(
-    ("version", "priorities", "reads"), [("0.3.2", [0], 1), ("0.3.1", [0], 2), (None, [0], 2), ("0.3.2", [0, 1], 2)]
-)
-async def test_a_woken_worker_reads_from_one_member_and_claims(memory_cluster, kv, sent, version, priorities, reads):
-    kv._kv_engine.cluster_view._versions = {1: version} if version else {}
+@pytest.mark.parametrize(("is_etcd", "priorities", "reads"), [(False, [0], 1), (True, [0], 2), (False, [0, 1], 2)])
+async def test_a_woken_worker_reads_from_one_member_and_claims(memory_cluster, kv, sent, is_etcd, priorities, reads):
+    kv._kv_engine.cluster_view.was_greeted = not is_etcd
     claiming = asyncio.create_task(kv.jobs("jobs").claim())
     await settle()
     sent.clear()

@@ -4,8 +4,7 @@ A token is issued through the log, so it is valid on every member. Each member k
 renews it when the token is used there. A member forgets all tokens at a restart. A client whose token is unknown or
 expired logs in again.
 
-A logout goes through the log in the same way, as the token's digest with all bits inverted (`revocation_of`). So
-members up to 0.5.0 can apply it: they take it for a token that nobody has, and keep the real one until it expires.
+A logout goes through the log in the same way, as the token's digest with all bits inverted (`revocation_of`).
 """
 
 import secrets

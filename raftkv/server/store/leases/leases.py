@@ -59,8 +59,7 @@ class Lease:
     def record(self) -> tuple[Any, ...]:
         """The fields that are stored in the table LEASES."""
         if self.is_restored:
-            # The fourth item marks the lease as restored. raftkv 0.4.0 misreads it as `stores_user`. That is harmless,
-            # because `stores_user` is true for every loaded lease anyway.
+            # The fourth item marks the lease as restored.
             return self.ttl_ms, self.remaining_ms, self.user, True
         if self.user and self.stores_user:
             return self.ttl_ms, self.remaining_ms, self.user

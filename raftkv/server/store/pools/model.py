@@ -123,8 +123,7 @@ class Request:
 def _pack(fields: tuple[Any, ...], first_count: int) -> bytes:
     """Pack the fields, omitting empty trailing ones beyond the first `first_count`.
 
-    Release 0.1 knows only the first `first_count` fields. A record that uses no newer field is therefore packed to the
-    same bytes as in that release.
+    A record that release 0.1 has stored has only these, and must keep its bytes, because members compare their stores.
     """
     while len(fields) > first_count and not fields[-1]:
         fields = fields[:-1]

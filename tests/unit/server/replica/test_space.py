@@ -1,7 +1,6 @@
 """History gives way before writes are refused: compaction by size, and slowed writes."""
 
 from collections import Counter
-from functools import partial
 
 import pytest
 
@@ -10,7 +9,7 @@ from raftkv.server.replica.groups import NEVER_MS, SINK_READY, Group
 from raftkv.server.replica.space import NEWEST_REVISION_MS, STALL_MS_MAX
 from raftkv.server.store.mvcc import history_sizes
 from raftkv.server.store.store import Store
-from raftkv.wire.commands import DELETE_RANGE, FAILED, OK, PUT
+from raftkv.wire.commands import DELETE_RANGE, FAILED, PUT
 from tests.unit.server.replica.minicluster import TICK_MS, MiniCluster
 
 QUOTA = 4 * MIB
@@ -157,16 +156,6 @@ def test_a_full_store_refuses_a_large_write_without_waiting_for_its_last_delete_
         assert rig.flooder.ends == {"no_space": number + 1}
 
 
-class OlderService:
-    """A service that answers other members in its own way."""
-
-    def __init__(self, service, on_forward):
-        self._service, self.on_forward = service, on_forward
-
-    def __getattr__(self, name):
-        return getattr(self._service, name)
-
-
 def enlarge(monkeypatch, member, extra_bytes):
     """Its store is larger than the others, which is the same as a lower quota."""
     keyspace = member.storage.store.keyspace
@@ -175,20 +164,11 @@ def enlarge(monkeypatch, member, extra_bytes):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_older", [False, True])
-def test_a_fuller_majority_decides(monkeypatch, is_older):
+def test_a_fuller_majority_decides(monkeypatch):
     rig = Rig()
-
-    def answer_with_status(follower, request_id, source, payload):
-        group = follower.service._forwarding.receive(request_id, source, payload, 0)
-        status = {"db_size_in_use_bytes": follower.storage.store.keyspace.used_bytes(), "quota_bytes": QUOTA}
-        group.sink.on_answers(group, [[OK, {"status": status}]])
-
     for follower in rig.cluster.followers():
         enlarge(monkeypatch, follower, QUOTA // 2)
-        if is_older:
-            follower.service = OlderService(follower.service, partial(answer_with_status, follower))
-    rig.run(250, flood_bytes=(2 if is_older else 30) * KIB)
+    rig.run(250, flood_bytes=30 * KIB)
     assert (rig.had_alarm, set(rig.flooder.ends)) == (False, {"ok"})
     assert rig.leader.service.space.compactions > 1
 

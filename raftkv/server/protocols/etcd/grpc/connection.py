@@ -825,8 +825,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         if status is _TIMED_OUT and 0 < call.timeout_ms <= self.server.api.request_timeout_ms:
             status = DEADLINE_PASSED  # The client's deadline expired no later than the server's request timeout.
         elif isinstance(status, DroppedAnswerStatus) and call.is_from_python:
-            # Up to version 0.6, raftkv's own client takes `FailedPrecondition` for a refusal. After `Unknown`, it reads
-            # the answer from history. Its headers do not tell it apart from other Python clients.
+            # Python's clients get `Unknown`, so that they do not take `FailedPrecondition` for a refusal of the write.
             status = Status(UNKNOWN, status.text.removeprefix("etcdserver: "))
         self._refuse(stream, call.counts.handled, status)
 
