@@ -6,7 +6,7 @@ resources: [namespace.yaml, ../base]
 # The first one needs the Prometheus operator.
 components: [../monitoring, ../backup]
 images:
-  - {name: raftkv, newName: registry.example.com/raftkv, newTag: "0.10.0"}
+  - {name: raftkv, newName: registry.example.com/raftkv, newTag: "0.11.0"}
 # Lower it only after `raftkv member remove` (docs/members.md).
 replicas:
   - {name: raftkv, count: 3}
