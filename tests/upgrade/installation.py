@@ -1,4 +1,4 @@
-"""An earlier release in an environment of its own, or only its source."""
+"""An earlier release in an environment of its own."""
 
 import sysconfig
 from pathlib import Path
@@ -7,15 +7,6 @@ import pytest
 
 from . import old_version
 from .version import Version
-
-
-def unpacked(commit, folder, *packages):
-    """The folder with the source of these packages. Skips the test in a checkout without history."""
-    try:
-        old_version.unpack(commit, folder, *packages)
-    except old_version.NotInHistory as error:
-        pytest.skip(str(error))
-    return folder
 
 
 def installed(commit):

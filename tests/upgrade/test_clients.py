@@ -52,11 +52,6 @@ def test_versions_understand_each_other(make_cluster, old, new, client_version):
         # `job claim` is expected back for 15 s. The end of those leases would change the revision, too.
         wait_until(lambda: not any(entry.lease for entry in kv.get_prefix("cli/")), "its leases to end", deadline_s=40)
     answers = ask(member, node, old.release)
-    if client is new and "fleet" in answers:
-        # One job has failed nine times on this machine. Up to 0.4.0, `workers()` does not show such failures.
-        broken = answers["fleet"]["fleet"]["workers"][0]
-        assert broken[0] == "broken:1"
-        broken[3] = 9
     assert ask(client, node, old.release) == answers
     client.replace(node)
     assert ask(client, node, old.release) == answers

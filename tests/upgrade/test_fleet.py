@@ -6,7 +6,6 @@ from contextlib import ExitStack
 import pytest
 
 import raftkv
-from raftkv.wire.versions import read_version
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
@@ -14,8 +13,6 @@ pytestmark = pytest.mark.integration
 
 @pytest.mark.parametrize("placer", ["old", "new"])
 def test_machines_of_both_versions_share_a_queue_and_a_pool(make_cluster, old, new, placer, tmp_path):
-    if read_version(old.release) < (0, 4, 0):
-        pytest.skip("the old version has no `job work`")
     (node,) = make_cluster(size=1).nodes
     new.start(node)
     versions = {"old": old, "new": new}

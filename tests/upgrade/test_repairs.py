@@ -16,10 +16,7 @@ SEVERAL_ELECTIONS_S = 6.0
 
 def launch(version, node):
     """Start a member that is not going to be ready, and wait until it answers or has ended."""
-    node.program = version.raftkv
-    node.environment.pop("PYTHONPATH", None)
-    node.environment.update(version.variables)
-    process = node.start()
+    process = version.launch(node)
     wait_until(lambda: process.exit_code is not None or node.status(), f"{node.name} to start", deadline_s=DEADLINE_S)
 
 
@@ -32,7 +29,7 @@ def test_an_acknowledged_write_survives(make_cluster, old, new, order):
     if order == "rollback, then repair":
         old.replace(victim)
         with raftkv.Client(cluster.endpoints, timeout=DEADLINE_S) as kv:
-            for node in (third, leader):  # two terms that version 0.1.0 does not copy to the file `vote`
+            for node in (third, leader):  # two terms that only the old version has stored
                 kv.move_leader(node.name)
     third.kill()
     with leader.connect() as connection:

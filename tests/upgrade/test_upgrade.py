@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.wire.versions import read_version
 from raftkv_jepsen.machines.cluster import SMALL_LOG
 from raftkv_jepsen.machines.process import Process
 from tests.compatibility.states import wait_equal
@@ -189,8 +188,6 @@ def test_members_are_upgraded_one_by_one_under_load(old_cluster, loads, old, new
 
 
 def test_members_and_then_the_dispatcher_are_upgraded_while_a_batch_job_runs(old_cluster, loads, old, new, tmp_path):
-    if read_version(old.release) < (0, 9, 0):
-        pytest.skip("the old version has no `job dispatch`")
     instant_slurm.install(tmp_path / "slurm")
     (tmp_path / "header.sh").write_text("#!/bin/bash\n")
     variables = {"RAFTKV_ENDPOINTS": old_cluster.endpoints, "RAFTKV_USER": ROOT[0], "RAFTKV_PASSWORD": ROOT[1]}
@@ -282,7 +279,6 @@ def test_a_member_that_was_removed_while_it_was_down_is_told_by_the_other_versio
 
 
 def test_the_console_shows_members_of_both_versions(old_cluster, new):
-    """Members of version 0.1 refuse the question for their figures, and nothing happens to them."""
     leader = old_cluster.leader()
     upgraded = old_cluster.others(leader)[0]
     new.replace(upgraded)

@@ -43,13 +43,17 @@ class Version:
         assert done.returncode == 0, f"{words} ended with {done.returncode}:\n{done.stderr}"
         return done.stdout
 
+    def launch(self, node):
+        """Starts a member on the data that it has, and does not wait for it."""
+        node.program = self.raftkv
+        node.environment.pop("PYTHONPATH", None)
+        node.environment.update(self.variables)
+        return node.start()
+
     def start(self, *nodes):
-        """Starts members, on the data that they have, and waits until they are ready."""
+        """Starts members, and waits until they are ready."""
         for node in nodes:
-            node.program = self.raftkv
-            node.environment.pop("PYTHONPATH", None)
-            node.environment.update(self.variables)
-            node.start()
+            self.launch(node)
         for node in nodes:
             node.wait_ready(DEADLINE_S)
             assert self.is_run_by(node), f"{node.name} runs another version"

@@ -48,9 +48,10 @@ from raftkv.server.support.repairs import data_error
 from raftkv.server.transport.addresses import split_address
 from raftkv.server.transport.tls import describe_tls_error
 from raftkv.wire import builders, causes
-from raftkv.wire.commands import OK, Answer, Command, error_of
+from raftkv.wire.commands import OK, Answer, Command, error_of, failure
 from raftkv.wire.layouts import Failure, view
 from raftkv.wire.protocol import AUTHENTICATE, CHANGE_MEMBERS, FORWARD, HELLO, MEMBERS, PREFACE, hello_options
+from raftkv.wire.versions import is_too_old, why_too_old
 
 log = logging.getLogger("raftkv.joining")
 
@@ -339,6 +340,9 @@ async def _ask(address: str, config: DaemonConfig, command: Command | None = Non
                 ):
                     break
                 if asked[0] == HELLO and commands[-1][0] == CHANGE_MEMBERS:
+                    # Such a cluster would add this member as a learner, and then never reach it.
+                    if is_too_old(version := answer[1]["version"]):
+                        return failure(Unsupported(why_too_old(answer[1]["member_name"], version)))
                     # The address that the leader advertises may be unreachable from here, or lead to something else.
                     commands[-1] = [FORWARD, None, False, 0, command]
             return answer
