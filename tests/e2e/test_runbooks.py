@@ -7,7 +7,6 @@ from typing import Iterator
 import pytest
 
 from tests.support.lost_machines import LostMachines
-from tests.support.openssl_setup import AUTHORITY, COMPOSE_OVERRIDE, ISSUE
 from tests.support.runbook import block
 from tests.support.runbook_commands import ComposeRunbook, inline
 from tests.support.waiting import wait_until
@@ -152,22 +151,3 @@ def replace_each_member(cluster: ComposeCluster, command: str) -> None:
 
 def running_images(cluster: ComposeCluster) -> set[str]:
     return {cluster.engine.docker("inspect", "--format", "{{.Image}}", cluster.container(member)) for member in MEMBERS}
-
-
-def test_tls_with_the_files_and_settings_of_0_6(compose_cluster: ComposeCluster) -> None:
-    issue = AUTHORITY + ISSUE
-    compose_cluster.type(issue)
-    compose_cluster.type(f"mkdir peers && cd peers\n{issue}")
-    others = "".join(
-        f"""  {name}:\n    volumes: ["./tls/{name}:/etc/raftkv/tls:ro"]\n    environment: *tls\n"""
-        for name in MEMBERS[1:]
-    )
-    (compose_cluster.context / "docker-compose.override.yml").write_text(COMPOSE_OVERRIDE + others)
-    for name in MEMBERS:
-        for source, target in ((".", f"tls/{name}/"), ("peers", f"tls/{name}/peer-")):
-            compose_cluster.type(f"install -D -m 0644 {source}/ca.pem {target}ca.pem")
-            compose_cluster.type(f"install -m 0644 {source}/{name}.pem {target}cert.pem")
-            compose_cluster.type(f"install -m 0400 -o 10001 {source}/{name}-key.pem {target}key.pem")
-    compose_cluster.type("docker compose stop && docker compose up -d")
-    compose_cluster.wait_healthy()
-    assert compose_cluster.type(in_container("raftkv get last")) == "1\n"

@@ -12,7 +12,7 @@ import pytest
 
 import raftkv
 from tests.support.in_process import run_in_process
-from tests.support.openssl_setup import AUTHORITY, COMPOSE_OVERRIDE, ISSUE
+from tests.support.openssl_setup import AUTHORITY, ISSUE, variables_for
 from tests.support.runbook import block, section
 from tests.support.waiting import wait_until
 
@@ -28,7 +28,7 @@ def shell(folder, commands):
 
 
 class Site:
-    """Three members with the variables of 0.6's compose example, and a folder of certificates for each."""
+    """Three members with certificates of openssl, and a folder of certificates for each."""
 
     def __init__(self, cluster, folder):
         self.cluster, self.folder = cluster, folder
@@ -38,8 +38,7 @@ class Site:
         self.tls = raftkv.Tls(*(str(folder / "first" / name) for name in ("ca.pem", "root.pem", "root-key.pem")))
         self.install("first", "")
         for node in cluster.nodes:
-            example = COMPOSE_OVERRIDE.replace("/etc/raftkv/tls", str(folder / node.name))
-            node.environment.update(re.findall(r'(RAFTKV_\w+): "?([^"\n]+)', example))
+            node.environment.update(variables_for(folder / node.name))
 
     def install(self, authority, prefix):
         for node in self.cluster.nodes:
@@ -125,7 +124,7 @@ def site(make_cluster, tmp_path):
     return Site(make_cluster(), tmp_path)
 
 
-def test_files_and_settings_of_0_6_work_and_admit_only_members(site):
+def test_certificates_of_two_own_cas_admit_only_members(site):
     site.install("second", "peer-")
     assert site.start_with_users() == "OK\n"
     assert "peer port" not in site.run("doctor")

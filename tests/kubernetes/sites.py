@@ -19,7 +19,6 @@ DEPLOY = PROJECT / "deploy/kubernetes/dispatcher"
 DEADLINE_S = 240
 GRACE_S = 40
 HOSTNAME = "kubernetes.io/hostname"
-RIGHTS_OF_0_9 = ("pods", "namespaces")
 
 
 class ThreadChild(subprocess.Popen):

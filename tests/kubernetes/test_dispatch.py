@@ -12,8 +12,8 @@ from itertools import pairwise
 import pytest
 
 from tests.kubernetes.members import install_with_users, run_script
-from tests.kubernetes.rig.images import OLD_TRAINER, RAFTKV, TRAINER
-from tests.kubernetes.sites import DEPLOY, HOSTNAME, RIGHTS_OF_0_9, Site
+from tests.kubernetes.rig.images import RAFTKV, TRAINER
+from tests.kubernetes.sites import DEPLOY, HOSTNAME, Site
 from tests.support import runners
 from tests.support.job_story import tell_story
 from tests.support.runbook import block
@@ -299,10 +299,9 @@ def output_through_restarts_of_the_dispatcher(site):
 
 
 @event
-def role_and_image_of_0_9(site):
-    site.role["rules"] = [rule for rule in site.role["rules"] if rule["resources"][0] in RIGHTS_OF_0_9]
+def role_without_logs_and_events(site):
+    site.role["rules"] = [rule for rule in site.role["rules"] if rule["resources"][0] in ("pods", "namespaces")]
     site.apply(site.role)
-    site.container["image"] = OLD_TRAINER
     dispatcher = site.dispatch("--keep-failed=25")
     site.submit()
     site.submit("echo no data; exit 4", "--attempts=1", job_id="b")

@@ -28,8 +28,6 @@ def slurm(request):
 @pytest.fixture
 def shell(slurm, healthy, tmp_path):
     """Starts a script in the test's folder, as on a login node."""
-    (tmp_path / "examples").mkdir()
-    (tmp_path / "examples/slurm").symlink_to(PROJECT / "tests/slurm/copied_example")
     with ExitStack() as stack:
         yield Login(tmp_path, stack, {"RAFTKV_ENDPOINTS": healthy.endpoints, **slurm.variables}, slurm.prefix).start
     for log in sorted(tmp_path.glob("*.out")):

@@ -132,14 +132,14 @@ def test_interruptions(slurm, shell, jobs, steps):
     assert not wrong, "\n".join(map(str, wrong))
 
 
-def test_a_change_over_an_outage_and_a_lost_node(slurm, shell, jobs, steps, healthy):
-    example = shell("exec python examples/slurm/dispatcher.py train --interval 1")
+def test_a_restart_during_an_outage_and_a_lost_node(slurm, shell, jobs, steps, healthy):
+    first = shell(DISPATCH)
     jobs.submit("python trainer.py 1", job_id="old", resources={"gpu": 4}, attempts=1)
-    wait_for_slurm(lambda: steps("old"), "the example's run")
+    wait_for_slurm(lambda: steps("old"), "the first dispatcher's run")
     slurm("scontrol", "update", "PartitionName=all", "State=DOWN")
     jobs.submit("echo ran >> pending.steps", job_id="pending")
-    wait_for_slurm(lambda: "PENDING" in jobs.explain("pending"), "the example's pending batch job")
-    example.kill()
+    wait_for_slurm(lambda: "PENDING" in jobs.explain("pending"), "the first dispatcher's pending batch job")
+    first.kill()
     jobs.submit("python trainer.py", job_id="lost", resources={"gpu": 4})
 
     for node in healthy.nodes:
@@ -153,7 +153,7 @@ def test_a_change_over_an_outage_and_a_lost_node(slurm, shell, jobs, steps, heal
     slurm.nodes[node].kill()
     slurm("scontrol", "update", f"NodeName={node}", "State=DOWN", "Reason=off")
     assert steps("old") == ["began"]
-    slurm("scancel", "--name=raftkv:train:old")
+    slurm("scancel", batch_of(jobs.show("old")))
     assert [jobs.wait(name, DEADLINE_S).attempt for name in ("old", "lost")] == [1, 2]
     assert [steps(name) for name in ("old", "lost", "pending")] == [SAVED, ["began", "resumed"], ["ran"]]
     assert "lost its node" in notes(jobs.show("lost")) and jobs.show("lost").failed_on == [node]

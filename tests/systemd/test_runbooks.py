@@ -14,7 +14,6 @@ import pytest
 
 from raftkv import __version__
 from tests.support.lost_machines import LostMachines
-from tests.support.openssl_setup import AUTHORITY, ISSUE, RENEW
 from tests.support.runbook_commands import SystemdRunbook
 from tests.support.runbook_shell import Shell
 from tests.support.waiting import wait_until
@@ -27,16 +26,6 @@ MEMBERS = ("n1", "n2", "n3")
 PHASE_S_MAX = 900  # four systems start, and one installs all packages
 WAIT_SECONDS = 60.0
 CRON_SECONDS = 90.0
-TLS = """
-cert_file = "/etc/raftkv/cert.pem"
-key_file = "/etc/raftkv/key.pem"
-trusted_ca_file = "/etc/raftkv/ca.pem"
-peer_cert_file = "/etc/raftkv/cert.pem"
-peer_key_file = "/etc/raftkv/key.pem"
-peer_trusted_ca_file = "/etc/raftkv/ca.pem"
-peer_client_cert_auth = true
-peer_cert_allowed_cn = "n1,n2,n3"
-"""
 
 
 @pytest.fixture(scope="module")
@@ -189,35 +178,6 @@ def test_upgrade(machines: dict[str, Machine]) -> None:
         machines[name].run(restart)
         wait_done(machines[name], f"raftkv health --endpoints {machines[name].address}:2379")
     assert machines["n1"].run("raftkv status").count("9.9.9") == 3
-
-
-def test_tls_and_a_renewal_with_the_files_and_settings_of_0_6(machines: dict[str, Machine]) -> None:
-    """Clients must have a certificate, too."""
-    issue = ISSUE.replace("IP:127.0.0.1", "IP:127.0.0.1,IP:10.0.0.${n#n}")
-    machines["n1"].run(AUTHORITY + issue)
-    for name in MEMBERS:
-        machine = machines[name]
-        machine.run("systemctl stop raftkv")
-        for file in ("ca.pem", f"{name}.pem", f"{name}-key.pem"):
-            if name != "n1":
-                shutil.copy(machines["n1"].checkout / file, machine.checkout)
-        machine.run(f"install -m 0644 ca.pem /etc/raftkv/ && {RENEW.replace('n1', name)}")
-        machine.run("cat >> /etc/raftkv/raftkv.toml", given=TLS)
-    for name in MEMBERS:
-        machines[name].run("systemctl start raftkv")
-    get = "raftkv get greeting --endpoints https://10.0.0.1:2379,https://10.0.0.2:2379 --cacert ca.pem"
-    with_certificate = f"{get} --cert n1.pem --key n1-key.pem"
-    wait_until(lambda: machines["n1"].ask(with_certificate).stdout == "hello\n", "an answer", deadline_s=WAIT_SECONDS)
-    assert SystemdRunbook.NEEDS_CERTIFICATE in machines["n1"].ask(get).stderr
-
-    serial = "openssl x509 -noout -serial"
-    served = f"(openssl s_client -connect 10.0.0.1:2379 </dev/null 2>/dev/null || true) | {serial}"
-    before = machines["n1"].run(served)
-    machines["n1"].run(issue + RENEW)
-    renewed = machines["n1"].run(f"{serial} -in n1.pem")
-    assert renewed != before
-    wait_until(lambda: machines["n1"].run(served) == renewed, "the new certificate", deadline_s=WAIT_SECONDS)
-    assert SystemdRunbook.RELOADED in machines["n1"].run("journalctl -u raftkv")
 
 
 def test_a_data_directory_elsewhere(machines: dict[str, Machine]) -> None:

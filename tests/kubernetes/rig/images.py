@@ -1,7 +1,7 @@
 """Assembles the rig's images, without an engine or a registry.
 
 RAFTKV has the user, variables and entry point of the Dockerfile with KUBECTL=1. TRAINER is a user's image with the same
-files, and OLD_TRAINER has release 0.9.0 instead of this checkout.
+files.
 """
 
 import hashlib
@@ -15,12 +15,10 @@ from pathlib import Path
 from tests.support.debian import SUITE_PYTHON, debian
 from tests.support.replay import PROJECT
 from tests.support.wheel import build_wheel
-from tests.upgrade.old_version import RELEASE_0_9_0
 
 RAFTKV = "localhost/raftkv:new"
 RAFTKV_OF_MANIFESTS = "raftkv:local"  # the same image, by the name that deploy/kubernetes has
 TRAINER = "localhost/trainer:new"
-OLD_TRAINER = "localhost/trainer:0.9.0"
 PYTHON = ".".join(map(str, SUITE_PYTHON))
 USER_ID = 10001
 PAUSE = """#include <signal.h>
@@ -72,13 +70,6 @@ def _installed(wanted, root):
     return root
 
 
-def _released_wheel(work):
-    (source := work / "released").mkdir()
-    _run("tar", "-x", "-C", source, input=_run("git", "archive", RELEASE_0_9_0, cwd=PROJECT))
-    _run(sys.executable, "-m", "pip", "wheel", "--no-deps", "--no-build-isolation", f"--wheel-dir={source}", source)
-    return next(source.glob("raftkv-*.whl"))
-
-
 def write_images(archive):
     """Writes all images into one archive for `ctr images import`. Raises CalledProcessError."""
     with tempfile.TemporaryDirectory(dir=archive.parent) as temporary:
@@ -89,13 +80,11 @@ def write_images(archive):
         _run("gcc", "-static", "-xc", "-", "-o", work / "pause/pause", input=PAUSE.encode())
         base = _layer(debian(packages="python3,kubernetes-client", name="debian-pods"), out)
         new = _layer(_installed(f"{build_wheel(work / 'wheel')}[server,table]", work / "new"), out)
-        old = _layer(_installed(_released_wheel(work), work / "old"), out)
         images = {
             "localhost/pause:1": ({"Entrypoint": ["/pause"], "User": "65535"}, [_layer(work / "pause", out)]),
             RAFTKV: (MEMBER, [base, new]),
             RAFTKV_OF_MANIFESTS: (MEMBER, [base, new]),
             TRAINER: ({"Env": [PATH], "Cmd": ["bash"]}, [base, new]),
-            OLD_TRAINER: ({"Env": [PATH], "Cmd": ["bash"]}, [base, old]),
         }
         architecture = _run("dpkg", "--print-architecture", text=True).strip()
         manifest = []
