@@ -1,17 +1,18 @@
-"""The requests of health checks: a minimal HTTP client on a plain socket, and the handshake of the native protocol.
-
-Importing http.client would take longer than the request. The responses are short and end with the connection.
-"""
+"""The requests of health checks: a GET of HTTP, and the handshake of the native protocol."""
 
 import threading
 import time
-from typing import Callable, NamedTuple, Sequence, TypeVar
+from contextlib import closing
+from typing import TYPE_CHECKING, Callable, Mapping, NamedTuple, Sequence, TypeVar
 
 from raftkv.client.sansio.endpoints import Handshake, split_address
 from raftkv.client.sansio.protocol import ClientProtocol
-from raftkv.client.threads.connection import BlockingConnection, open_socket
+from raftkv.client.threads.connection import BlockingConnection, open_socket, remaining_s
 from raftkv.client.tls import TlsConnector
 from raftkv.errors import RaftKVError
+
+if TYPE_CHECKING:
+    from http.client import HTTPConnection
 
 Reply = TypeVar("Reply")
 
@@ -37,11 +38,19 @@ def probe(
 
     `credentials`: for HTTP Basic, in base64.
     """
+    from http.client import HTTPConnection, HTTPException  # It loads ssl, which `raftkv lock` has to start without.
+
+    headers = {"Connection": "close"} | ({} if credentials is None else {"Authorization": f"Basic {credentials}"})
     began = time.monotonic()
     try:
-        status, text = exchange(endpoint, path, began + timeout_seconds, tls, credentials)
+        with closing(HTTPConnection(*split_address(endpoint))) as connection:
+            # This socket has the client's TLS, and its name is resolved within the timeout.
+            connection.sock = open_socket(endpoint, began + timeout_seconds, tls)
+            status, text = get(connection, path, headers, began + timeout_seconds)
     except TimeoutError:
         status, text = 0, f"no answer within {timeout_seconds:g} s"
+    except HTTPException:
+        status, text = 0, "the response is not HTTP"
     except OSError as error:
         status, text = 0, (error.strerror or str(error)).lower()
     return ProbeReply(status, text, time.monotonic() - began)
@@ -76,28 +85,17 @@ def ask_all(endpoints: Sequence[str], ask: Callable[[str], Reply]) -> dict[str, 
     return {endpoint: replies[endpoint] for endpoint in endpoints}
 
 
-def exchange(
-    endpoint: str, path: str, deadline: float, tls: TlsConnector | None, credentials: str | None = None
-) -> tuple[int, str]:
-    host, port = split_address(endpoint)
-    with open_socket(endpoint, deadline, tls) as connection:
-        authorization = "" if credentials is None else f"Authorization: Basic {credentials}\r\n"
-        request = f"GET {path} HTTP/1.1\r\nHost: {host}:{port}\r\n{authorization}Connection: close\r\n\r\n"
-        connection.sendall(request.encode("ascii"))
-        reply = bytearray()
-        while len(reply) < REPLY_BYTES_MAX:
-            remaining = deadline - time.monotonic()
-            if remaining <= 0:
-                raise TimeoutError
-            connection.settimeout(remaining)
-            data = connection.recv(4096)
-            if not data:
-                break
-            reply += data
-    if len(reply) >= REPLY_BYTES_MAX:
-        return 0, f"the response has reached the limit of {REPLY_BYTES_MAX:,} bytes"
-    head, _, body = bytes(reply).partition(b"\r\n\r\n")
-    words = head.split(b" ", 2)
-    if not head.startswith(b"HTTP/1.") or len(words) < 3 or not words[1].isdigit():
-        return 0, "the response is not HTTP"
-    return int(words[1]), body.decode("utf-8", "replace")
+def get(connection: "HTTPConnection", path: str, headers: Mapping[str, str], deadline: float) -> tuple[int, str]:
+    """The status and the text of a ProbeReply. Raises OSError and HTTPException."""
+    sock, body = connection.sock, bytearray()
+    sock.settimeout(remaining_s(deadline))
+    connection.request("GET", path, headers=headers)
+    with connection.getresponse() as response:
+        while not response.isclosed() and response.length != 0:
+            sock.settimeout(remaining_s(deadline))  # A body that arrives slowly must not outlast the deadline.
+            body += response.read1(REPLY_BYTES_MAX)
+            if len(body) >= REPLY_BYTES_MAX:
+                return 0, f"the response has reached the limit of {REPLY_BYTES_MAX:,} bytes"
+    if response.length:
+        return 0, "the connection was closed in the middle of the response"
+    return response.status, body.decode("utf-8", "replace")

@@ -81,6 +81,20 @@ def test_a_response_that_is_too_large_is_not_cut_short_in_silence(servers, monke
     assert (reply.status, reply.text) == (0, "the response has reached the limit of 1,000 bytes")
 
 
+@pytest.mark.parametrize(
+    ("rest", "status", "text"),
+    [
+        (b"Transfer-Encoding: chunked\r\n\r\n1\r\no\r\n1\r\nk\r\n0\r\n\r\n", 200, "ok"),
+        (b"Content-Length: 2\r\n\r\nok", 200, "ok"),
+        (b"Content-Length: 0\r\n\r\n", 200, ""),
+        (b"Content-Length: 9\r\n\r\nok", 0, "the connection was closed in the middle of the response"),
+    ],
+)
+def test_a_body_is_read_as_its_headers_say(servers, rest, status, text):
+    servers.append(Server(b"HTTP/1.1 200 OK\r\n" + rest))
+    assert probe(servers[0].endpoint, "/readyz", TIMEOUT_SECONDS)[:2] == (status, text)
+
+
 def test_a_silent_server_times_out():
     with socket.create_server(("127.0.0.1", 0)) as silent:
         reply = probe(f"127.0.0.1:{silent.getsockname()[1]}", "/readyz", 0.05)
