@@ -1,14 +1,15 @@
 """What the command line reads: files and standard input, as bytes or as text.
 
-Text is decoded in the forms in which editors save it (raftkv/common/input_text.py). The size limits here only protect
+Text is decoded in the forms in which editors save it (raftkv/common/text_files.py). The size limits here only protect
 this process from huge input; the cluster enforces the real limits.
 """
 
 import sys
 from contextlib import nullcontext
-from typing import IO, Iterator
+from io import BufferedIOBase
+from typing import Iterable, Iterator, cast
 
-from raftkv.common.input_text import decode_lines, decode_text
+from raftkv.common.text_files import decode_chunks, decode_text, refuse_nul
 from raftkv_cli.exit_codes import Failed
 
 BYTES_MAX = 64 * 1024 * 1024
@@ -30,12 +31,12 @@ def read_bytes(name: str = "-", *, bytes_max: int = BYTES_MAX) -> bytes:
 
 
 def read_text(name: str = "-", *, bytes_max: int = BYTES_MAX) -> str:
-    """The text of a file, or of standard input for `-`. Raises Failed and OSError."""
+    """The commands or the script in a file, or in standard input for `-`. Raises Failed and OSError."""
     return as_text(read_bytes(name, bytes_max=bytes_max), source(name))
 
 
 def read_line() -> str:
-    """The next line of standard input; empty at its end. Raises Failed."""
+    """The next line that a user types; empty at the end of the input. Raises Failed."""
     data = standard_input().readline(LINE_BYTES_MAX + 1)
     if len(data) > LINE_BYTES_MAX:
         raise Failed(f"{source('-')} has a line of more than {LINE_BYTES_MAX} bytes, the maximum")
@@ -46,12 +47,30 @@ def read_lines(name: str = "-") -> Iterator[tuple[int, str]]:
     """The numbered lines of a file of any size, or of standard input for `-`. Raises Failed and OSError."""
     with nullcontext(standard_input()) if name == "-" else open_file(name) as file:
         try:
-            yield from decode_lines(iter(lambda: file.read(CHUNK_BYTES), b""), LONG_LINE_CHARACTERS_MAX)
+            texts = decode_chunks(iter(lambda: file.read1(CHUNK_BYTES), b""))
+            for number, line in enumerate(split_lines(texts, LONG_LINE_CHARACTERS_MAX), 1):
+                yield number, refuse_nul(line, number).removeprefix("\ufeff")  # Joined files have several marks.
         except ValueError as error:
             raise Failed(f"{source(name)}: {error}") from None
 
 
-def open_file(name: str) -> IO[bytes]:
+def split_lines(texts: Iterable[str], characters_max: int) -> Iterator[str]:
+    """The lines of a text that comes in pieces, without their ends. Raises ValueError for one that is too long."""
+    number, pieces, length = 1, list[str](), 0
+    for text in texts:
+        for index, piece in enumerate(text.split("\n")):
+            if index:
+                yield "".join(pieces)
+                number, pieces, length = number + 1, [], 0
+            pieces.append(piece)
+            length += len(piece)
+            if length > characters_max:
+                raise ValueError(f"line {number} has more than {characters_max} characters, the maximum")
+    if length:
+        yield "".join(pieces)
+
+
+def open_file(name: str) -> BufferedIOBase:
     """Opens a file for reading. Raises OSError, or Failed if its message would print content given as the name."""
     try:
         return open(name, "rb")
@@ -64,15 +83,15 @@ def open_file(name: str) -> IO[bytes]:
 
 def as_text(data: bytes, name: str) -> str:
     try:
-        return decode_text(data)
+        return refuse_nul(decode_text(data))
     except ValueError as error:
         raise Failed(f"{name}: {error}") from None
 
 
-def standard_input() -> IO[bytes]:
+def standard_input() -> BufferedIOBase:
     if sys.stdin is None:
         raise Failed("standard input is closed")
-    return sys.stdin.buffer
+    return cast(BufferedIOBase, sys.stdin.buffer)
 
 
 def source(name: str) -> str:

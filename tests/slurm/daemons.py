@@ -46,7 +46,7 @@ PartitionName=low Nodes=ALL PriorityTier=1 GraceTime=20
 PartitionName=urgent Nodes=ALL PriorityTier=2 PreemptMode=OFF
 """
 NODE = "NodeName={} NodeHostname=localhost NodeAddr=127.0.0.1 Port={} CPUs={} RealMemory=4096 Gres=gpu:4"
-TRIXIE_PACKAGES = "slurmctld,slurmd,slurm-client,munge,python3,python3-msgpack,procps"
+TRIXIE_PACKAGES = "slurmctld,slurmd,slurm-client,munge,python3,python3-msgpack,python3-webencodings,procps"
 # It runs in a mount namespace of its own, so no mount outlives it.
 ENTER = """root=$1; project=$2; shift 2
 for path in /dev /proc /sys "${TMPDIR:-/tmp}" "$project"; do

@@ -22,8 +22,6 @@ from tests.support.runbook_commands import (
 PROJECT = Path(__file__).resolve().parents[2]
 # What the tests expect in a log or an error, by the file that says it.
 EXPECTED = {
-    SystemdRunbook.RELOADED: "raftkv/server/transport/tls.py",
-    SystemdRunbook.NEEDS_CERTIFICATE: "raftkv/client/sansio/call_errors.py",
     SystemdRunbook.NOT_WRITABLE: "raftkv/server/support/repairs.py",
 }
 

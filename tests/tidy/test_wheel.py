@@ -41,5 +41,5 @@ def test_the_script_and_the_licence_are_in_it(wheel: zipfile.ZipFile) -> None:
     assert "Apache License" in wheel.read(texts["LICENSE"]).decode()
     metadata = wheel.read(texts["METADATA"]).decode()
     required = [line for line in metadata.splitlines() if line.startswith("Requires-Dist:") and "extra ==" not in line]
-    assert len(required) == 1, "the client and the command line need msgpack alone"
-    assert "msgpack" in required[0]
+    names = [line.removeprefix("Requires-Dist: ").partition(">=")[0] for line in required]
+    assert names == ["msgpack", "webencodings"], "the client and the command line need nothing else"

@@ -4,7 +4,7 @@ import os
 import sys
 
 from raftkv_cli.exit_codes import UsageError
-from raftkv_cli.input import read_line
+from raftkv_cli.input import read_lines
 
 TERMINAL = "/dev/tty" if os.name == "posix" else "CONIN$"
 
@@ -32,10 +32,9 @@ def new_password(user: str) -> str:
     Prompts twice on a terminal, otherwise reads a line from standard input. Raises UsageError and Failed.
     """
     if sys.stdin is None or not sys.stdin.isatty():
-        line = read_line()
-        if not line:
+        _, password = next(read_lines(), (0, None))
+        if password is None:
             raise UsageError("standard input has no password: write it there as one line, or use --new-user-password")
-        password = line.removesuffix("\n")
         if password != password.strip():
             raise UsageError(
                 "the password on standard input starts or ends with a blank: remove it, "

@@ -29,8 +29,9 @@ def test_the_same_text(cli, recording_cluster, data):
     ("data", "facts"),
     [
         (b"a = 1\nb = 'gr\xf6\xdfe'\n", ["line 2", "0xf6"]),
-        (CLEAN.encode("utf-16-le"), ["line 1", "UTF-16", "byte-order mark"]),
-        (b"\xff\xfea", ["UTF-16"]),
+        (CLEAN.encode("utf-16-le"), ["line 1", "0xf6"]),
+        ("a = 1".encode("utf-16-le"), ["line 1", "UTF-16", "byte-order mark"]),
+        (b"\xff\xfea", ["line 1", "UTF-16-LE"]),
         (b"a\n\0", ["line 2", "NUL"]),
     ],
 )
@@ -38,6 +39,28 @@ def test_other_encodings_are_named(cli, recording_cluster, data, facts):
     code, _, stderr = cli("txn", stdin=data)
     assert code == 1 and mentions(stderr, "UTF-8", *facts)
     assert "b = " not in stderr
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("end", ["", "\n", "\r\n"])
+def test_the_same_password(cli, recording_cluster, encoding, end):
+    assert cli("user", "add", "ann", stdin=f"gehéim{end}".encode(encoding)).code == 0
+    assert ("user_add", {"name": "ann", "password": "gehéim"}) in [asked[:2] for asked in recording_cluster.asked]
+
+
+@pytest.mark.parametrize(("data", "fact"), [(b"# \xe9\n", "0xe9"), ("#!/bin/bash\n".encode("utf-16-le"), "NUL")])
+def test_a_template_that_is_no_text_is_named(cli, recording_cluster, tmp_path, data, fact):
+    (tmp_path / "header.sh").write_bytes(data)
+    code, _, stderr = cli("job", "dispatch", "slurm", str(tmp_path / "header.sh"))
+    assert code == 1 and "header.sh" in stderr and mentions(stderr, "line 1", fact, "UTF-8")
+
+
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("words", [["-"], ["--lines"], ["--sweep", "s"]])
+def test_no_command_is_submitted_with_nul_bytes(cli, recording_cluster, words, encoding):
+    code, _, stderr = cli("job", "submit", *words, stdin="echo a\n".encode(encoding))
+    assert code == 1 and mentions(stderr, "standard input", "NUL", "UTF-8")
+    assert recording_cluster.kv.jobs("jobs").list() == []
 
 
 @pytest.mark.parametrize(("text", "name"), [(" prod \r\n", "prod"), ("\ufeffprod", "prod"), ('"', '"')])

@@ -7,11 +7,12 @@ from itertools import count
 import pytest
 
 import raftkv
-from raftkv.common.input_text import decode_lines
 from raftkv.common.limits import MIB
+from raftkv.common.text_files import decode_chunks
 from raftkv.errors import NoSpace, OutcomeUnknown, Unreachable
 from raftkv.wire.commands import TXN
 from raftkv_cli import progress
+from raftkv_cli.input import split_lines
 from tests.support.cases import first_quick
 from tests.support.recording_cluster import Cluster
 
@@ -187,17 +188,26 @@ def test_files_as_editors_save_them(cli, recording_cluster, tmp_path, encoding, 
     assert cli("import", str(tmp_path / "keys")).code == 0
     assert stored(recording_cluster) == {b"a": "é\u2028😀".encode(), b"b": b"2"}
     chunks = (data[start : start + 3] for start in range(0, len(data), 3))
-    assert [*decode_lines(chunks, 100)] == [*enumerate(texts, 1)]
+    assert [*split_lines(decode_chunks(chunks), 100)] == texts
 
 
-def test_a_compressed_file_is_called_that():
-    with pytest.raises(ValueError, match="unpack it first"):
-        next(decode_lines(iter([gzip.compress(b"{}")]), 100))
+def test_files_that_were_joined_keep_their_keys(cli, recording_cluster):
+    parts = [f'{{"key": "{key}", "value": "1"}}\r\n'.encode("utf-8-sig") for key in "ab"]
+    assert cli("import", stdin=b"".join(parts)).code == 0
+    assert stored(recording_cluster) == {b"a": b"1", b"b": b"1"}
+
+
+@pytest.mark.parametrize("data", [gzip.compress(GOOD), GOOD.decode().encode("utf-32"), b"\xff\xfe{\0\0\xd8}\0"])
+def test_a_file_that_cannot_be_decoded_is_named(cli, recording_cluster, tmp_path, data):
+    (tmp_path / "keys").write_bytes(data)
+    code, _, errors = cli("import", str(tmp_path / "keys"))
+    assert (code, stored(recording_cluster)) == (1, {})
+    assert f"{tmp_path}/keys: line 1 " in errors and "save it as UTF-8" in errors
 
 
 def test_a_line_without_an_end_is_not_read_for_ever():
     with pytest.raises(ValueError, match="line 1 has more than 100 characters"):
-        next(decode_lines(iter(lambda: b"xx", b""), 100))
+        next(split_lines(iter(lambda: "xx", ""), 100))
 
 
 def test_the_json_of_get_is_accepted(cli, recording_cluster):
