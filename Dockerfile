@@ -6,8 +6,8 @@
 #     --build-arg BASE_IMAGE=my-base --build-arg WHEELS=dist/wheels .   needs none, see docs/reference/operations.md
 #
 # The base provides python3 (3.13 or newer) with venv; both stages use the same one, because the environment's interpreter
-# is a link into it. 3.14 is the version that the tests run on.
-ARG BASE_IMAGE=python:3.14-slim-bookworm
+# is a link into it. Members need no library that lacks a build for the newest Python.
+ARG BASE_IMAGE=python:3.15-slim-trixie
 
 FROM ${BASE_IMAGE} AS build
 # The classic builder leaves this stage behind: docker image prune --filter label=raftkv.stage=build

@@ -4,6 +4,7 @@ Needs a Docker engine; without one RAFTKV_E2E_ENGINE=1 (as root) has one install
 that it is skipped. There is no registry in it: the base image comes from debootstrap, wheels are built outside.
 """
 
+import json
 import time
 from typing import Iterator
 
@@ -12,6 +13,7 @@ import pytest
 from tests.support.waiting import wait_until
 
 from .harness.compose import MEMBERS, ComposeCluster
+from .harness.images import PYTHON_VERSION
 from .harness.writing import Writing
 
 # An election takes up to two timeouts of 1 to 2 s after a silent loss, and an attempt that hangs has a deadline of its
@@ -64,6 +66,16 @@ def test_container_is_as_small_in_rights_as_promised(compose_cluster: ComposeClu
     )
     tools = compose_cluster.engine.docker("exec", container, "sh", "-c", "command -v gcc make pip || true")
     assert "/opt/raftkv" not in tools, "nothing in the environment builds or installs"
+
+
+def test_members_run_compiled_on_the_python_of_the_dockerfile(compose_cluster: ComposeCluster) -> None:
+    def run(*words: str) -> str:
+        return compose_cluster.engine.docker("exec", compose_cluster.container("n1"), *words)
+
+    assert run("python3", "-V").startswith(f"Python {PYTHON_VERSION}.")
+    assert [row["build"].partition(",")[0] for row in json.loads(run("raftkv", "status", "-o", "json"))] == [
+        "compiled"
+    ] * 3
 
 
 def test_stopped_leader_is_replaced_and_catches_up(compose_cluster: ComposeCluster) -> None:

@@ -1,12 +1,17 @@
-"""The image under test, made as a site without a registry makes it: a base from debootstrap, wheels built outside."""
+"""The image under test, made as a site without a registry makes it: a base from debootstrap, wheels built outside.
+
+The base gets a copy of the Python that the Dockerfile's own base has, because Debian's is an older one.
+"""
 
 import os
+import re
 import shutil
 import subprocess
-import sys
+import tempfile
 from pathlib import Path
 
-from tests.support.debian import OLDEST_PYTHON, SUITE, debian
+from tests.support.debian import SUITE, debian
+from tests.support.replay import PROJECT
 
 from .engine import Engine, EngineUnavailable, install, run
 
@@ -27,13 +32,14 @@ CONTEXT = (
     "deploy",
 )
 WHEELS = "dist/wheels"
+(PYTHON_VERSION,) = re.findall(r"ARG BASE_IMAGE=python:([\d.]+)-", (PROJECT / "Dockerfile").read_text())
+PYTHON = PROJECT / f".venv/python{PYTHON_VERSION}/bin/python"
 
 
 def make_context(project: Path, directory: Path) -> None:
     """A build context in `directory`: the project's own files and, under dist/wheels, everything that pip will need."""
-    python = sys.executable if BASE_IMAGE in os.environ else str(OLDEST_PYTHON)
-    if not os.path.exists(python):
-        raise EngineUnavailable(f"wheels for {SUITE} need its Python: make oldest, or name an image in {BASE_IMAGE}")
+    if not PYTHON.exists():
+        raise EngineUnavailable(f"the image's wheels need Python {PYTHON_VERSION}: make newest")
     for name in CONTEXT:
         source = project / name
         if source.is_dir():
@@ -44,27 +50,32 @@ def make_context(project: Path, directory: Path) -> None:
     # Outside of the context, because a build leaves build/ and *.egg-info behind.
     source = directory.parent / f"{directory.name}-source"
     shutil.copytree(directory, source)
-    pip = ["env", "RAFTKV_COMPILE=1", "RAFTKV_COMPILE_LEVEL=0", python, "-m", "pip"]
+    pip = ["env", "RAFTKV_COMPILE=1", "RAFTKV_COMPILE_LEVEL=0", str(PYTHON), "-m", "pip"]
     run([*pip, "wheel", "-q", "--wheel-dir", str(wheels), f"{source}[server,table]"])
     shutil.rmtree(source)
 
 
 def base_image(engine: Engine) -> str:
-    """The name of an image with Python: the one in RAFTKV_E2E_BASE_IMAGE, else a minimal Debian made here."""
+    """The name of an image with that Python: the one in RAFTKV_E2E_BASE_IMAGE, else a minimal Debian made here."""
     named = os.environ.get(BASE_IMAGE)
     if named:
         return named
+    installation = PYTHON.resolve().parents[1]
+    if installation.is_relative_to("/usr"):
+        raise EngineUnavailable(f"the system's own Python cannot be copied into a base: name an image in {BASE_IMAGE}")
     install(("debootstrap",), ("debootstrap",))
     try:
         root = debian()
     except subprocess.CalledProcessError as error:
         raise EngineUnavailable(f"debootstrap failed: {error.stdout.strip()[-300:]}") from error
     excluded = [f"--exclude=./{path}/*" for path in LEFT_OUT]
-    with subprocess.Popen(
-        ["tar", "-C", str(root), "--numeric-owner", *excluded, "-c", "."], stdout=subprocess.PIPE
-    ) as tar:
-        command = ["docker", "import", "-", BASE_TAG]
-        subprocess.run(command, stdin=tar.stdout, env=engine.environment, capture_output=True, check=True)
+    with tempfile.TemporaryDirectory() as links:
+        Path(links, "usr/local/bin").mkdir(parents=True)
+        Path(links, "usr/local/bin/python3").symlink_to(PYTHON.resolve())
+        trees = ["-C", root, ".", "-C", "/", installation.relative_to("/"), "-C", links, "usr/local/bin/python3"]
+        with subprocess.Popen(["tar", "--numeric-owner", *excluded, "-c", *trees], stdout=subprocess.PIPE) as tar:
+            command = ["docker", "import", "-", BASE_TAG]
+            subprocess.run(command, stdin=tar.stdout, env=engine.environment, capture_output=True, check=True)
     assert tar.returncode == 0, "tar read the whole base"
     return BASE_TAG
 
