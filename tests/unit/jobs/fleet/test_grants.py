@@ -305,21 +305,23 @@ async def test_a_large_job_starts_although_the_small_jobs_behind_it_could_use_up
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("queues", [("q",), ("q", "other")])
-def test_shares_hold_on_one_model_while_another_is_idle(monkeypatch, queues):
+@pytest.mark.parametrize(("queues", "seconds"), [(("q",), 30), (("q", "other"), 120)])
+def test_shares_hold_on_one_model_while_another_is_idle(monkeypatch, queues, seconds):
+    """With the placers of two queues, the share of single half minutes varies from 0.70 to 0.76."""
+
     async def scenario(site):
         await pool_of(site, {"gpu": 12}, share=True, tenant_weights={"a": 3, "b": 1})
         for tenant, queue in zip("ab", queues * 2, strict=False):
-            jobs = [job(f"{tenant}{n}", 7 + n % 5, gpu=1, model="a100", tenant=tenant) for n in range(60)]
+            jobs = [job(f"{tenant}{n}", 7 + n % 5, gpu=1, model="a100", tenant=tenant) for n in range(30 + seconds)]
             await site.kv.jobs(queue).submit_all(jobs)
         await with_machines(site, "m1", "m2", resources=A100, pool="p", queues=queues)
         await with_machines(site, "t", resources=T4, pool="p", queues=queues)
         await asyncio.sleep(15)
         used = Counter()
-        for _ in range(30):
+        for _ in range(seconds):
             await asyncio.sleep(1)
             used.update(run.job.tenant for run in site.running)
-        assert used.total() > 0.9 * 8 * 30
+        assert used.total() > 0.9 * 8 * seconds
         assert used["a"] / used.total() == pytest.approx(0.75, abs=0.03)
 
     live(monkeypatch, scenario)
