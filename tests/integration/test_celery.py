@@ -266,7 +266,7 @@ def test_of_three_beats_one_sends_each_task_once(tasks, kv, start):
     wait_until(lambda: ticks() >= before + 3, "another leader", deadline_s=30)
     for each in beats:
         each.stop()
-    (entry,) = kv.get_prefix("celery/beat/runs/")
+    (entry,) = (pair for pair in kv.get_prefix("celery/beat/apps/") if b"/runs/" in pair.key)
     sent = json.loads(entry.value)["total_run_count"]
     wait_until(lambda: ticks() >= sent - 1, "the last tick", seen=ticks)
     assert ticks() <= sent <= time.monotonic() - begun_at + 1

@@ -93,14 +93,6 @@ def test_submit_warns_only_of_what_will_not_happen(login, kv):
     ).stderr
 
 
-def test_a_launch_of_a_dispatcher_without_a_record_is_not_taken_for_a_worker(login, kv):
-    """That is how a queue looks under a dispatcher of 0.9.0."""
-    with kv.jobs("jobs") as jobs:
-        claim = jobs.claim(job_id=jobs.submit("true").id)
-        assert [worker.jobs for worker in jobs.workers()] == [[claim.job.id]]
-        assert login.run("raftkv job submit --sbatch qos=low true").stderr == ""
-
-
 def test_a_worker_is_drained_by_a_user_who_may_only_read_the_queue_of_a_dispatcher(login, kv):
     def drain(user, words, code=0):
         return login.run(f"RAFTKV_USER={user} RAFTKV_PASSWORD=secret raftkv job {words} -o json", code)

@@ -370,7 +370,8 @@ def repair_with_an_outdated_vote(stage: Stage) -> None:
     _acknowledge_on_two(stage)
     damage.damage_tail(damage.count_frames() - frames)
     disk.put(f"{LOG_DIRECTORY}/{vote.NAME}", outdated)
-    disk.unlink(f"{LOG_DIRECTORY}/{vote.PROOF_NAME}")
+    if vote.PROOF_NAME in disk.list(LOG_DIRECTORY):  # The planted bug never writes it.
+        disk.unlink(f"{LOG_DIRECTORY}/{vote.PROOF_NAME}")
     _elect_without_the_entry(stage)
     stage.expect("n2 has stopped: it does not know its last vote", stage.machine(2).rotten)
 
