@@ -11,7 +11,7 @@ import pytest
 
 import raftkv
 from raftkv.errors import all_codes
-from raftkv.wire.versions import SINCE, show_version
+from raftkv.wire.versions import OLDEST_PEER, SINCE, read_version, show_version
 from raftkv_cli.exit_codes import NOT_DONE_CODES
 from raftkv_cli.parsing.parse import GLOBAL_OPTIONS
 from raftkv_cli.verbs import VERBS, load_verb
@@ -92,8 +92,9 @@ def test_no_text_advises_to_install_raftkv_by_its_name(project: Path) -> None:
 
 def test_the_changelog_has_a_dated_section_for_each_version(project: Path) -> None:
     sections = re.findall(r"^## (\S+) \(\d{4}-\d\d-\d\d\)$", (project / "CHANGELOG.md").read_text(), re.MULTILINE)
-    assert sections[0] == raftkv.__version__
-    assert {show_version(version) for version in SINCE.values()} <= set(sections)
+    assert show_version(OLDEST_PEER) in sections[:2]  # It is the second one while a release is being made.
+    assert read_version(sections[0]) <= read_version(raftkv.__version__)
+    assert {show_version(version) for version in SINCE.values()} <= {*sections, raftkv.__version__}
 
 
 def test_the_table_for_users_of_other_clients_names_our_methods_and_arguments(project: Path) -> None:

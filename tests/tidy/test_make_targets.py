@@ -8,8 +8,8 @@ import subprocess
 import pytest
 
 PAGES = ("*.md", "docs/**/*.md", "bench/*.md", "deploy/**/*.md", "examples/**/*.md", "tests/**/*.md")
-HISTORY = ("CHANGELOG.md", "docs/upgrading*.md")
-"""These pages also name the targets of earlier releases."""
+HISTORY = ("CHANGELOG.md",)
+"""This page also names the targets of earlier releases."""
 NAME = r"[a-z][a-z-]*"
 
 
