@@ -1,1 +1,1 @@
-"""`make test-released`: the last release's tests of public behaviour, against today's product."""
+"""`make test-released`: the last release's manual and examples, against today's product."""

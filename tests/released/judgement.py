@@ -1,25 +1,37 @@
-"""Decides whether a run of the last release's tests is red. As a plugin of pytest, it records their outcomes."""
+"""Decides whether today's product keeps the last release's manual. As a plugin of pytest, it records the outcomes.
+
+A *check* is a test of that release, or a name of its reference. breaks.toml lists those that may fail.
+"""
 
 import json
+import re
 import tomllib
 
 import pytest
 
 PREFIX = "tests/contract/"
-DIFFERENCES = "tests/released/differences.toml"
+BREAKS = "tests/released/breaks.toml"
 OUTCOMES = "outcomes.json"
 
 
-def read_differences(folder):
-    return tomllib.loads((folder / DIFFERENCES).read_text())
+def read_breaks(folder):
+    """For each listed check, the upgrade step that it names."""
+    return {check: step for step, checks in tomllib.loads((folder / BREAKS).read_text()).items() for check in checks}
+
+
+def read_steps(changelog):
+    """The bold beginnings of the upgrade steps in the newest section of a changelog."""
+    newest = changelog.split("\n## ")[1]
+    steps = newest.partition("\n### Upgrade steps\n")[2].partition("\n### ")[0]
+    return {" ".join(step.split()) for step in re.findall(r"^- \*\*(.+?),?\*\*", steps, re.MULTILINE | re.DOTALL)}
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_report_teststatus(report, config):
-    """A listed difference is not printed as a failure, so that the output shows only the failures that matter."""
+    """A listed break is not printed as a failure, so that the output shows only the failures that matter."""
     test = {report.nodeid.removeprefix(PREFIX)}
-    if report.failed and any(named_by(entry, test) for entry in read_differences(config.invocation_params.dir)):
-        return "differed", "d", "DIFFERED"
+    if report.failed and any(named_by(entry, test) for entry in read_breaks(config.invocation_params.dir)):
+        return "broken", "b", "BROKEN"
     return None
 
 
@@ -30,7 +42,7 @@ def pytest_terminal_summary(terminalreporter, config):
         return [report.nodeid.removeprefix(PREFIX) for kind in kinds for report in terminalreporter.getreports(kind)]
 
     if not hasattr(config, "workerinput"):
-        outcomes = [tests("passed"), tests("failed", "error", "differed")]
+        outcomes = [tests("passed"), tests("failed", "error", "broken")]
         (config.invocation_params.dir / OUTCOMES).write_text(json.dumps(outcomes))
 
 
@@ -41,28 +53,33 @@ def read_outcomes(folder):
     return passed - failed, failed
 
 
-def named_by(entry, tests):
-    return {test for test in tests if test == entry or test.startswith(f"{entry}[")}
+def named_by(entry, checks):
+    return {check for check in checks if check == entry or check.startswith(f"{entry}[")}
 
 
-def problems(*, exit_code, tests, passed, failed, differences):
-    """Why the run is red, one line for each reason.
-
-    `tests` are all tests of the release, also those that this run has left out. `exit_code` is that of pytest.
-    """
+def problems_of_pytest(*, exit_code, passed, failed):
+    """Why the outcomes of a run prove nothing, one line for each reason."""
     found = []
     if exit_code != (1 if failed else 0):
         found.append(f"pytest did not run the tests to their end: exit code {exit_code}")
     if not passed and not failed:
         found.append("no test has run")
-    unexpected = set(failed)
-    for entry, wrong_result in differences.items():
-        named = named_by(entry, tests)
+    return found
+
+
+def problems(*, checks, passed, failed, breaks, steps):
+    """Where the failures differ from the listed breaks, one line for each.
+
+    `checks` are all checks of the release, also those that this run has left out.
+    """
+    found, unexpected = [], set(failed)
+    for entry, step in breaks.items():
+        named = named_by(entry, checks)
         unexpected -= named
         if not named:
-            found.append(f"{entry} is no test of the release: correct it in {DIFFERENCES}")
+            found.append(f"{entry} is no test or name of the release: correct it in {BREAKS}")
         elif named <= passed:
-            found.append(f"{entry} no longer differs: remove it from {DIFFERENCES}")
-        elif not (isinstance(wrong_result, str) and wrong_result.strip()):
-            found.append(f"{entry} lacks the wrong result that was corrected: add it in {DIFFERENCES}")
-    return found + [f"{test} passed with the release, and fails today" for test in sorted(unexpected)]
+            found.append(f"{entry} is no longer broken: remove it from {BREAKS}")
+        elif step not in steps:
+            found.append(f"{entry} names the step {step!r}, which the changelog lacks")
+    return found + [f"{check} worked with the release, and is broken today" for check in sorted(unexpected)]
