@@ -1,6 +1,6 @@
 """A job means the same under each runner: one story, with the commands that a user types.
 
-The quick form has one member and a stand-in for Slurm. The real form has three members with TLS and users, and Slurm.
+The short form has one member and a stand-in for Slurm. The real form has three members with TLS and users, and Slurm.
 tests/kubernetes/test_dispatch.py tells the same story with pods.
 """
 
@@ -17,14 +17,14 @@ from tests.support.job_story import tell_story
 
 pytestmark = pytest.mark.integration
 
-QUICK = ("work", "instant-slurm")
+SHORT = ("work", "instant-slurm")
 REAL = ("work-with-users", "slurm-22.05", "slurm-24.11")
 
 
-@pytest.fixture(params=[*QUICK, *(pytest.param(name, marks=pytest.mark.long) for name in REAL)])
+@pytest.fixture(params=[*SHORT, *(pytest.param(name, marks=pytest.mark.long) for name in REAL)])
 def site(request, make_cluster, tmp_path):
     """The user's shell, and the runner."""
-    kind, cluster = request.param, make_cluster(size=1 if request.param in QUICK else 3)
+    kind, cluster = request.param, make_cluster(size=1 if request.param in SHORT else 3)
     variables, prefix = {"RAFTKV_ENDPOINTS": cluster.endpoints}, ()
     with ExitStack() as stack:
         if kind.startswith("slurm"):
@@ -35,7 +35,7 @@ def site(request, make_cluster, tmp_path):
         elif kind == "instant-slurm":
             instant_slurm.install(tmp_path / "slurm")
             stack.callback(instant_slurm.kill_all, tmp_path / "slurm")
-        if kind in QUICK:
+        if kind in SHORT:
             cluster.start()
         else:
             variables |= runners.start_with_users(cluster, tmp_path)

@@ -36,6 +36,7 @@ def ticks_to_a_leader(cluster: Cluster, ticks_max: int = 2_000) -> int | None:
     return None
 
 
+@pytest.mark.slow
 def test_the_first_timeout_decides_when_no_votes_are_split() -> None:
     """9.1: with s servers the first of s draws ends, on average, 1/(s+1) into the interval; one round of messages later
     it leads.
@@ -89,6 +90,7 @@ def test_elections_with_split_votes_end_soon() -> None:
     assert max(terms) <= 6
 
 
+@pytest.mark.slow
 def test_members_with_shorter_logs_delay_an_election_and_never_win_it() -> None:
     """9.5: of nine, the leader is down, five lack its last entry, and three can win."""
     logs = [[1, 1]] * 3 + [[1]] * 4 + [[1, 1]] * 2

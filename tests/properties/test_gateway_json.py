@@ -5,7 +5,6 @@ back in.
 import json
 from typing import Any
 
-import pytest
 from google.protobuf.message import Message
 from hypothesis import example, given
 from hypothesis import strategies as st
@@ -45,7 +44,6 @@ def values(kind: type[Message]) -> st.SearchStrategy[Any]:
     )
 
 
-@pytest.mark.slow
 @given(st.data())
 def test_any_value_is_a_message_or_is_refused(data: st.DataObject) -> None:
     kind = data.draw(st.sampled_from(KINDS))

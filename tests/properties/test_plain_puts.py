@@ -12,7 +12,6 @@ from raftkv.server.store.keyspace.keyspace import TABLE_NAMES
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.store import Store
 from raftkv.wire.commands import DELETE_RANGE, LEASE_GRANT, PREV_KV, PUT, encode_batch
-from tests.support.cases import first_quick
 
 pytestmark = pytest.mark.compiled
 
@@ -75,7 +74,7 @@ def content(store: Store) -> list[Any]:
     return [store.keyspace.window(table, b"\0", None, 10**6, 10**9).items for table in tables]
 
 
-@pytest.mark.parametrize("seed", first_quick(range(12), 2))
+@pytest.mark.parametrize("seed", range(12))
 def test_one_loop_gives_the_same_answers_digest_and_content(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     random = Random(seed)
     entries = random_entries(random)

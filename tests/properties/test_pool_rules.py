@@ -138,7 +138,6 @@ def run(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
                 check_reads(pair, has_teams=place >= upgrade_at)
 
 
-@pytest.mark.slow
 def test_the_scheduler_follows_the_rules(monkeypatch: pytest.MonkeyPatch) -> None:
     for seed in (*range(12), 40):  # in 40, a restarted member has numbered the waiting requests in another order
         run(seed, monkeypatch)

@@ -123,7 +123,6 @@ def run(seed: int, seen: Counter[str]) -> None:
     assert not told_ms, f"seed {seed}: these never start"
 
 
-@pytest.mark.slow
 def test_no_request_starts_later_than_it_was_told() -> None:
     seen: Counter[str] = Counter()
     for seed in range(150):

@@ -8,7 +8,6 @@ are not. A second member is restarted, from its store or from a snapshot, after 
 import json
 from typing import Any
 
-import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -29,8 +28,6 @@ from tests.properties.pool_pair import LEASES, Pair
 from tests.properties.pool_rules import Rules
 from tests.unit.server.store.pool_requests import grants_of
 from tests.unit.server.store.stores import ranged
-
-pytestmark = pytest.mark.slow
 
 POOL_NAMES, RESOURCES, TENANTS = ("a", "b", "m"), ("x", "y"), ("", "ann")
 MACHINES = ("m1", "m2", "m3")

@@ -9,7 +9,6 @@ from contextlib import suppress
 from typing import Any
 
 import msgpack
-import pytest
 from google.protobuf import json_format
 from google.protobuf.message import DecodeError
 from hypothesis import given
@@ -25,8 +24,6 @@ from raftkv.wire.etcd.pool import POOL
 from raftkv.wire.protocol import KEEP_ALIVE
 from raftkv.wire.validate import validate
 from tests.differential.stories import StoryGenerator
-
-pytestmark = pytest.mark.slow
 
 LIMITS = DEFAULT_LIMITS
 methods = st.sampled_from(METHODS)

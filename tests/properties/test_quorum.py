@@ -3,7 +3,6 @@
 from collections.abc import Mapping
 from itertools import combinations, product
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -56,7 +55,6 @@ def dumb_vote(voters: frozenset[int], votes: Mapping[int, bool]) -> str:
     return VOTE_LOST
 
 
-@pytest.mark.slow
 @given(VOTERS, ACKED)
 def test_a_majority_agrees_as_far_as_the_twin_says(voters: frozenset[int], acked: dict[int, int]) -> None:
     assert majority_value(voters, acked) == dumb_value(voters, acked)
@@ -67,7 +65,6 @@ def test_a_vote_ends_as_the_twin_says(voters: frozenset[int], votes: dict[int, b
     assert majority_vote(voters, votes) == dumb_vote(voters, votes)
 
 
-@pytest.mark.slow
 @given(VOTERS.filter(bool), VOTERS, ACKED)
 def test_joint_agreement_is_what_both_majorities_reach(
     voters: frozenset[int], outgoing: frozenset[int], acked: dict[int, int]
@@ -105,7 +102,6 @@ def test_quorums_of_neighbouring_configurations_overlap(
             assert one & other
 
 
-@pytest.mark.slow
 @given(VOTERS.filter(bool), ACKED, MEMBERS, st.integers(0, 12))
 def test_learners_never_count(voters: frozenset[int], acked: dict[int, int], learner: int, value: int) -> None:
     """4.2.1."""
@@ -138,7 +134,6 @@ def test_every_configuration_and_every_vote_of_three_members() -> None:
             assert has_quorum(configuration, present) is expected_quorum
 
 
-@pytest.mark.slow
 @given(VOTERS.filter(bool), VOTERS, ACKED, MEMBERS, st.integers(0, 12))
 def test_more_acknowledgements_never_take_agreement_back(
     voters: frozenset[int], outgoing: frozenset[int], acked: dict[int, int], member: int, more: int
@@ -148,7 +143,6 @@ def test_more_acknowledgements_never_take_agreement_back(
     assert joint_value(configuration, grown) >= joint_value(configuration, acked)
 
 
-@pytest.mark.slow
 @given(VOTERS.filter(bool), VOTERS, VOTES, MEMBERS, st.booleans())
 def test_a_decided_vote_stays_decided(
     voters: frozenset[int], outgoing: frozenset[int], votes: dict[int, bool], member: int, ballot: bool

@@ -20,7 +20,6 @@ from raftkv.server.raft.configurations import encode_configuration
 from raftkv.server.raft.messages import ENTRY_COMMANDS, ENTRY_CONFIGURATION, Configuration
 from raftkv.server.raft.node import Raft
 from raftkv.server.raft.state import FOLLOWER
-from tests.support.cases import first_quick
 from tests.unit.server.raft.cluster import TIMEOUT, Cluster, Node
 
 TINY = Limits(
@@ -268,7 +267,7 @@ class Walk:
             ], "all applied the same"
 
 
-@pytest.mark.parametrize("number", first_quick(range(WALKS), 10))
+@pytest.mark.parametrize("number", range(WALKS))
 def test_a_random_walk_is_safe_and_makes_progress_afterwards(number: int, request: pytest.FixtureRequest):
     walk = Walk(WALKS * request.config.getoption("seed") + number)
     for step in range(STEPS):
@@ -281,7 +280,6 @@ def test_a_random_walk_is_safe_and_makes_progress_afterwards(number: int, reques
     assert walk.cluster.nodes[walk.cluster.leader().node_id].data, "something was written"
 
 
-@pytest.mark.slow
 def test_the_walks_call_every_public_method_of_the_core(monkeypatch: pytest.MonkeyPatch) -> None:
     uncalled = {name for name, value in vars(Raft).items() if callable(value) and not name.startswith("_")}
     assert "step" in uncalled
@@ -316,7 +314,6 @@ def test_a_walk_replays_identically() -> None:
     assert stories[0] == stories[1]
 
 
-@pytest.mark.slow
 def test_the_walks_reach_what_they_are_meant_to_reach() -> None:
     """Reads, snapshots, lost leaders: a walk that never meets them proves nothing about them."""
     reads = snapshots = terms = 0

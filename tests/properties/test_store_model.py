@@ -526,7 +526,6 @@ def test_members_answer_as_the_model_in_a_fixed_story(seed: int) -> None:
     check_story(seed, length=41)
 
 
-@pytest.mark.slow
 @settings(max_examples=100, suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture])
 @given(seed=st.integers(0, 2**48), length=st.integers(10, 60))
 def test_members_answer_as_the_model_whatever_is_committed_and_lost(seed: int, length: int) -> None:

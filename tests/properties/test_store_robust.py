@@ -35,7 +35,6 @@ groups = st.builds(
 )
 
 
-@pytest.mark.slow
 @given(st.lists(st.lists(groups | items, max_size=3), max_size=4))
 @example([[[None, None, None, None, None, [[0]]]]])
 @example([[[[], None, None, None, None, [[0, 0]]]]])
@@ -87,7 +86,6 @@ def _is_valid(command: Any) -> bool:
     return True
 
 
-@pytest.mark.slow
 @given(st.data())
 def test_each_write_counts_once_however_often_it_is_sent(data: st.DataObject) -> None:
     driver = Driver(MemoryKeyspace())

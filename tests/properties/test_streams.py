@@ -127,7 +127,6 @@ def in_loop(check: Callable[[], None]) -> None:
     asyncio.run(main())
 
 
-@pytest.mark.slow
 def test_requests_cut_at_every_place() -> None:
     def check() -> None:
         expected, is_closed = served(CLIENT_STREAM)
@@ -141,7 +140,6 @@ def test_requests_cut_at_every_place() -> None:
     in_loop(check)
 
 
-@pytest.mark.slow
 @settings(max_examples=60)
 @given(st.lists(st.integers(0, len(CLIENT_STREAM)), max_size=12))
 def test_requests_cut_at_many_places(cuts: list[int]) -> None:
@@ -171,7 +169,6 @@ def test_garbage_between_two_requests_ends_the_connection_with_a_reason(garbage:
     in_loop(check)
 
 
-@pytest.mark.slow
 def test_garbage_inside_of_a_request_breaks_nothing_else() -> None:
     """Without a checksum a changed byte may well be another request; the handler answers or refuses,
     and keeps working.

@@ -17,7 +17,6 @@ from raftkv.server.raft.messages import HardState
 from raftkv.server.wal import wal
 from raftkv.server.wal.wal import Wal
 from tests.properties.wal_model import SMALL, CheckedWal, run_example
-from tests.support.cases import first_quick
 from tests.support.fakedisk import FakeDisk
 from tests.unit.server.wal.logs import DIRECTORY, entries, entry
 
@@ -59,7 +58,7 @@ def at_operation(number: int, error: Callable[[], BaseException]) -> Callable[[s
     return fault
 
 
-@pytest.mark.parametrize("seed", first_quick(range(3)))
+@pytest.mark.parametrize("seed", range(3))
 def test_power_loss_at_every_operation(seed: int) -> None:
     total = len(operations_of_the_example())
     assert total > 80
@@ -94,7 +93,7 @@ def test_power_loss_while_coming_back() -> None:
         checked.reopen_and_check()
 
 
-@pytest.mark.parametrize("number", first_quick([errno.EIO, errno.ENOSPC]))
+@pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC])
 def test_a_failing_disk_at_every_operation(number: int) -> None:
     """A broken disk ends the log, and acknowledged data is found afterwards.
 
@@ -208,7 +207,6 @@ def take_step(checked: CheckedWal, kind: str, first: int, second: int) -> None:
         disk.capacity_bytes = used + first * 700 if first < 6 else 2**40
 
 
-@pytest.mark.slow
 @settings(max_examples=300)
 @given(steps=st.lists(STEPS, max_size=40))
 @example(steps=[("append", 2, 0), ("sync", 0, 0), ("restore", 1, 0), ("append", 1, 0), ("compact", 1, 0)])

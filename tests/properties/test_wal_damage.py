@@ -12,7 +12,6 @@ from raftkv.errors import Corruption
 from raftkv.server.raft.messages import HardState
 from raftkv.server.wal import frame
 from tests.properties.wal_model import SMALL, CheckedWal, Model, finished_example, model_of, run_example
-from tests.support.cases import first_quick
 from tests.support.fakedisk import FakeDisk
 from tests.unit.server.wal.logs import DIRECTORY, entries, entry, reopen, segment_paths
 
@@ -63,7 +62,6 @@ def model_before_last_sync() -> Model:
     return models[-2].compacted(105, 4)
 
 
-@pytest.mark.slow
 def test_a_flipped_bit_anywhere() -> None:
     """test_flipped_bit.py has every bit of a frame."""
     checked = finished_example()
@@ -85,7 +83,6 @@ def test_a_flipped_bit_anywhere() -> None:
             assert disk.contents(path)[: ends[-1]] == data[: ends[-1]], "repaired on the disk, too"
 
 
-@pytest.mark.slow
 def test_bits_of_an_old_segment_and_of_the_last() -> None:
     """Lengths, kinds, checksums and contents, of first frames with their marks and of those behind them."""
     checked = finished_example()
@@ -103,7 +100,6 @@ def test_bits_of_an_old_segment_and_of_the_last() -> None:
             )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("value", [0x00, 0xFF])
 def test_every_byte_of_the_last_segment_overwritten(value: int) -> None:
     checked = finished_example()
@@ -140,7 +136,6 @@ def test_a_frame_of_another_segment_or_place_is_refused() -> None:
         assert opened(disk) is None, "the second frame in the place of the first"
 
 
-@pytest.mark.slow
 def test_every_file_cut_at_every_byte_is_refused() -> None:
     checked = finished_example()
     make = copy_of(checked)
@@ -151,7 +146,6 @@ def test_every_file_cut_at_every_byte_is_refused() -> None:
             assert opened(disk) is None, f"{path} cut to {size_bytes} bytes: it was longer, and that was durable"
 
 
-@pytest.mark.slow
 def test_the_last_segment_zeroed_from_every_byte_on_is_a_prefix() -> None:
     """As if nothing behind had ever been written. Frames that are gone without a trace cannot be told from none."""
     checked = CheckedWal()
@@ -171,7 +165,6 @@ def test_the_last_segment_zeroed_from_every_byte_on_is_a_prefix() -> None:
         assert opened(disk) in (models[whole_frames], None), f"byte {position}"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("hole_bytes", [8, 64, 512])
 def test_a_hole_of_zeros_anywhere_loses_nothing_silently(hole_bytes: int) -> None:
     checked = finished_example()
@@ -213,7 +206,7 @@ def whole_log() -> list[tuple[int, int, bytes]]:
     return [(item.index, item.term, item.data) for item in every]
 
 
-@pytest.mark.parametrize("size_bytes", first_quick([10, 60, 140]))
+@pytest.mark.parametrize("size_bytes", [10, 60, 140])
 def test_an_unfinished_sync_torn_in_every_combination_of_sectors(size_bytes: int) -> None:
     checked = CheckedWal()
     checked.save(entries(1, 3), HardState(1, 7, 0))

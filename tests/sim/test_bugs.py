@@ -42,7 +42,6 @@ def every_time(name: str) -> bool:
     return name in DEMANDED or BUGS[name].story is not None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=() if every_time(name) else pytest.mark.long) for name in BUGS]
 )
@@ -51,7 +50,6 @@ def test_a_planted_bug_is_caught(name: str):
     assert run_bug(bug).how, f"not noticed: {bug.wrong}; this breaks: {bug.breaks}"
 
 
-@pytest.mark.slow
 def test_the_bugs_that_must_be_there_are_there() -> None:
     assert [name for name in DEMANDED if name not in BUGS] == []
     assert all(bug.wrong and bug.breaks for bug in BUGS.values())
@@ -67,7 +65,6 @@ def no_bug() -> Bug:
     return replace(BUGS["reply before save"], name="none", plant=contextmanager(plant), seeds_max=1)
 
 
-@pytest.mark.slow
 def test_a_bug_that_nobody_notices_is_reported(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -79,7 +76,6 @@ def test_a_bug_that_nobody_notices_is_reported(
     assert told[-1] == "caught 0 of 1"
 
 
-@pytest.mark.slow
 def test_a_catch_that_the_right_code_shares_is_none() -> None:
     def story(stage: Stage) -> None:
         raise AssertionError("whatever the code")
@@ -88,7 +84,6 @@ def test_a_catch_that_the_right_code_shares_is_none() -> None:
         run_bug(replace(no_bug(), story=story))
 
 
-@pytest.mark.slow
 def test_a_script_that_does_not_get_there_is_no_catch() -> None:
     def story(stage: Stage) -> None:
         stage.open(3)
@@ -98,14 +93,12 @@ def test_a_script_that_does_not_get_there_is_no_catch() -> None:
         run_bug(replace(no_bug(), story=story))
 
 
-@pytest.mark.slow
 def test_every_bug_finds_the_code_that_it_replaces():
     for bug in BUGS.values():
         with bug.plant():
             pass
 
 
-@pytest.mark.slow
 def test_planting_leaves_nothing_behind() -> None:
     before = State.answer
     with BUGS["reply before save"].plant():

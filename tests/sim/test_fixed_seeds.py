@@ -30,7 +30,6 @@ def test_a_seed_with_many_kinds_of_faults(seed):
     run(seed)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1, 3, *range(5, 10)])
 def test_a_seed(seed):
     run(seed)
@@ -39,12 +38,10 @@ def test_a_seed(seed):
 # What follows also demands that there was something to judge.
 
 
-@pytest.mark.slow
 def test_five_seeds_with_leases():
     assert sum(run(seed, leases=True).promises.expired for seed in range(5)) > 10, "leases came to their end"
 
 
-@pytest.mark.slow
 def test_five_seeds_with_the_whole_data_model():
     """Events, answers, and watches that were overtaken by a compaction."""
     heard = gone = transactions = past = waits = 0
@@ -60,7 +57,6 @@ def test_five_seeds_with_the_whole_data_model():
     assert heard > 500 and gone > 2 and transactions > 100 and past > 25 and waits > 25
 
 
-@pytest.mark.slow
 @pytest.mark.plain_build
 def test_two_seeds_with_large_answers():
     with (
@@ -73,12 +69,10 @@ def test_two_seeds_with_large_answers():
     assert fetched.call_count > 5 and deferred.call_count > 5 and measured_past.call_count > 5
 
 
-@pytest.mark.slow
 def test_five_seeds_with_pools():
     assert sum(len(run(seed, pools=True).pool_checks.granted) for seed in range(5)) > 50, "shares were given"
 
 
-@pytest.mark.slow
 def test_four_seeds_with_takes():
     calls = [call for seed in range(4) for taker in run(seed, takes=True).takers for call in taker.calls]
     sizes = [len(pair.value) for call in calls for pair in call.keys or ()]
@@ -90,7 +84,6 @@ def test_takers_leave_a_leader_that_stays_cut_off_without_check_quorum():
     assert not run(830272355, takes=True).knobs.check_quorum
 
 
-@pytest.mark.slow
 def test_five_seeds_with_users():
     """Eve was refused, often, and the administrator did something."""
     users = [run(seed, users=True).users for seed in range(5)]
@@ -99,7 +92,6 @@ def test_five_seeds_with_users():
     assert enabled >= 4 and managed > 50 and refused > 100, (enabled, managed, refused)
 
 
-@pytest.mark.slow
 def test_five_seeds_with_repairs():
     """Members were repaired more than once, and backups were given in between."""
     worlds = []
@@ -121,7 +113,6 @@ def test_a_seed_with_everything():
     run(2, **EVERYTHING)
 
 
-@pytest.mark.slow
 @pytest.mark.compiled
 @pytest.mark.parametrize("seed", [0, 1])
 def test_more_seeds_with_everything(seed):
@@ -148,7 +139,6 @@ def test_seeds_that_failed_once(seed: int, extras: list[str]) -> None:
     run(seed, **dict.fromkeys(extras, True))
 
 
-@pytest.mark.slow
 def test_a_seed_replays_alike_whatever_the_hashes(project: Path) -> None:
     stories = [
         subprocess.run(

@@ -14,7 +14,6 @@ REPEATS_MAX = 5  # in a row; each is a split with a chance below one in five
 QUICK_S = 10.0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("members", "round_trip_us"), [(5, 400_000), (7, 200_000)])
 def test_far_members_with_loss(members: int, round_trip_us: int):
     place = Place(members, round_trip_us, 0.01)
@@ -29,7 +28,6 @@ def test_far_members_with_loss(members: int, round_trip_us: int):
     assert 0.5 * expected_s <= mean(measured.elections_s) <= 2 * expected_s
 
 
-@pytest.mark.slow
 def test_throughput_falls_with_distance_and_not_with_the_number_of_members() -> None:
     near, far, farther = (writes_on_paper(Place(5, round_trip_us, 0.0)) for round_trip_us in (0, 200_000, 400_000))
     assert near[0] > far[1] > farther[1]
@@ -37,7 +35,6 @@ def test_throughput_falls_with_distance_and_not_with_the_number_of_members() -> 
     assert writes_on_paper(Place(7, 200_000, 0.0)) == far
 
 
-@pytest.mark.slow
 def test_the_chance_of_a_split_by_a_dumb_twin() -> None:
     """Draw it: the first of the members that are left gets the votes of all that stand later than the window."""
     random = Random(1)

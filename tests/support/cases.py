@@ -1,4 +1,4 @@
-"""Divides the cases of an expensive test between `make test` and CI."""
+"""Divides the cases of an expensive test between `make test`, CI and the release check."""
 
 from collections.abc import Iterable
 
@@ -12,12 +12,20 @@ def first_quick(cases: Iterable, count: int = 1) -> list:
 
     A plain tuple holds the values of several arguments.
     """
-    cases = list(cases)
-    return [*cases[:count], *map(_slow, cases[count:])]
+    return _mark_rest(list(cases), count, pytest.mark.slow)
 
 
-def _slow(case):
+def first_in_ci(cases: Iterable, count: int = 1) -> list:
+    """As `first_quick` for a slow test: all but the first `count` cases are marked `long`."""
+    return _mark_rest(list(cases), count, pytest.mark.long)
+
+
+def _mark_rest(cases, count, mark):
+    return [*cases[:count], *(_marked(case, mark) for case in cases[count:])]
+
+
+def _marked(case, mark):
     if isinstance(case, Param):
-        return pytest.param(*case.values, marks=[*case.marks, pytest.mark.slow], id=case.id)
+        return pytest.param(*case.values, marks=[*case.marks, mark], id=case.id)
     values = case if type(case) is tuple else [case]
-    return pytest.param(*values, marks=pytest.mark.slow)
+    return pytest.param(*values, marks=mark)

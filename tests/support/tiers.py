@@ -1,7 +1,7 @@
 """The three tiers of tests, and the option `--tier` that selects among them.
 
     quick    no marker: `make test`, which is `pytest` without arguments
-    slow     over half a second, or needs more than the extra `test`: CI
+    slow     over a tenth of a second, or needs more than the extra `test`: CI
     long     too slow for CI: `make release-check`
 
 A test has its own markers and those of its place in MARKERS_OF_PATH. pyproject.toml describes each marker.
@@ -25,7 +25,9 @@ MARKERS_OF_PATH = {
     "integration": ("slow", "integration"),
     "jepsen": ("slow",),
     "monitoring": ("slow",),
+    "properties": ("slow",),
     "pytorch": ("slow", "integration"),
+    "sim": ("slow",),
     "e2e": ("long",),
     "frameworks": ("long", "integration"),
     "installs": ("long",),
@@ -35,7 +37,15 @@ MARKERS_OF_PATH = {
     "systemd": ("long",),
     "upgrade": ("long",),
     "integration/test_kill.py": (),  # It has the killed leader of `make test`, and marks its other tests itself.
-    "integration/test_runners.py": (),  # Its quick form is a part of `make test`, too.
+    # These units use real disks or sockets, other projects' libraries, or simulated fleets.
+    "unit/integrations": ("slow",),
+    "unit/jepsen_like": ("slow",),
+    "unit/jobs/fleet": ("slow",),
+    "unit/server/protocols/etcd": ("slow",),
+    "unit/server/storage": ("slow",),
+    "unit/server/store/keyspace": ("slow",),
+    "unit/server/transport": ("slow",),
+    "unit/torch": ("slow",),
     # CI repeats these on the newest Python.
     "contract/client": ("interpreter",),
     "unit/api": ("interpreter",),
@@ -57,10 +67,10 @@ FIRST_FILES = (
     "pytorch/test_sequences.py",
 )
 
-# One more than there are cores on a small machine: some tests wait more than they compute.
-QUICK_WORKERS = 3
+# As many as there are cores on a small machine, because each worker collects all tests.
+QUICK_WORKERS = 2
 COSTS_SHOWN = 10
-MORE = "`make test-all` adds lint, types, the slow tests, faults on real processes, etcd, PyTorch and the manual."
+MORE = "`make test-all` adds lint, types, the slow tests, simulations, real processes, etcd, PyTorch and the manual."
 
 is_default_run = pytest.StashKey[bool]()
 

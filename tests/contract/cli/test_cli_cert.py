@@ -49,6 +49,7 @@ def user_seen(server, client, host, trusting=None):
     return dict(part[0] for part in sides[0].getpeercert()["subject"]).get("commonName")
 
 
+@pytest.mark.slow
 def test_each_certificate_serves_only_its_purpose(made):
     for host in ("192.0.2.1", "kv.invalid", "localhost", "127.0.0.1"):
         assert user_seen("members/n1/", "users/ann/", host) == "ann"
@@ -70,6 +71,7 @@ def test_each_key_is_private_and_in_one_file(made):
     assert {path.stat().st_mode & 0o777 for path in (*keys, *Path().rglob("*.toml"))} == {0o600}
 
 
+@pytest.mark.slow
 def test_a_further_member_has_the_options_of_the_first_and_cannot_bootstrap(cli, made):
     for host in ("192.0.2.4", "192.0.2.5"):
         assert cli("cert", "member", f"n4={host}").code == 0
@@ -172,6 +174,7 @@ def test_without_further_hosts_a_certificate_names_only_its_member_and_loopback(
     assert {str(name.value) for name in names} == {"192.0.2.2", "localhost", "127.0.0.1", "::1"}
 
 
+@pytest.mark.slow
 def test_a_renewal_adds_hosts_and_later_ones_keep_them(cli, made):
     for line in ("renew --host all.invalid", "renew n1 --host 192.0.2.9", "member n4=192.0.2.4", "renew"):
         assert cli("cert", *line.split()).code == 0
@@ -196,6 +199,7 @@ def refused_renewal(cli):
     return done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", ["ca.pem", "members/n1/ca.pem", "members/root/peer-ca.pem", "users/ann/ca.pem"])
 def test_a_renewal_refuses_a_ca_file_without_its_ca_and_keeps_a_further_ca(cli, made, file):
     assert cli("cert", "init", "n1", "--dir=other").code == 0
@@ -206,6 +210,7 @@ def test_a_renewal_refuses_a_ca_file_without_its_ca_and_keeps_a_further_ca(cli, 
     assert file in refused_renewal(cli)
 
 
+@pytest.mark.slow
 def test_a_folder_may_trust_its_former_ca_only_during_a_change(cli, made):
     assert cli("cert", "init", "unused", "--dir=next").code == 0
     append("next/ca.pem", *Path("tls").rglob("ca.pem"))

@@ -1,6 +1,9 @@
 """`raftkv job declare-gone`."""
 
+import pytest
 
+
+@pytest.mark.slow
 def test_a_worker_that_renews_its_lease_keeps_its_job(cli, recording_cluster):
     jobs = recording_cluster.kv.jobs("train", worker="gpu-1:7", ttl=300)
     jobs.submit("x", job_id="a")

@@ -16,6 +16,7 @@ def rows_of(stdout):
     return [dict(zip(head.lower().split(), row, strict=True)) for row in cells]
 
 
+@pytest.mark.slow
 def test_the_active_jobs_of_all_queues_are_listed_with_their_reasons(cli, recording_cluster, monkeypatch):
     monkeypatch.setenv("LOGNAME", "ann")
     for line in (

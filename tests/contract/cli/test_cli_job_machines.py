@@ -23,6 +23,7 @@ def test_invalid_job_arguments_are_usage_errors(bad_usage, words):
     assert bad_usage("job", *words)
 
 
+@pytest.mark.slow
 def test_drain_waits_for_the_jobs_of_all_its_queues(cli, recording_cluster):
     first, second = (recording_cluster.kv.jobs(name, worker="gpu-1:7", ttl=300) for name in "AB")
     for jobs in (first, second):

@@ -1,8 +1,11 @@
 """`job list --after` prints the next page."""
 
+import pytest
+
 from tests.contract.messages import mentions
 
 
+@pytest.mark.slow
 def test_pages_in_both_directions(cli, recording_cluster):
     def ids(line):
         return "".join(job["id"] for job in cli("job", "list", *line.split(), "-o", "json").document)
@@ -16,6 +19,7 @@ def test_pages_in_both_directions(cli, recording_cluster):
     assert ids("--label vowel=False --after e --limit 2") == "bd"
 
 
+@pytest.mark.slow
 def test_a_limit_keeps_the_order_of_submission_when_jobs_were_stored_in_another(cli, recording_cluster):
     def ids(*options):
         return "".join(job["id"] for job in cli("job", "list", *options, "-o", "json").document)

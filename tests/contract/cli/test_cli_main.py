@@ -201,6 +201,7 @@ def environment(project: Path) -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": os.pathsep.join((str(project), str(project / "cli")))}
 
 
+@pytest.mark.slow
 def test_a_closed_pipe_is_no_error(project):
     """`raftkv --help | true`: the pipe is closed before anything is written."""
     read_end, write_end = os.pipe()
@@ -220,6 +221,7 @@ def test_closed_outputs_change_nothing(project, words, code, closed):
     assert subprocess.run(command, env=environment(project), timeout=30, check=False).returncode == code
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux: /dev/full")
 def test_a_full_disk_is_one_line(project):
     command = [sys.executable, "-m", "raftkv_cli", "--help"]
@@ -230,6 +232,7 @@ def test_a_full_disk_is_one_line(project):
     assert len(done.stderr.splitlines()) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("verb", "exit_code"), [("serve", 0), ("watch", 143), ("--help", 143)])
 def test_sigterm_while_process_1_of_a_container_starts(project, verb, exit_code):
     """The image blocks the signal until the program has a handler. A member that ends when asked to has not failed."""

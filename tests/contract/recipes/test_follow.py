@@ -129,6 +129,7 @@ async def test_advance_updates_it_with_asyncio(raftkv_cluster):
         assert followed == {}
 
 
+@pytest.mark.slow
 def test_threads_share_its_first_read(raftkv_cluster):
     with raftkv.Client(timeout=5) as kv, ThreadPoolExecutor(4) as pool:
         followed, together = kv.follow("c/"), threading.Barrier(4)

@@ -182,6 +182,7 @@ def test_a_blocking_holder_learns_it_from_each_of_its_views(raftkv_cluster):
             locks[2].check()
 
 
+@pytest.mark.slow
 def test_a_release_is_no_loss_for_a_blocking_client(raftkv_cluster):
     with raftkv.Client() as kv:
         kv.pool("p").create({"gpu": 1})

@@ -28,6 +28,7 @@ async def lease(kv):
         yield kept
 
 
+@pytest.mark.slow
 async def test_lock(kv, lease):
     tokens: list[int] = []
     inside = 0
@@ -69,6 +70,7 @@ async def test_election(kv, lease):
     await first.resign()
 
 
+@pytest.mark.slow
 async def test_semaphore(kv, lease):
     inside = most = 0
     order: list[int] = []
@@ -114,6 +116,7 @@ async def test_group(kv, lease):
     assert len(await anext(changes)) == COUNT
 
 
+@pytest.mark.slow
 async def test_pool(kv, lease):
     gpus = kv.pool("gpus")
     await gpus.create({"gpu": 1})

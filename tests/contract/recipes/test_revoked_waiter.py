@@ -12,6 +12,7 @@ RECIPES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recipe", RECIPES.values(), ids=RECIPES)
 async def test_a_lease_that_was_revoked_during_the_wait_is_named(memory_cluster, kv, recipe):
     await recipe(kv).acquire()

@@ -214,6 +214,7 @@ def test_a_handler_that_is_set_inside_the_block_does_not_disable_it(checks):
     assert got == [1]
 
 
+@pytest.mark.slow
 def test_a_signal_that_another_thread_gets_stops_the_work():
     def work():
         time.sleep(0.05)  # It only makes likely that the main thread waits.

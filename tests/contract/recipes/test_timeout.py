@@ -38,6 +38,7 @@ def test_leaving_a_double_barrier_waits_for_its_own_timeout(raftkv_cluster):
         stays.leave()
 
 
+@pytest.mark.slow
 async def test_none_means_no_limit(memory_cluster, kv):
     async with kv.lock("x") as holder:
         waiting = await queued(holder, kv.lock("x", timeout=SHORT_S).acquire(None))

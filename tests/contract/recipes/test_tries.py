@@ -74,6 +74,7 @@ def test_of_simultaneous_tries_as_many_succeed_as_there_is_room_for(monkeypatch,
     assert sum(run(monkeypatch, seed, count, attempt)) == min(count, capacity)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("kind", ["lock", "election", "semaphore of 1", "semaphore of 3", "pool"])
 def test_a_try_fails_only_beside_enough_holders(monkeypatch, kind, seed):

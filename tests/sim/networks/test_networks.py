@@ -17,7 +17,6 @@ def test_the_promises_hold_behind_a_balancer(seed):
     Scenario(seed).run()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [seed for seed in SEEDS if seed not in QUICK_SEEDS])
 def test_the_promises_hold(seed):
     Scenario(seed).run()
@@ -39,24 +38,20 @@ def test_the_promises_hold_on_each_network_with_each_client_and_fault(first):
 
 
 @pytest.mark.parametrize("client", CLIENTS)
-@pytest.mark.slow
 def test_a_call_succeeds_after_the_idle_connections_to_all_members_were_dropped(client):
     scenario = Scenario(144)
     scenario.client = client
     scenario.run()
 
 
-@pytest.mark.slow
 def test_an_upload_is_not_repeated_to_a_balancer_s_member_without_a_quorum():
     Scenario(839366386).run()
 
 
-@pytest.mark.slow
 def test_a_new_connection_through_a_balancer_may_lead_to_a_second_one():
     Scenario(310946936).run()
 
 
-@pytest.mark.slow
 def test_a_seed_with_threads_replays_exactly():
     first, second = [], []
     Scenario(59, first.append).run()
@@ -64,7 +59,6 @@ def test_a_seed_with_threads_replays_exactly():
     assert first and first == second
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("promise", "seed", "owner", "method", "result"),
     [
@@ -79,7 +73,6 @@ def test_a_wrong_client_is_caught(monkeypatch, promise, seed, owner, method, res
         Scenario(seed).run()
 
 
-@pytest.mark.slow
 def test_a_client_that_waits_again_for_an_unreachable_leader_is_caught(monkeypatch):
     monkeypatch.setattr("raftkv.client.sansio.endpoints.SLOW_FAILURES", frozenset())
     with pytest.raises(Broken, match=r"^delay:"):

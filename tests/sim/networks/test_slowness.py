@@ -12,7 +12,6 @@ from tests.sim.networks.slowness import Holder, Stage, require_healthy_latency
 both_clients = pytest.mark.parametrize("client", CLIENTS)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 2, 3, 10, 12, 19, 22, 185])
 def test_slow_answers_cost_no_lock(seed):
     Holder(seed).check()
@@ -25,14 +24,12 @@ def test_slow_answers_of_any_strength_cost_no_lock(first):
         Holder(seed).check()
 
 
-@pytest.mark.slow
 def test_a_client_that_forgets_its_timeouts_is_caught(monkeypatch):
     monkeypatch.setattr(ClusterView, "on_unanswered", lambda *arguments: None)
     with pytest.raises(Broken, match=r"^lock:"):
         Holder(19).check()
 
 
-@pytest.mark.slow
 def test_in_a_silent_outage_locks_are_at_risk_on_time_and_outlast_it():
     stage = Stage(1, "asyncio", tick_ms=500)
 
@@ -54,7 +51,6 @@ def test_in_a_silent_outage_locks_are_at_risk_on_time_and_outlast_it():
     stage.run(program)
 
 
-@pytest.mark.slow
 def test_a_silent_leader_does_not_put_a_lock_at_risk():
     stage = Stage(1, "asyncio")
 
@@ -69,7 +65,6 @@ def test_a_silent_leader_does_not_put_a_lock_at_risk():
     stage.run(program)
 
 
-@pytest.mark.slow
 @both_clients
 @pytest.mark.parametrize("network", ["direct", "tunnel"])
 def test_writes_that_take_most_of_their_timeout_succeed(client, network):
@@ -86,7 +81,6 @@ def test_writes_that_take_most_of_their_timeout_succeed(client, network):
     stage.run(program)
 
 
-@pytest.mark.slow
 @both_clients
 @pytest.mark.parametrize(
     ("verb", "has_led", "pause_s"),

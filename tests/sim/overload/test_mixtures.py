@@ -5,7 +5,7 @@ import pytest
 from tests.sim.networks.scenario import Unlucky
 from tests.sim.overload.mixtures import PATIENT_S, Load, Mixture, Plan, Run, Writes, without_rules
 
-pytestmark = [pytest.mark.plain_build, pytest.mark.slow]
+pytestmark = pytest.mark.plain_build
 
 PLANS = {
     "small puts beside an upload": Plan(

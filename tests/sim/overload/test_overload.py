@@ -6,33 +6,29 @@ from raftkv.client.sansio import write_window
 from raftkv.server.replica import answer_weights, write_queue
 from tests.sim.networks.scenario import Broken
 from tests.sim.overload.scenario import CASES, Scenario
-from tests.support.cases import first_quick
 
 pytestmark = pytest.mark.plain_build
 
 
 @pytest.mark.parametrize(
     ("load", "kind", "clients"),
-    first_quick(
-        [
-            ("gather", "transactions", 1),
-            ("gather", "puts", 1),
-            ("flood", "transactions", 20),
-            ("retries", "transactions", 1),
-            ("burst", "transactions", 1),
-            ("burst", "puts", 1),
-            ("pause", "puts", 1),
-            ("failover", "puts", 1),
-            ("far", "puts", 1),
-            ("slow disks", "puts", 1),
-        ]
-    ),
+    [
+        ("gather", "transactions", 1),
+        ("gather", "puts", 1),
+        ("flood", "transactions", 20),
+        ("retries", "transactions", 1),
+        ("burst", "transactions", 1),
+        ("burst", "puts", 1),
+        ("pause", "puts", 1),
+        ("failover", "puts", 1),
+        ("far", "puts", 1),
+        ("slow disks", "puts", 1),
+    ],
 )
 def test_the_promises_hold(load, kind, clients):
     Scenario(CASES.index((load, kind, clients))).run()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed",
     [

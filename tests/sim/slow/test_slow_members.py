@@ -7,46 +7,40 @@ from raftkv.server.raft import election, sending_limit, state
 from raftkv.server.replica import leader_transfer, lessor, slowness
 from tests.sim.networks.scenario import Broken
 from tests.sim.slow.scenario import CASES, Scenario
-from tests.support.cases import first_quick
 
 NEVER = 10**9
 
 
 @pytest.mark.parametrize(
     ("fault", "whom", "strength_s"),
-    first_quick(
-        [
-            ("starved", "leader", 0.6),
-            ("starved", "all", 0.6),
-            ("starved", "any leader", 0.3),
-            ("starved", "second leader", 0.6),
-            ("disk", "preferred", 0.3),
-            ("disk", "all", 1.5),
-            ("thin", "preferred", 8.0),
-            ("thin", "leader", 1.6),
-            ("thin", "all", 2.0),
-            ("thin", "all", 8.0),
-            ("late", "leader", 0.4),
-            ("busy", "leader", 0.5),
-            ("paused", "all", 15.0),
-        ]
-    ),
+    [
+        ("starved", "leader", 0.6),
+        ("starved", "all", 0.6),
+        ("starved", "any leader", 0.3),
+        ("starved", "second leader", 0.6),
+        ("disk", "preferred", 0.3),
+        ("disk", "all", 1.5),
+        ("thin", "preferred", 8.0),
+        ("thin", "leader", 1.6),
+        ("thin", "all", 2.0),
+        ("thin", "all", 8.0),
+        ("late", "leader", 0.4),
+        ("busy", "leader", 0.5),
+        ("paused", "all", 15.0),
+    ],
 )
 def test_the_promises_hold(fault, whom, strength_s):
     Scenario(CASES.index((fault, whom)), strength_s=strength_s).run()
 
 
-@pytest.mark.slow
 def test_a_follower_does_not_blame_its_link_before_a_starved_leader_has_measured_itself():
     Scenario(144876240, case=("starved", "leader")).run()
 
 
-@pytest.mark.slow
 def test_a_follower_does_not_blame_its_link_because_only_its_pings_meet_the_leader_s_writes():
     Scenario(582593756, case=("thin", "leader")).run()
 
 
-@pytest.mark.slow
 def test_a_former_leader_does_not_blame_its_link_before_the_others_have_measured_theirs():
     Scenario(582593781, case=("thin", "all")).run()
 

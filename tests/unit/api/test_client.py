@@ -114,6 +114,7 @@ async def test_more_writes_than_the_window_wait_for_room(connected, first):
     assert sorted(await asyncio.gather(*writes)) == list(range(1, 3 * WINDOW + 1))
 
 
+@pytest.mark.slow
 async def test_a_write_that_waits_for_the_window_until_its_deadline_is_not_done(connected, fake_cluster, first):
     kv = await connected(timeout=20.0, attempt_timeout=6.0)
     first.mode = "slow"
@@ -130,6 +131,7 @@ async def test_a_write_that_waits_for_the_window_until_its_deadline_is_not_done(
     assert b"late" not in fake_cluster.store.items
 
 
+@pytest.mark.slow
 async def test_deadlines_of_single_calls(connected, fake_cluster):
     kv = await connected(timeout=HOUR_S, attempt_timeout=HOUR_S)
     started_at = monotonic()
@@ -139,6 +141,7 @@ async def test_deadlines_of_single_calls(connected, fake_cluster):
     assert monotonic() - started_at > 0.09
 
 
+@pytest.mark.slow
 async def test_a_member_that_hangs_between_answers_is_left(connected, fake_cluster, first):
     kv = await connected(timeout=HOUR_S, attempt_timeout=0.4)
     first.script.extend(["serve"] * 50)
@@ -151,6 +154,7 @@ async def test_a_member_that_hangs_between_answers_is_left(connected, fake_clust
     assert sorted(await asyncio.wait_for(writes, 60)) == list(range(1, 101))
 
 
+@pytest.mark.slow
 async def test_an_expired_connection_closes_after_its_last_answer(connected, first):
     kv = await connected(connection_lifetime=0.2, timeout=HOUR_S, attempt_timeout=HOUR_S)
     first.script.append("slow")
@@ -223,6 +227,7 @@ async def test_a_client_that_was_never_used_closes(fake_cluster):
         await kv.get("k")
 
 
+@pytest.mark.slow
 async def test_a_member_that_does_not_read_delays_only_its_own_calls(connected, fake_cluster, first):
     kv = await connected(timeout=10.0)
     fake_cluster.call(lambda: [c.transport.pause_reading() for c in first.connections])

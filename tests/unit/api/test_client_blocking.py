@@ -14,6 +14,7 @@ from tests.support.forked import in_child, start
 from tests.support.waiting import eventually, wait_until
 
 
+@pytest.mark.slow
 def test_threads_share_a_small_pool(fake_cluster):
     with raftkv.Client(fake_cluster.endpoints, connections_max=3, timeout=20.0, attempt_timeout=20.0) as kv:
         with ThreadPoolExecutor(16) as threads:
@@ -97,6 +98,7 @@ def test_a_closed_client_starts_no_wait_watch_or_lease(fake_cluster):
     assert set(threading.enumerate()) <= threads
 
 
+@pytest.mark.slow
 def test_started_calls_run_side_by_side_and_can_be_cancelled(fake_cluster):
     kv = raftkv.Client(fake_cluster.endpoints, connections_max=1)
     waits = [kv.start(lambda kv: asyncio.sleep(60)) for _ in range(2)]

@@ -8,7 +8,6 @@ import pytest
 
 import raftkv
 import raftkv.errors
-from tests.support.cases import first_quick
 
 HEAVY = [
     "asyncio",
@@ -63,12 +62,14 @@ def test_the_package_alone_imports_almost_nothing():
     assert modules.isdisjoint({"msgpack", "typing"})
 
 
+@pytest.mark.slow
 def test_the_blocking_client_imports_neither_asyncio_nor_the_server():
     modules = loaded_by("import raftkv; raftkv.Client('127.0.0.1:1').close()")
     assert "raftkv.client.threads.dispatcher" in modules
     assert modules.isdisjoint(HEAVY), modules & set(HEAVY)
 
 
+@pytest.mark.slow
 def test_connecting_imports_nothing_heavy(closed_address):
     address = closed_address.replace("127.0.0.1", "localhost")  # a name, which has to be resolved
     modules = loaded_by(
@@ -86,14 +87,16 @@ with raftkv.Client({address!r}, timeout=0.05) as kv:
     assert modules.isdisjoint(HEAVY), modules & set(HEAVY)
 
 
+@pytest.mark.slow
 def test_the_asyncio_client_needs_no_extra():
     modules = loaded_by("import raftkv; raftkv.connect")
     assert modules.isdisjoint({"aiohttp", "lmdb", "uvloop", "rich", "raftkv.server.raft"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "verb",
-    first_quick([["proxy", "--run-id", "x"], ["lighthouse", "--job", "x", "--min-replicas", "1"]]),
+    [["proxy", "--run-id", "x"], ["lighthouse", "--job", "x", "--min-replicas", "1"]],
     ids=lambda verb: verb[0],
 )
 def test_commands_for_pytorch_do_not_import_torch(tmp_path, closed_address, verb):
@@ -103,6 +106,7 @@ def test_commands_for_pytorch_do_not_import_torch(tmp_path, closed_address, verb
     assert f"raftkv.torch.{verb[0]}" in modules
 
 
+@pytest.mark.slow
 def test_the_package_has_each_name_that_a_program_uses():
     """Also every error, and the classes of what the client returns, for type hints and `except`."""
     for name in (*raftkv.__all__, *dir(raftkv)):
@@ -117,6 +121,7 @@ def test_the_package_has_each_name_that_a_program_uses():
         raftkv.Mapping  # noqa: B018
 
 
+@pytest.mark.slow
 def test_the_common_verbs_import_nothing_heavy(closed_address):
     modules = loaded_by(
         f"""
@@ -142,5 +147,6 @@ assert main(["get", "k", "--endpoints", {closed_address!r}, "--timeout", "0.1"])
     )
 
 
+@pytest.mark.slow
 def test_the_table_of_verbs_imports_no_verb():
     assert not [name for name in loaded_by("import raftkv_cli.main") if name.startswith("raftkv_cli.commands.")]

@@ -47,6 +47,7 @@ def save(path, cluster_id=OURS, revision=10, index=5, name="prod", predecessors=
     return path
 
 
+@pytest.mark.slow
 def test_keep_deletes_only_what_a_better_backup_replaces(folder):
     new = save(named(folder, 8), predecessors=[(OTHER, 10.5)])  # it took longer than --keep
     replaced = [save(named(folder, 9)), save(named(folder, 10), revision=9), save(named(folder, 11), OTHER, 70)]

@@ -88,6 +88,7 @@ def test_a_worker_that_ends_without_output_is_reported(monkeypatch):
         worker.close()
 
 
+@pytest.mark.slow
 def test_an_unreachable_cluster_gives_exit_code_4(cli, closed_address):
     result = cli("bench", "put", "--endpoints", closed_address, "--timeout", "0.3", "--seconds", "0.1")
     assert (result.code, result.stdout) == (4, b"")
@@ -95,6 +96,7 @@ def test_an_unreachable_cluster_gives_exit_code_4(cli, closed_address):
     assert "unreachable" in result.stderr
 
 
+@pytest.mark.slow
 def test_workers_import_nothing_from_the_working_directory(cli, closed_address, tmp_path, monkeypatch):
     (tmp_path / "json.py").write_text("raise SystemExit('a file of the user')")
     monkeypatch.chdir(tmp_path)

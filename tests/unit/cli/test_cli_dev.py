@@ -59,6 +59,7 @@ def test_members_are_announced_and_end_with_the_signal(cli, when_ready, tmp_path
     assert [line.split()[2:] for line in again.stdout.decode().splitlines()] == [line.split()[2:] for line in lines]
 
 
+@pytest.mark.slow
 def test_a_temporary_directory_is_deleted(cli, when_ready, monkeypatch, tmp_path):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     when_ready(signal.SIGINT)
@@ -104,6 +105,7 @@ def test_a_cluster_that_cannot_start_says_why(cli, monkeypatch):
     assert stderr.endswith("raftkv dev: the cluster did not start: a member ended\n")
 
 
+@pytest.mark.slow
 def test_dev_exits_when_no_member_is_running_and_keeps_the_data(cli, when_ready, monkeypatch, tmp_path):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     when_ready(signal.SIGKILL, "n1")

@@ -190,6 +190,7 @@ def test_a_command_over_its_time_limit_is_killed_before_the_slow_search_for_its_
     assert supervised.mock_calls[-2:] == [mock.call.send(signal.SIGKILL), mock.call.end(0.0)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("valid_later", "code"), [(600.0, 0), (0.0, 1)], ids=["renewed", "lost"])
 def test_a_command_does_not_start_on_a_lease_that_is_about_to_expire(tmp_path, valid_later, code):
     validities, started = iter([3.0, 3.0]), tmp_path / "started"

@@ -237,6 +237,7 @@ def start(tmp_path, monkeypatch):
         job.process.wait()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tree", cases(TREES))
 def test_when_the_child_gets_sigterm(start, tree):
     job = start(tree.words, tree.sigterm)
@@ -247,6 +248,7 @@ def test_when_the_child_gets_sigterm(start, tree):
     assert job.process.wait(60) == -signal.SIGKILL or tree.signals is not LAST
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "tree", cases(["tee", "wrapper", "wrapper that relays", "command substitution", "command: tee"])
 )
@@ -270,6 +272,7 @@ def test_a_job_without_a_handler_stops_at_once(start, sigterm):
     wait_until(lambda: not job.supervisor.running(), "the job to exit")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tree", cases(["forked loader", "lock around a script", "command: wait"]))
 def test_the_child_gets_sigterm_when_the_command_is_gone(start, tree):
     job = start(tree.words, tree.sigterm)
@@ -288,12 +291,14 @@ def test_the_orphan_of_a_script_under_timeout_gets_sigterm_once(start):
     assert {seconds: job.signals_at(seconds) for seconds in AT_ONCE} == AT_ONCE
 
 
+@pytest.mark.slow
 def test_sigterm_comes_earlier_when_sigkill_does(start):
     job = start(python("handle(); process('fork')"))
     job.stop()
     assert [job.signals_at(seconds, latest=10) for seconds in (8, 9)] == [0, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("latest", "halfway"), [(60, 30), (100, 50), (120, 50)])
 def test_the_grace_period_of_a_child_ends_at_a_hard_limit(start, latest, halfway):
     job = start(handler("popen()"))
@@ -302,6 +307,7 @@ def test_the_grace_period_of_a_child_ends_at_a_hard_limit(start, latest, halfway
     job.assert_killed_at(latest, latest=latest)
 
 
+@pytest.mark.slow
 def test_further_stops_do_not_change_the_grace_period_of_a_child(start):
     job = start(handler("popen()"))
     job.stop()
@@ -312,12 +318,14 @@ def test_further_stops_do_not_change_the_grace_period_of_a_child(start):
     job.assert_killed_at(150)
 
 
+@pytest.mark.slow
 def test_a_child_that_is_signalled_halfway_keeps_its_loader_while_it_saves(start):
     job = start(handler("""subprocess.Popen(['./run', 'handle(); process("fork")'])"""))
     job.stop()
     assert [job.signals_at(seconds) for seconds in (50, 99, 147, 148)] == [0, 0, 0, 1]
 
 
+@pytest.mark.slow
 def test_the_grace_period_starts_again_only_once(start):
     """The child's launcher gets SIGTERM after 2 s, so the child gets it 2 s after the other helper."""
     other = """subprocess.Popen(['./run', 'handle()'], process_group=0)"""
@@ -328,6 +336,7 @@ def test_the_grace_period_starts_again_only_once(start):
     job.assert_killed_at(150)
 
 
+@pytest.mark.slow
 def test_a_child_without_a_handler_does_not_delay_sigkill(start):
     job = start(handler("made = subprocess.Popen(['sleep', '600']); note('ready', 'yes'); made.wait()"))
     job.stop(has_child=False)
@@ -335,6 +344,7 @@ def test_a_child_without_a_handler_does_not_delay_sigkill(start):
     job.assert_killed_at(GRACE)
 
 
+@pytest.mark.slow
 def test_a_process_that_is_started_after_the_signal_gets_sigterm_before_sigkill(start):
     job = start(python("handle(popen); note('ready', 'yes')"))
     job.stop(has_child=False)
@@ -342,6 +352,7 @@ def test_a_process_that_is_started_after_the_signal_gets_sigterm_before_sigkill(
     assert [job.signals_at(seconds) for seconds in (97, 98, 99)] == [0, 1, 1]
 
 
+@pytest.mark.slow
 def test_a_launcher_goes_on_halfway_if_its_child_has_no_handler(start):
     job = start(
         python("handle(); made = subprocess.Popen(['sleep', '600']); note('ready', 'yes'); sys.exit(-made.wait())")
@@ -351,6 +362,7 @@ def test_a_launcher_goes_on_halfway_if_its_child_has_no_handler(start):
     assert job.process.wait(60) == signal.SIGTERM
 
 
+@pytest.mark.slow
 def test_a_held_command_warns_the_process_that_the_signal_to_its_group_has_missed(start):
     job = start(python("handle(); popen(start_new_session=True).wait()"))
     job.supervisor = supervision.Supervisor(job.process.pid, job.supervisor._mark)

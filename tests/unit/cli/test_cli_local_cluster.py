@@ -108,6 +108,7 @@ def test_members_start_crash_and_stop(tmp_path):
     assert not any(member.running for member in cluster.members.values())
 
 
+@pytest.mark.slow
 def test_a_member_that_ignores_sigterm_is_killed(tmp_path):
     class Stubborn(FakeMembers):
         script = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN)\n" + FAKE_MEMBER
@@ -136,6 +137,7 @@ sys.stdin.readline()
 """
 
 
+@pytest.mark.slow
 def test_a_child_ends_when_its_parent_is_killed():
     environment = {**os.environ, **parent_death.environment()}
     del environment[parent_death.VARIABLE]
@@ -169,6 +171,7 @@ def test_signals_only_wake_the_inbox():
     assert signal.getsignal(signal.SIGUSR1) == before
 
 
+@pytest.mark.slow
 def test_members_do_not_run_the_raftkv_of_the_working_directory(tmp_path):
     """As when `raftkv dev` is started in a checkout of another version."""
     (tmp_path / "raftkv_cli").mkdir()

@@ -56,6 +56,7 @@ def test_each_page_of_help_fits_80_columns(monkeypatch):
             assert [line for page in pages for line in page.splitlines() if len(line) > 80] == []
 
 
+@pytest.mark.slow
 def test_raftkv_alone_shows_the_overview(project):
     code, lines = on_terminal(project)
     assert (code, lines[0]) == (2, "usage: raftkv [OPTIONS] VERB [ARGUMENTS] [OPTIONS]")

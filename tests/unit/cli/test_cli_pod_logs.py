@@ -44,6 +44,7 @@ def append(path, stream, piece_bytes=2**16):
     return log
 
 
+@pytest.mark.slow
 @given(
     texts=st.lists(st.sampled_from([b"", b"loss 0.5", b"\r10%\r20%", b"\xff", b"2027-01-05T13:00:00Z x"]), max_size=12),
     ends_with_newline=st.booleans(),

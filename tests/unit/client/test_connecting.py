@@ -13,7 +13,6 @@ import pytest
 
 from raftkv.client.process import name_lookup
 from raftkv.errors import Unreachable
-from tests.support.cases import first_quick
 from tests.support.fake_cluster import HOUR_S
 from tests.support.systems import needs_linux
 
@@ -48,6 +47,7 @@ def resolver(monkeypatch):
     made.ended.set()
 
 
+@pytest.mark.slow
 async def test_another_member_is_asked_while_the_resolver_is_silent(fake_cluster, open_client, resolver):
     kv = open_client(f"{SILENT},{fake_cluster.members[0].address}", timeout=LATE_S, attempt_timeout=0.2)
     await kv.put("k", "v")
@@ -64,6 +64,7 @@ async def test_a_call_keeps_to_its_timeout(open_client, resolver):
     assert resolver.asked == ["silent.invalid"], "one lookup is under way, however often the client connects"
 
 
+@pytest.mark.slow
 async def test_a_watch_starts_at_another_member(fake_cluster, open_client, resolver):
     kv = open_client(f"{SILENT},{fake_cluster.members[0].address}", timeout=LATE_S, attempt_timeout=0.2)
     async with kv.watch("k"):
@@ -79,6 +80,7 @@ async def test_all_addresses_of_a_name_are_tried(fake_cluster, open_client, reso
         await open_client(f"n1:{port}").put("k", "v")
 
 
+@pytest.mark.slow
 @needs_linux("loopback addresses besides 127.0.0.1")
 async def test_an_address_that_swallows_packets_leaves_time_for_the_next(fake_cluster, open_client, resolver):
     port = fake_cluster.members[0].port
@@ -142,7 +144,8 @@ asyncio.run(main())
 }
 
 
-@pytest.mark.parametrize("program", first_quick(PROGRAMS.values()), ids=PROGRAMS)
+@pytest.mark.slow
+@pytest.mark.parametrize("program", [*PROGRAMS.values()], ids=PROGRAMS)
 async def test_a_program_ends_without_the_answer_of_the_resolver(program):
     silent = "import socket, time, raftkv\nsocket.getaddrinfo = lambda *arguments, **options: time.sleep(600)\n"
     command = [sys.executable, "-c", silent + program]

@@ -226,6 +226,7 @@ def test_an_unreturned_connection_is_freed_when_its_loan_ends(pool, first, end):
         pass
 
 
+@pytest.mark.slow
 def test_a_waiting_thread_gets_what_was_not_given_back(pool, first):
     one, other = borrow(pool, first), borrow(pool, first)
     threading.Timer(0.1, setattr, (one.borrower, "is_over", True)).start()

@@ -49,8 +49,9 @@ async def drop_connections(cluster, member):
     await asyncio.sleep(0.02)
 
 
-@pytest.mark.parametrize("make_copy", first_quick([unreported_fork, snapshot]))
-@pytest.mark.parametrize("first_call", first_quick(["get", "increment"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("make_copy", [unreported_fork, snapshot])
+@pytest.mark.parametrize("first_call", ["get", "increment"])
 def test_each_write_of_the_original_and_its_copies_is_applied_once(fake_cluster, make_copy, first_call):
     with raftkv.Client(fake_cluster.endpoints, timeout=20.0) as kv:
         getattr(kv, first_call)("other")
@@ -145,7 +146,8 @@ def test_an_asyncio_client_refuses_calls_in_the_child_and_a_new_one_works(fake_c
         runner.run(kv.close())
 
 
-@pytest.mark.parametrize("first_call", first_quick(["get", "increment"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("first_call", ["get", "increment"])
 async def test_two_clients_with_one_state_lose_no_write_and_part(fake_cluster, open_client, first_call):
     original = open_client(fake_cluster.endpoints, timeout=10.0)
     await getattr(original, first_call)("other")

@@ -180,6 +180,7 @@ def test_a_client_that_is_never_closed_leaves_no_task(fake_cluster):
     assert in_child(lambda: len(asyncio.all_tasks(asyncio.run(main())))) == 0
 
 
+@pytest.mark.slow
 def test_a_watch_survives_that_all_tasks_are_cancelled(fake_cluster):
     async def main():
         async with raftkv.connect(fake_cluster.endpoints) as kv, kv.watch("k"):

@@ -51,6 +51,7 @@ async def test_a_read_is_repeated_in_both_modes(fake_cluster, open_client):
         assert await kv.get("nothing") is None
 
 
+@pytest.mark.slow
 async def test_a_deadline_in_the_middle_of_a_write_is_uncertain(fake_cluster, open_client):
     for session in (True, False):
         writer, reader = (open_client(fake_cluster.endpoints, timeout=60.0, session=session) for _ in range(2))
@@ -129,6 +130,7 @@ async def test_an_idle_session_is_replaced(fake_cluster, open_client):
     assert [command[3] for command in fake_cluster.store.applied] == [b"1", b"2"]
 
 
+@pytest.mark.slow
 def test_a_process_stalled_past_the_deadline_marks_no_member_unreachable(fake_cluster, monkeypatch):
     """The member works: the client's process was stalled."""
     leader, real = fake_cluster.members[0], BlockingConnection.receive

@@ -152,6 +152,7 @@ def test_an_interrupted_put_is_done_once_or_not_at_all(fake_cluster, kind, state
     assert place > 30
 
 
+@pytest.mark.slow
 @KINDS
 def test_a_client_serves_after_an_interrupted_get(fake_cluster, kind, kept):
     with open_client(fake_cluster) as kv:

@@ -130,6 +130,7 @@ async def test_a_login_may_take_longer_than_a_greeting(guarded, open_client, mon
     assert logins(guarded) == 1
 
 
+@pytest.mark.slow
 async def test_a_member_that_does_not_answer_the_login_is_left(guarded, open_client, monkeypatch):
     for module in ("raftkv.client.aio.connection", "raftkv.client.threads.connection"):
         monkeypatch.setattr(f"{module}.LOGIN_TIMEOUT_S", 0.2)
@@ -205,6 +206,7 @@ def test_a_refused_or_malformed_login_answer_ends_the_connection(answer):
     assert not isinstance(wire.broken, Unreachable)
 
 
+@pytest.mark.slow
 async def test_the_verbs_of_users_and_roles(fake_cluster, open_client):
     kv = open_client(fake_cluster.endpoints)
     sent: list[list[Any]] = []

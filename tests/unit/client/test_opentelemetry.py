@@ -91,6 +91,7 @@ def functions_of_a_put(kv):
     return called
 
 
+@pytest.mark.slow
 def test_off_it_costs_nothing(fake_cluster):
     """The program has the same functions as before, and no import."""
     classes = [*(cls for pair in CALLS for cls in pair), *(cls for cls, _ in WAITS), raftkv.AsyncJobClaim]
@@ -108,6 +109,7 @@ def test_off_it_costs_nothing(fake_cluster):
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 
 
+@pytest.mark.slow
 def test_without_the_package():
     program = "import sys; sys.modules['opentelemetry'] = None; import raftkv.integrations.opentelemetry"
     ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)

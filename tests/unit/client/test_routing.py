@@ -57,6 +57,7 @@ async def test_a_leader_hint_is_followed_in_the_next_round_trip(kv, fake_cluster
     assert operations(fake_cluster, 1) == [PUT, PUT], "remembered"
 
 
+@pytest.mark.slow
 async def test_calls_wait_during_an_election(kv, fake_cluster):
     await kv.put("k", "1")
     fake_cluster.leader = None
@@ -123,6 +124,7 @@ async def test_a_write_that_was_pending_when_the_quorum_was_lost_is_uncertain(fa
     assert raised.value.may_have_happened is True
 
 
+@pytest.mark.slow
 async def test_a_hanging_member_is_left_after_one_attempt(fake_cluster, open_client):
     kv = open_client(fake_cluster.endpoints, timeout=HOUR_S, attempt_timeout=0.4)
     await kv.put("k", "1")

@@ -11,6 +11,7 @@ import raftkv
 from raftkv.errors import ClientClosed, DeadlineExceeded, Unreachable
 
 
+@pytest.mark.slow
 def test_the_client_on_uvloop(fake_cluster):
     async def story() -> None:
         async with raftkv.connect(fake_cluster.endpoints, timeout=5.0, idle_check_after=0.01) as kv:

@@ -10,7 +10,6 @@ from celery.beat import PersistentScheduler
 from celery.schedules import crontab
 
 from raftkv.integrations.celery.scheduler import Scheduler
-from tests.support.cases import first_quick
 
 pytestmark = pytest.mark.usefixtures("raftkv_cluster")
 
@@ -96,7 +95,7 @@ def test_a_missed_run_is_sent_unless_the_entry_was_removed_or_has_another_zone(s
     assert sent_by_both(*runs) == ["05-01 07:00", *late]
 
 
-@pytest.mark.parametrize("seed", first_quick(range(6)))
+@pytest.mark.parametrize("seed", range(6))
 def test_restarts_with_other_schedules_and_a_clock_that_jumps(sent_by_both, seed):
     random, runs = Random(seed), []
     at = datetime.fromisoformat(random.choice(["2026-03-26 00:07", "2026-10-22 00:07"]))

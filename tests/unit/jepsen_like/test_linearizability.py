@@ -164,7 +164,6 @@ def agrees_with_the_dumb_twin(model: Model, draw: Callable[[], Operation]) -> No
     assert min(verdicts[True], verdicts[False]) > 100, "both verdicts were compared"
 
 
-@pytest.mark.slow
 def test_the_search_agrees_with_brute_force():
     agrees_with_the_dumb_twin(REGISTER, drawn_on_a_register)
 
@@ -175,7 +174,6 @@ def test_the_history_of_a_correct_store_is_valid(model, seed):
     assert check_linearizable(recorded(model, random.Random(seed), count=300), model).word == VALID
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("model", [REGISTER, COUNTER, APPENDS], ids=lambda model: model.name)
 @pytest.mark.parametrize("seed", seeds(2, 5))
 def test_stale_reads_are_caught(model, seed):
@@ -183,7 +181,6 @@ def test_stale_reads_are_caught(model, seed):
     assert check_linearizable(history, model).word == INVALID
 
 
-@pytest.mark.slow
 def test_the_search_does_not_explode_on_thousands_of_operations():
     history = recorded(REGISTER, random.Random(1), count=20_000, processes=12, keys=40, open_share=0.03)
     # A key has about 500 operations, and needs about as many configurations.
@@ -210,6 +207,5 @@ def drawn_on_a_list() -> Operation:
     return operation("read", None, random.sample(range(5), random.choice((0, 0, 1, 1, 2, 3))), at=drawn_time())
 
 
-@pytest.mark.slow
 def test_the_shortcut_for_lists_agrees_with_brute_force():
     agrees_with_the_dumb_twin(APPENDS, drawn_on_a_list)

@@ -193,7 +193,6 @@ def test_a_cluster_that_does_not_recover_fails(context, history, broken):
     assert schedule.recovery.word == INVALID
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("metrics", "words"),
     [

@@ -58,6 +58,7 @@ async def long_sweep_with_a_broken_machine(good, broken, cluster):
     return claim
 
 
+@pytest.mark.slow
 async def test_a_sweep_with_a_missing_file_finishes_once_the_file_is_there(good, idle, memory_cluster):
     await sweep_beside_a_training(good, memory_cluster)
     await (await idle.claim(0)).fail("no such file")
@@ -73,12 +74,14 @@ async def test_a_sweep_with_a_missing_file_finishes_once_the_file_is_there(good,
         await (await idle.claim(0)).complete()
 
 
+@pytest.mark.slow
 async def test_max_failures_stops_a_sweep_with_a_missing_file(good, idle, memory_cluster):
     await sweep_beside_a_training(good, memory_cluster, labels=SWEEP, max_failures=3)
     assert [await fail_all(idle, memory_cluster) for _ in range(3)] == [5, 5, 3]
     assert len(await good.list(state="cancelled")) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("payloads", "labels", "is_together"),
     [(["bert", "gpt", "vit"], SWEEP, False), (["lr 0.1", "lr 3e-4", "lr 1"], {}, False), (["a", "b", "c"], {}, True)],
@@ -175,6 +178,7 @@ async def test_failures_stay_forgotten_while_their_jobs_run_elsewhere_for_days(m
     assert await good.kv.get("jobs/f/idle") is None
 
 
+@pytest.mark.slow
 async def test_a_machine_that_breaks_again_after_a_reinstate_is_avoided_for_hours(memory_cluster):
     good, idle = (AsyncJobs(memory_cluster.connect(), "jobs", worker=name, ttl=10**6) for name in ("good", "idle"))
     await good.submit("earlier")

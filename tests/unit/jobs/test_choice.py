@@ -130,6 +130,7 @@ async def test_workers_of_the_shell_count_between_two_jobs(worker, memory_cluste
     assert [claim.id for claim in await asyncio.gather(first, worker("host:4").claim(60))] == ["pair"] * 2
 
 
+@pytest.mark.slow
 async def test_a_worker_of_the_shell_that_stays_away_delays_others_only_for_a_while(worker, memory_cluster):
     gone, other = worker("gone"), worker("other")
     await other.submit_all(["short"] * 2)
@@ -140,6 +141,7 @@ async def test_a_worker_of_the_shell_that_stays_away_delays_others_only_for_a_wh
     assert (await other.claim(2 * BACK_S)).job.payload == "short"
 
 
+@pytest.mark.slow
 async def test_a_worker_with_several_slots_does_not_let_plain_jobs_overtake_other_kinds(worker):
     jobs, started = worker(**GPU), []
     await queue(jobs, [NewJob("x", resources=GPU if order == 41 else {}) for order in range(1, 81)])

@@ -75,6 +75,7 @@ async def test_no_poll_reads_a_sweep_for_others(worker, keys_read):
         assert 0 < sum(keys_read) < FEW_KEYS
 
 
+@pytest.mark.slow
 async def test_the_jobs_of_older_clients_are_passed_once_by_all_workers_together(worker, kv, keys_read):
     *_, plain, disk = await submit_as_old_client(kv, [*SWEEP[:700], NewJob("x"), NewJob("x", resources=DISK)])
     assert (await worker().claim(0)).id == plain.id
@@ -98,6 +99,7 @@ async def test_workers_that_start_together_write_each_missing_entry_once(worker,
     assert [entry.version for entry in await kv.get_prefix("jobs/is/needing/")] == [1] * 100
 
 
+@pytest.mark.slow
 async def test_no_batch_is_compared_with_a_sweep_of_a_higher_priority(worker, monkeypatch):
     jobs, started = worker(), []
     await jobs.submit_all([*SWEEP[:40], *[NewJob("x", priority=-1)] * 40])
@@ -204,6 +206,7 @@ async def test_an_idle_worker_deletes_stale_entries_but_no_keys_of_other_program
     assert await kv.get("jobs/is/scanned") == b"1"
 
 
+@pytest.mark.slow
 async def test_a_job_behind_a_sweep_wakes_the_only_worker_that_can_do_it(worker, memory_cluster):
     submitter, waiting = worker(), []
     await submitter.submit_all(SWEEP[:130])

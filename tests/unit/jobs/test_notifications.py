@@ -45,7 +45,8 @@ async def states(jobs):
     return {(await jobs.show(name)).state for name in DEPENDENTS}
 
 
-@pytest.mark.parametrize("from_request", first_quick(range(REQUESTS)))
+@pytest.mark.slow
+@pytest.mark.parametrize("from_request", range(REQUESTS))
 @pytest.mark.parametrize("is_applied", [True, False])
 async def test_a_busy_worker_notifies_after_an_outage(memory_cluster, kv, from_request, is_applied):
     claim, observer = await claim_prepare(kv), memory_cluster.connect().jobs("x")

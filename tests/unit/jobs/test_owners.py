@@ -21,6 +21,7 @@ def bob(memory_cluster):
     return jobs_of(memory_cluster, login=("bob", "pw"))
 
 
+@pytest.mark.slow
 async def test_the_owner_outlasts_a_long_history_and_a_full_document(ann, bob):
     job = await ann.submit("x")
     for _ in range(HISTORY_MAX // 2 + 1):

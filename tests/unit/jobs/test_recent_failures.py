@@ -38,6 +38,7 @@ async def fail_as_an_older_client(kv, jobs, job, **end):
     return ended
 
 
+@pytest.mark.slow
 async def test_the_time_of_the_failure_counts_and_not_that_of_the_submission(jobs):
     early, slow = await jobs.submit("x", job_id="early"), await jobs.submit("x", job_id="slow", run_limit=5)
     await add(jobs, 120, ago_s=MONTH_S)
@@ -51,6 +52,7 @@ async def test_the_time_of_the_failure_counts_and_not_that_of_the_submission(job
     assert ids(await search(jobs)) == ["slow"]
 
 
+@pytest.mark.slow
 async def test_one_worker_with_a_wrong_clock_hides_no_failure(jobs):
     await add(jobs, 20)
     await add(jobs, 1, ago_s=MONTH_S)

@@ -28,6 +28,7 @@ async def test_a_claim_that_does_not_wait_gets_work_although_its_lease_was_revok
     assert (await work.claim(0)).valid_for > 0
 
 
+@pytest.mark.slow
 async def test_a_task_that_finds_its_lease_lost_leaves_the_new_one_to_others(memory_cluster, kv, make):
     work, add = make()
     waiting = asyncio.create_task(work.claim())

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from raftkv.jobs.model.resources import DEMAND, has_all
 
 
@@ -13,6 +15,7 @@ def test_a_worker_matches_only_if_it_meets_every_requirement():
         assert not has_all(worker, wanted), wanted
 
 
+@pytest.mark.slow
 async def test_a_job_wakes_a_worker_that_can_do_it(worker):
     """Among many that wait."""
     plain = [worker(f"p{number}") for number in range(12)]

@@ -8,7 +8,6 @@ import pytest
 from raftkv.client import kept_lease
 from raftkv.client.process import fork
 from raftkv.errors import LockLost, Unreachable
-from tests.support.cases import first_quick
 
 TTL_S = 10
 
@@ -94,7 +93,8 @@ async def test_a_revoked_idle_lease_is_replaced(memory_cluster, kv, make, idle, 
     assert await make("x").acquire(blocking=False)
 
 
-@pytest.mark.parametrize("failure", first_quick(["outage", "cancelled"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("failure", ["outage", "cancelled"])
 async def test_a_lock_whose_release_fails_ends_and_its_lease_is_not_used_again(memory_cluster, kv, make, idle, failure):
     held = make("x")
     await held.acquire()

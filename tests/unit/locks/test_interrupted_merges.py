@@ -77,6 +77,7 @@ class Scene:
             content(own.folder / name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "2"))))
 @pytest.mark.parametrize("fault", ["kill", "no answer", "pause", "overlap"])
 @pytest.mark.parametrize("action", ["publish", "undo"])

@@ -110,6 +110,7 @@ def test_a_result_with_a_symbolic_link_keeps_its_target(team, caplog, kind, keep
     assert caplog.text.count("will never delete") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["{}", "{}/", "{}/x", "/mounted/elsewhere/{}"])
 def test_a_link_in_the_folder_pins_and_links_to_elsewhere_are_not_followed(team, tmp_path_factory, target):
     base = tmp_path_factory.mktemp("base")
@@ -288,6 +289,7 @@ def test_a_history_that_cannot_be_read_is_left_alone(team, value):
     assert team.kv.get_text(team.history_key) == value
 
 
+@pytest.mark.slow
 def test_a_file_that_cannot_be_deleted_stops_no_merge(team, monkeypatch, caplog):
     def refuse(path):
         raise OSError(errno.EACCES, "not allowed")
@@ -336,6 +338,7 @@ def test_a_folder_is_deleted_where_a_full_disk_refuses_to_rename_it(team, monkey
     assert len(team.files) == 3
 
 
+@pytest.mark.slow
 def test_a_history_above_its_limit_is_refused_before_the_merge(team):
     def publish(keep):
         return team.publish([each.ljust(2000, "x") for each in team.fresh(100)], keep=keep)

@@ -280,6 +280,7 @@ async def test_the_lock_is_released_only_after_the_thread_of_a_cancelled_merge(r
         assert (is_locked, await kv.lock("a").locked(), await kv.get("model")) == (True, False, None)
 
 
+@pytest.mark.slow
 async def test_the_caller_can_stop_its_cancelled_merge_and_the_next_one_waits_for_that(raftkv_cluster, tmp_path):
     merge = BlockedMerge()
 
@@ -300,6 +301,7 @@ async def test_the_caller_can_stop_its_cancelled_merge_and_the_next_one_waits_fo
         assert Path(await next_one).name == await kv.get_text("model")
 
 
+@pytest.mark.slow
 async def test_a_break_ends_the_wait_for_a_cancelled_merge_that_hangs(raftkv_cluster, tmp_path):
     merge = BlockedMerge()
     async with raftkv.AsyncClient() as kv:

@@ -73,6 +73,7 @@ async def grpc_watch(port):
     writer.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("watch", [native_watch, grpc_watch])
 async def test_a_closed_connection_is_freed_at_once(server, no_collection, watch):
     async with watch(server.client_port._servers[0].sockets[0].getsockname()[1]):

@@ -12,7 +12,6 @@ from raftkv.server.member.answer_waiter import AnswerWaiter
 from raftkv.server.storage.member_file import save_membership
 from raftkv.server.store.backup import inspect
 from raftkv.wire.commands import OK
-from tests.support.cases import first_quick
 from tests.support.waiting import eventually
 from tests.unit.server import running_server
 from tests.unit.server.running_server import put
@@ -50,7 +49,8 @@ async def hold(server):
     return asyncio.create_task(lost_directory.hold_data(server.member, stopped)), stopped
 
 
-@pytest.mark.parametrize("slip", first_quick([delete, move, exchange_for_copy]))
+@pytest.mark.slow
+@pytest.mark.parametrize("slip", [delete, move, exchange_for_copy])
 @pytest.mark.parametrize("pattern", ["", "wal", "wal/*.wal"])
 async def test_the_next_write_is_not_acknowledged(server, member, pattern, slip):
     for _ in range(3):
@@ -65,16 +65,14 @@ async def test_the_next_write_is_not_acknowledged(server, member, pattern, slip)
     assert member.has_lost_files()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pattern", "slip"),
-    first_quick(
-        [
-            *((pattern, delete) for pattern in ("", "wal/*.wal", "store", "store/store.lmdb", "member.json")),
-            ("store/store.lmdb", exchange_for_copy),
-            ("member.json", lambda path: path.write_text("{}")),
-        ],
-        2,
-    ),
+    [
+        *((pattern, delete) for pattern in ("", "wal/*.wal", "store", "store/store.lmdb", "member.json")),
+        ("store/store.lmdb", exchange_for_copy),
+        ("member.json", lambda path: path.write_text("{}")),
+    ],
 )
 async def test_an_idle_member_notices_it_and_saves_all_that_it_has_answered(server, member, pattern, slip, caplog):
     revision = server.view.revision
@@ -88,6 +86,7 @@ async def test_an_idle_member_notices_it_and_saves_all_that_it_has_answered(serv
     assert f"revision {revision} is saved in the backup {rescued}" in caplog.text
 
 
+@pytest.mark.slow
 async def test_a_moved_directory_is_not_created_again_until_it_is_deleted(server, member, caplog):
     path = member.directory.path
     move(path)
@@ -100,6 +99,7 @@ async def test_a_moved_directory_is_not_created_again_until_it_is_deleted(server
     await holding
 
 
+@pytest.mark.slow
 async def test_a_saved_file_that_is_deleted_too_is_saved_again(server, member):
     path = member.directory.path
     delete(path)
@@ -111,6 +111,7 @@ async def test_a_saved_file_that_is_deleted_too_is_saved_again(server, member):
     assert inspect(str(find(member, "rescued-*.rkv"))).records == 1
 
 
+@pytest.mark.slow
 async def test_saving_is_repeated_until_it_succeeds(server, member, caplog):
     path = member.directory.path
     delete(path)
@@ -123,6 +124,7 @@ async def test_saving_is_repeated_until_it_succeeds(server, member, caplog):
     await holding
 
 
+@pytest.mark.slow
 async def test_a_members_own_file_changes_do_not_count_as_a_loss(member):
     for _ in range(10):
         await put(member, bytes(100_000))

@@ -64,6 +64,7 @@ def member(request):
     return SlowMember(request.param)
 
 
+@pytest.mark.slow
 async def test_each_native_read_of_a_batch_has_its_own_deadline(member, monkeypatch):
     monkeypatch.setattr(member.server.api, "view", Mock(hello=dict))
     received = msgpack.Unpacker()
@@ -95,6 +96,7 @@ def test_only_the_etcd_calls_whose_callers_wait_are_continued(member, how):
     assert member.batcher.in_flight == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("timeout_ms", [0, 2_700])
 def test_the_request_timeout_of_the_member_does_not_stop_a_burst(member, timeout_ms):
     member.server.api.request_timeout_ms = 500

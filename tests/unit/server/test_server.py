@@ -12,6 +12,7 @@ from tests.unit.server.running_server import server
 __all__ = ["server"]
 
 
+@pytest.mark.slow
 async def test_waits_end_while_their_clean_up_can_still_be_written(server):
     async with asyncio.timeout(20), EventWaiter(server.api, MEMBER) as waiter:
         waiter.watch(b"never written", b"", 0)

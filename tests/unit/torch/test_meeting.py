@@ -24,7 +24,6 @@ def test_ranks_are_reported_as_missing_only_if_some_are(raftkv_cluster, step, co
         assert expected in _who_is_missing(store, step, 2)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("other_leases", [0, 1])
 def test_the_loss_of_the_lease_for_the_display_is_not_logged(fake_cluster, caplog, suspend, other_leases):
     with raftkv.Client(fake_cluster.endpoints, timeout=20) as kv:

@@ -13,7 +13,6 @@ from tests.unit.torch.proxy_writes import WRITES, number, request, wait_for
 NO_FAULT = Fault("none")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault",
     [

@@ -9,8 +9,6 @@ import pytest
 
 from raftkv.torch.proxy import PING
 
-pytestmark = pytest.mark.slow
-
 SOFT = 256
 PROGRAM = """
 import asyncio, os, resource, sys

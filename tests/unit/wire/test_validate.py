@@ -241,6 +241,7 @@ def test_branches_do_not_conflict() -> None:
 edges = st.binary(min_size=1, max_size=2)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(edges, edges), max_size=12), edges)
 def test_intervals_are_the_union(intervals: list[tuple[bytes, bytes]], key: bytes) -> None:
     held = Intervals()

@@ -34,6 +34,7 @@ async def test_one_of_two_wins_and_the_other_learns_why(queue, process):
     assert (await queue.show("a")).state == "queued"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("obstacle", ["needs", "delay", "hold", "pause", "drain"])
 async def test_obstacles_hold_and_a_timeout_waits_for_them(queue, process, obstacle):
     options = {"needs": {"needs": ["a"]}, "delay": {"delay": 20}, "hold": {"hold": True}}.get(obstacle, {})
@@ -84,6 +85,7 @@ async def test_detached_claims_outlive_their_dispatcher_and_expire_separately(qu
     assert not await queue.kv.leases()
 
 
+@pytest.mark.slow
 async def test_a_claim_is_taken_over_once_and_then_has_the_ttl_of_the_pod(queue, process, memory_cluster):
     async with queue, queue.claim() as claim:
         token = await claim.detach(DAY)

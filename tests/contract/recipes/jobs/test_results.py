@@ -62,6 +62,7 @@ async def test_a_single_value_stays_its_text_without_quotes(stored, result, capl
     assert not caplog.messages
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "payload_bytes"), [(200_000, 1), (20_000, 1_000_000), (10**6, 1)])
 async def test_a_job_whose_array_does_not_fit_stays_a_success(stored, count, payload_bytes, caplog):
     result = Array(count)

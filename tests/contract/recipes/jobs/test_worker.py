@@ -105,6 +105,7 @@ def test_a_failure_after_a_signal_gives_the_job_back(work, jobs, caplog):
     assert "ChildProcessError: terminated" in caplog.text
 
 
+@pytest.mark.slow
 def test_work_returns_only_when_no_job_is_left(work, jobs):
     """The queue is empty while the first job runs."""
     jobs.submit("x", job_id="first")
@@ -118,6 +119,7 @@ def test_work_returns_only_when_no_job_is_left(work, jobs):
     assert [(job.state, job.attempt) for job in jobs.list()] == [("succeeded", 2)] * 2
 
 
+@pytest.mark.slow
 def test_an_idle_worker_ends_at_a_signal(work, jobs):
     job = jobs.submit("x")
     work(lambda claim: threading.Timer(0.1, signal.raise_signal, [signal.SIGTERM]).start())
@@ -125,6 +127,7 @@ def test_an_idle_worker_ends_at_a_signal(work, jobs):
     assert not jobs.workers()
 
 
+@pytest.mark.slow
 def test_work_waits_for_the_end_of_an_outage(work, jobs, raftkv_cluster):
     first = jobs.submit("x")
 

@@ -24,6 +24,7 @@ async def test_the_next_attempt_is_made_on_another_machine(worker):
     assert (claim.id, claim.job.failed_on) == ("j0", ["broken"])
 
 
+@pytest.mark.slow
 async def test_one_broken_machine_of_three_fails_no_job(worker, memory_cluster):
     """It is faster than the others, because it fails at once."""
     broken, others = worker("broken"), [worker("a"), worker("b")]
@@ -166,6 +167,7 @@ async def test_if_jobs_fail_on_all_machines_none_is_set_aside(worker):
     assert not any(each.is_set_aside for each in await workers[0].workers())
 
 
+@pytest.mark.slow
 async def test_a_job_waits_for_a_busy_machine_for_a_minute(worker, memory_cluster):
     first, busy = worker("first"), worker("busy")
     await busy.submit("x", job_id="long")
@@ -179,6 +181,7 @@ async def test_a_job_waits_for_a_busy_machine_for_a_minute(worker, memory_cluste
     assert (await first.claim(10)).id == "a"
 
 
+@pytest.mark.slow
 async def test_many_broken_machines_fail_no_job_while_the_healthy_one_is_busy(worker):
     broken, good = [worker(f"broken{number}") for number in range(5)], worker("good")
     await good.submit("long")
@@ -215,6 +218,7 @@ async def test_a_job_goes_back_to_a_machine_that_was_lost_once_but_not_twice(wor
     assert (await busy.show("a")).failed_on == ["host"]
 
 
+@pytest.mark.slow
 async def test_a_job_for_several_avoids_the_machine_that_has_failed(worker):
     broken, a, b = worker("broken"), worker("a"), worker("b")
     await enter(broken, a, b)
@@ -239,6 +243,7 @@ async def test_resources_that_nobody_can_compare(worker, bad):
         AsyncJobs(worker().kv, "jobs", resources=bad)
 
 
+@pytest.mark.slow
 async def test_each_worker_gets_the_jobs_that_it_can_do(worker):
     plain, small, large = worker("plain"), worker("small", mem_gb=40), worker("large", mem_gb=80, gpu="a100")
     wanted = {"large": {"gpu": "a100", "mem_gb": 80}, "small": {"mem_gb": 40}, "plain": {}}

@@ -14,6 +14,7 @@ from raftkv.errors import ClientClosed, InvalidRequest, RaftKVError, Unreachable
 from tests.support.forked import in_child
 
 
+@pytest.mark.slow
 async def test_a_call_on_a_closed_channel_ends_with_client_closed(closed_address: str) -> None:
     """The client is closed between two attempts of a call."""
     kv = raftkv.connect(f"etcd://{closed_address}", timeout=0.5)

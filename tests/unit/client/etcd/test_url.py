@@ -71,6 +71,7 @@ def test_every_error_code_in_the_tables_exists() -> None:
         assert set(table.values()) <= set(all_codes())
 
 
+@pytest.mark.slow
 def test_without_grpc_the_error_says_what_to_install() -> None:
     program = """
 import sys

@@ -77,6 +77,7 @@ class Failing:
         raise Unreachable("no member")
 
 
+@pytest.mark.slow
 async def test_the_exception_of_a_block_does_not_wait_for_the_end_of_an_outage(memory_cluster, kv):
     async def fail():
         async with kv.double_barrier("b", 1):

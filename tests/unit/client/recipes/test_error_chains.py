@@ -19,6 +19,7 @@ CALLS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
 def test_without_a_member(closed_address, call):
     with raftkv.Client(closed_address, timeout=0.2) as kv, pytest.raises(raftkv.RaftKVError) as caught:

@@ -55,6 +55,7 @@ async def test_a_member_that_has_failed_during_the_wait_is_no_outage(memory_clus
         await wait(waiter, 3)
 
 
+@pytest.mark.slow
 async def test_a_timeout_that_a_member_has_answered_needs_no_further_answer(memory_cluster, kv, monkeypatch):
     await (holder := kv.lock("x")).acquire()
     waiter = memory_cluster.connect()
@@ -70,6 +71,7 @@ async def test_a_timeout_that_a_member_has_answered_needs_no_further_answer(memo
     assert holder.held
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_own", [True, False])
 async def test_a_release_waits_for_the_ttl_and_not_for_a_longer_timeout(memory_cluster, is_own):
     holder = memory_cluster.connect(timeout=40)

@@ -1,5 +1,6 @@
 """Sequences, the window and acknowledgements, compared with a simple model."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -27,6 +28,7 @@ def test_the_window_starts_at_the_oldest_unfinished_write():
     assert session.open(0.0) == 5
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(0, 30), max_size=200))
 def test_the_acknowledgement_is_the_lowest_unfinished_sequence(choices):
     session, outstanding, opened = ClientSession(b"s" * 16, window=8), [], 0

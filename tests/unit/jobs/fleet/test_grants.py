@@ -11,7 +11,6 @@ from raftkv.jobs.placement.pool_order import ASKING_MAX
 from raftkv.jobs.queries.explain import short_reasons
 from raftkv.jobs.queries.pool_requests import jobs_by_request
 from raftkv.jobs.storage.table import JobTable
-from tests.support.cases import first_quick
 
 from .machines import GPUS, job, with_machines
 from .simulated import in_virtual_time, live
@@ -23,7 +22,6 @@ async def pool_of(site, capacity=None, **settings):
     return pool
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_a_job_over_its_quota_holds_no_machine(site):
     pool = await pool_of(site, {"gpu": 8}, quotas={"speech": {"gpu": 4}})
@@ -43,7 +41,6 @@ async def test_a_job_over_its_quota_holds_no_machine(site):
     await site.until(lambda: site.places() == {"s1": "a", "v": "a"}, 20)
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_a_job_is_said_to_wait_only_behind_an_earlier_request_of_its_class(site):
     await pool_of(site, {"gpu": 8}, quotas={"ann": {"gpu": 3}}, classes={"urgent": 100})
@@ -57,7 +54,6 @@ async def test_a_job_is_said_to_wait_only_behind_an_earlier_request_of_its_class
     assert await site.jobs.explain("v1") == "It waits for cpu=8, gpu=1 on a, behind the jobs that come before it."
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_a_tenant_that_holds_nothing_is_next_although_the_other_one_then_holds_nothing_too(site):
     await pool_of(site, {"gpu": 8}, share=True)
@@ -80,7 +76,6 @@ async def test_two_tenants_that_alternate_do_not_keep_out_a_third(site):
     assert [run.id for run in site.runs] == ["ann0", "bob0", "eve"]
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_jobs_and_other_requests_share_a_pool(site):
     pool = await pool_of(site, {"gpu": 8}, classes={"urgent": 100})
@@ -97,7 +92,6 @@ async def test_jobs_and_other_requests_share_a_pool(site):
     assert await pool.queue() == []
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_the_jobs_of_an_owner_start_in_about_their_order_and_refused_ones_hold_up_none(site):
     await pool_of(site, {"gpu": 8}, quotas={"*": {"gpu": 4}})
@@ -132,7 +126,6 @@ async def test_a_job_that_no_machine_can_do_takes_no_grant(site):
     assert await site.jobs.explain("several") == "It needs 2 machines at once, and only 1 can do it."
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_a_refused_job_says_why_and_starts_when_the_pool_is_changed(site):
     pool = await pool_of(site, {"gpu": 8}, quotas={"speech": {"gpu": 2}})
@@ -147,7 +140,6 @@ async def test_a_refused_job_says_why_and_starts_when_the_pool_is_changed(site):
     await site.until(lambda: "x" in site.places(), 15)
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_the_next_placer_takes_over_the_requests(site):
     pool = await pool_of(site, {"gpu": 8})
@@ -163,7 +155,6 @@ async def test_the_next_placer_takes_over_the_requests(site):
     await site.until(lambda: site.places() == {"0": "b", "1": "b"}, 3)
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_the_grant_of_a_job_for_several_machines_lasts_until_the_last_one_has_ended(site):
     pool = await pool_of(site, {"gpu": 16})
@@ -179,7 +170,6 @@ async def test_the_grant_of_a_job_for_several_machines_lasts_until_the_last_one_
     assert await pool.queue() == []
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_a_job_is_told_of_the_pools_run_limit(site):
     await pool_of(site, {"gpu": 8}, max_run=10, grace=5)
@@ -192,7 +182,6 @@ async def test_a_job_is_told_of_the_pools_run_limit(site):
     assert (reason, is_lost, round(seconds)) == ("it has reached the max_run of the pool", False, 5)
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_a_job_without_room_holds_no_grant_and_its_run_limit_counts_from_its_start(site):
     pool = await pool_of(site, {"gpu": 16}, max_run=20)
@@ -203,7 +192,6 @@ async def test_a_job_without_room_holds_no_grant_and_its_run_limit_counts_from_i
     assert (await site.jobs.wait("x")).state == "succeeded"
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_a_pool_with_machines_chooses_among_those_that_are_present(site):
     await pool_of(site, machines={"absent": {"gpu": 2}, "a": {"gpu": 8}, "b": {"gpu": 4}})
@@ -216,7 +204,6 @@ async def test_a_pool_with_machines_chooses_among_those_that_are_present(site):
     await site.until(lambda: site.places().get("6") == "absent", 3)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "seconds"), [(1, 120), *(pytest.param(n, 2700, marks=pytest.mark.long) for n in (2, 3))]
 )
@@ -247,8 +234,8 @@ def test_tenants_use_the_machines_by_their_weights(monkeypatch, seed, seconds):
 A100, T4 = ({"cpu": 16, "gpu": 4, "model": model} for model in ("a100", "t4"))
 
 
-@pytest.mark.parametrize("gpus", first_quick([1, 4]))
-@pytest.mark.parametrize("share", first_quick([False, True]))
+@pytest.mark.parametrize("gpus", [1, 4])
+@pytest.mark.parametrize("share", [False, True])
 def test_jobs_that_wait_for_one_model_leave_the_pool_to_jobs_for_another(monkeypatch, share, gpus):
     async def scenario(site):
         pool = await pool_of(site, {"gpu": 8}, share=share)
@@ -263,7 +250,6 @@ def test_jobs_that_wait_for_one_model_leave_the_pool_to_jobs_for_another(monkeyp
     live(monkeypatch, scenario)
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_an_urgent_job_is_next_although_a_machine_of_the_pool_is_down(site):
     await pool_of(site, {"gpu": 16}, share=True, classes={"urgent": 100})
@@ -275,10 +261,10 @@ async def test_an_urgent_job_is_next_although_a_machine_of_the_pool_is_down(site
     assert site.runs[2].id == "urgent"
 
 
-@pytest.mark.parametrize("share", first_quick([False, True]))
+@pytest.mark.parametrize("share", [False, True])
 @pytest.mark.parametrize(
     "large",
-    first_quick([{"cpu": 16}, {"cpu": 16, "tenant": "other"}, {"gpu": 8, "tenant": "other"}]),
+    [{"cpu": 16}, {"cpu": 16, "tenant": "other"}, {"gpu": 8, "tenant": "other"}],
     ids=["own", "cpu", "gpu"],
 )
 def test_a_large_job_starts_during_a_sweep(monkeypatch, large, share):
@@ -293,7 +279,6 @@ def test_a_large_job_starts_during_a_sweep(monkeypatch, large, share):
     live(monkeypatch, scenario)
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_a_large_job_starts_although_the_small_jobs_behind_it_could_use_up_its_quota(site):
     await pool_of(site, {"gpu": 16}, share=True, quotas={"vision": {"gpu": 8}})
@@ -304,7 +289,6 @@ async def test_a_large_job_starts_although_the_small_jobs_behind_it_could_use_up
     await site.until(lambda: "large" in site.places(), 25)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("queues", "seconds"), [(("q",), 30), (("q", "other"), 120)])
 def test_shares_hold_on_one_model_while_another_is_idle(monkeypatch, queues, seconds):
     """With the placers of two queues, the share of single half minutes varies from 0.70 to 0.76."""
@@ -327,7 +311,7 @@ def test_shares_hold_on_one_model_while_another_is_idle(monkeypatch, queues, sec
     live(monkeypatch, scenario)
 
 
-@pytest.mark.parametrize("blocker", first_quick([{"gpu": 2}, {"gpu": 1, "cpu": 16}]), ids=["idle GPUs", "no CPUs"])
+@pytest.mark.parametrize("blocker", [{"gpu": 2}, {"gpu": 1, "cpu": 16}], ids=["idle GPUs", "no CPUs"])
 def test_a_job_that_keeps_its_precedence_does_not_put_its_queue_behind_another_one(monkeypatch, blocker):
     async def scenario(site):
         await pool_of(site, {"gpu": 8}, share=True)
@@ -345,7 +329,6 @@ def test_a_job_that_keeps_its_precedence_does_not_put_its_queue_behind_another_o
     live(monkeypatch, scenario)
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_a_large_job_starts_although_the_small_jobs_behind_it_could_use_up_its_share(site):
     await pool_of(site, {"gpu": 8}, share=True)
@@ -400,10 +383,10 @@ def test_a_job_that_does_not_fit_leaves_the_room_to_an_earlier_one_without_a_gra
     live(monkeypatch, scenario)
 
 
-@pytest.mark.parametrize("share", first_quick([False, True]))
+@pytest.mark.parametrize("share", [False, True])
 @pytest.mark.parametrize(
     ("capacity", "quota", "reason"),
-    first_quick([(16, 16, "would exceed the quota"), (16, 2, "may have 2 of gpu"), (12, 12, "has 12 of gpu in total")]),
+    [(16, 16, "would exceed the quota"), (16, 2, "may have 2 of gpu"), (12, 12, "has 12 of gpu in total")],
 )
 def test_a_job_that_the_pool_would_not_grant_keeps_no_room(monkeypatch, capacity, quota, reason, share):
     async def scenario(site):
@@ -422,7 +405,6 @@ def test_a_job_that_the_pool_would_not_grant_keeps_no_room(monkeypatch, capacity
     live(monkeypatch, scenario)
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_a_job_whose_quota_becomes_free_does_not_take_the_room_of_an_urgent_one(site):
     await pool_of(site, {"gpu": 8}, quotas={"team": {"gpu": 4}}, classes={"urgent": 100})
@@ -434,7 +416,6 @@ async def test_a_job_whose_quota_becomes_free_does_not_take_the_room_of_an_urgen
     assert site.runs[1].id == "urgent"
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_lists_name_the_job_of_a_request_and_say_in_short_why_jobs_wait(site):
     pool = await pool_of(site, {"gpu": 4}, quotas={"eve": {"gpu": 1}})
@@ -466,7 +447,6 @@ async def large_job_at_its_quota(site):
     await asyncio.sleep(2)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("priority", "model", "passes"), [(100, "t4", True), (100, "a100", True), (0, "t4", False), (100, "h100", False)]
 )
@@ -482,7 +462,6 @@ def test_only_a_higher_priority_gets_the_quota_that_is_idle_for_a_large_job(monk
     live(monkeypatch, scenario)
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_a_higher_priority_without_room_neither_stops_a_large_job_nor_lets_later_ones_pass_it(site):
     await large_job_at_its_quota(site)

@@ -89,7 +89,6 @@ async def test_a_worker_serves_nothing_but_the_logs_of_the_queue(served, tmp_pat
         assert [*json.loads(await kv.get(keys.answer(lease)))] == ["problem"]
 
 
-@pytest.mark.slow
 async def test_a_machine_without_a_worker_is_said_to_be_down(served):
     with pytest.raises(LogUnavailable, match="other is down"):
         await fetch_piece(served[0], b"q/", {"machine": "other", "path": NAME}, Wanted())

@@ -29,7 +29,6 @@ async def in_lists(site):
     return (await short_reasons(site.jobs._table, await site.jobs.list())).get("j", "")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("names", ["a", "ab", "ba"])
 def test_a_limit_that_passes_on_a_lost_machine_costs_one_attempt(monkeypatch, names):
     async def scenario(site):

@@ -32,7 +32,6 @@ async def test_a_machine_runs_as_many_jobs_as_fit_on_their_own_devices(site):
     assert done.history[-2]["amounts"] == {"gpu": 4}
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_a_lost_device_is_neither_offered_nor_handed_out_until_it_is_back(site):
     await with_machines(site, "m", resources={"gpu": 3})
@@ -97,7 +96,6 @@ async def test_small_jobs_fill_a_machine_before_they_begin_the_next(site):
     assert sorted(site.places().values()) == ["a"] * 8 + ["b"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("queue", ["q", "other"])
 def test_a_large_job_does_not_starve(monkeypatch, queue):
     @in_virtual_time
@@ -113,7 +111,6 @@ def test_a_large_job_does_not_starve(monkeypatch, queue):
     scenario(monkeypatch)
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_priorities_hold_across_the_queues_of_a_machine(site):
     await with_machines(site, "a", queues=["q", "other"], resources={"gpu": 1})
@@ -124,7 +121,6 @@ async def test_priorities_hold_across_the_queues_of_a_machine(site):
     assert [run.id for run in site.runs] == ["first", "high-0", "high-1", "high-2", "low"]
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_room_is_kept_for_a_moment_after_an_offer_has_left(site):
     await with_machines(site, "a", "b")
@@ -154,7 +150,6 @@ async def test_a_job_for_several_machines_gets_ranks_and_addresses(site):
     assert await site.kv.get_prefix("q/raftkv.fleet/r/") == []
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_jobs_for_several_machines_in_two_queues_do_not_wait_for_each_other(site):
     await with_machines(site, "a", "b", "c", queues=["q", "other"])
@@ -175,7 +170,6 @@ async def test_a_failed_job_goes_to_another_machine(site):
     assert sorted(run.machine for run in site.runs) == ["a", "b", "c"]
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_jobs_wait_for_the_healthy_machine_among_many_broken_ones(site):
     await with_machines(site, "good")
@@ -193,7 +187,6 @@ async def test_jobs_wait_for_the_healthy_machine_among_many_broken_ones(site):
     assert {each.state for each in await site.jobs.list()} == {"succeeded"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("end", ["success", "reinstate", "retry"])
 def test_a_sweep_of_long_jobs_avoids_a_broken_machine_until_it_is_repaired(monkeypatch, end):
     @in_virtual_time
@@ -213,7 +206,6 @@ def test_a_sweep_of_long_jobs_avoids_a_broken_machine_until_it_is_repaired(monke
     scenario(monkeypatch)
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_a_job_for_several_machines_avoids_the_broken_one(site):
     site.broken = {"a"}
@@ -223,7 +215,6 @@ async def test_a_job_for_several_machines_avoids_the_broken_one(site):
     assert (done.state, done.failed_on) == ("succeeded", ["a"])
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_a_sweep_that_fails_everywhere_ends_and_holds_up_no_new_job(site):
     await with_machines(site, "a", "b", "c", "d")
@@ -236,7 +227,6 @@ async def test_a_sweep_that_fails_everywhere_ends_and_holds_up_no_new_job(site):
     assert [(each.failures, each.is_set_aside) for each in await site.jobs.workers()] == [(0, False)] * 4
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_a_paused_queue_and_a_drained_machine_start_nothing(site):
     await with_machines(site, "a", "b")
@@ -265,7 +255,6 @@ async def test_a_cancelled_job_is_interrupted_and_its_room_is_used_again(site):
     assert site.runs[0].interruption.is_lost
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_jobs_are_placed_and_run_again_after_the_placer_has_failed(site):
     await with_machines(site, "a", ttl=30)
@@ -278,7 +267,6 @@ async def test_jobs_are_placed_and_run_again_after_the_placer_has_failed(site):
     await site.until(lambda: "1" in site.places(), 35)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [3, 20, 140])
 def test_jobs_go_on_through_an_outage(monkeypatch, seconds):
     @in_virtual_time
@@ -298,7 +286,6 @@ def test_jobs_go_on_through_an_outage(monkeypatch, seconds):
     scenario(monkeypatch)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("pool", ["", "p"])
 def test_a_full_cluster_is_named_as_the_reason_and_ended_jobs_free_their_room(monkeypatch, pool):
     @in_virtual_time
@@ -362,7 +349,6 @@ async def test_stop_waits_for_the_running_jobs_and_leaves_nothing_behind(site):
     assert await site.kv.get_prefix("q/raftkv.fleet/") == []
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_the_idle_timeout_counts_from_the_end_of_the_last_job(site):
     await site.jobs.submit_all([job("1", 20)])
@@ -371,7 +357,6 @@ async def test_the_idle_timeout_counts_from_the_end_of_the_last_job(site):
     assert 25 <= site.world.now - began < 27
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_a_short_idle_timeout_outlasts_the_election_of_a_placer(site):
     await with_machines(site, "a", resources={"cpu": 1})
@@ -381,7 +366,6 @@ async def test_a_short_idle_timeout_outlasts_the_election_of_a_placer(site):
     assert [run.id for run in site.runs] == ["1"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seconds", "idle_timeout"),
     [
@@ -405,7 +389,6 @@ def test_an_outage_does_not_end_an_idle_machine_while_jobs_are_queued(monkeypatc
     scenario(monkeypatch)
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_idle_machines_write_nothing(site):
     await with_machines(site, "a", "b", "c")

@@ -45,6 +45,7 @@ def random_case(chance):
     return Fleet(machines), candidates
 
 
+@pytest.mark.slow
 def test_machines_agree_with_the_plan_and_the_first_job_has_an_offer():
     for seed in range(300):
         fleet, candidates = random_case(Random(seed))
@@ -59,6 +60,7 @@ def test_machines_agree_with_the_plan_and_the_first_job_has_an_offer():
         assert not possible or placements[0].offer.job_id == min(possible).job_id, seed
 
 
+@pytest.mark.slow
 def test_no_job_waits_beside_room_that_is_kept_for_nobody():
     for seed in range(300):
         fleet, candidates = random_case(Random(seed))
@@ -73,6 +75,7 @@ def test_no_job_waits_beside_room_that_is_kept_for_nobody():
             assert starting[each] == len(jobs) or len(room) < each.workers, seed
 
 
+@pytest.mark.slow
 def test_a_plan_keeps_its_offers_while_nothing_changes():
     for seed in range(300):
         fleet, candidates = random_case(Random(seed))

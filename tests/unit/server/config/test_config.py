@@ -412,6 +412,7 @@ def test_the_example_of_the_page_is_accepted(tmp_path: Path) -> None:
     assert list(config.initial_cluster) == ["n1", "n2", "n3"]
 
 
+@pytest.mark.slow
 def test_the_configuration_imports_no_heavy_module() -> None:
     code = (
         "import sys, raftkv.server.config.config;"

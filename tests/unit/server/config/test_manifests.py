@@ -70,6 +70,7 @@ def test_the_password_in_the_file_of_systemd_is_not_for_all_to_read() -> None:
     assert "Type=notify" in unit and "UMask=0077" in unit
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd is not installed")
 @pytest.mark.parametrize("name", ["raftkv.service", "raftkv-worker.service"])
 def test_systemd_knows_all_settings_of_the_unit(tmp_path: Path, name: str) -> None:

@@ -144,6 +144,7 @@ async def test_refused_logins_are_counted(server: Logins, name: str, password: s
     assert (server.authenticator.logins, server.authenticator.logins_refused) == (0, 1)
 
 
+@pytest.mark.slow
 async def test_only_the_log_tells_why_a_login_was_refused(server: Logins, caplog: pytest.LogCaptureFixture) -> None:
     audit_log.end_periods()  # earlier tests have used up a part of the allowance
     caplog.clear()
@@ -160,6 +161,7 @@ async def test_only_the_log_tells_why_a_login_was_refused(server: Logins, caplog
     ]
 
 
+@pytest.mark.slow
 async def test_an_unknown_user_takes_as_long_as_a_wrong_password(
     server: Logins, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -180,6 +182,7 @@ async def test_an_unknown_user_takes_as_long_as_a_wrong_password(
     assert {text.split("$")[1] for text in compared} == {usual.split("$")[1]}
 
 
+@pytest.mark.slow
 async def test_a_refusal_is_delayed(monkeypatch: pytest.MonkeyPatch) -> None:
     server = Logins(Limits(map_bytes=1 << 26, login_refusal_ms=60_000))
     slept: list[float] = []
@@ -259,6 +262,7 @@ async def test_too_many_logins_are_refused(server: Logins) -> None:
     assert (await server.authenticator.log_in("ann", "secret")).user == "ann", "there is room again"
 
 
+@pytest.mark.slow
 async def test_many_logins_of_one_user_need_one_verification(server: Logins, monkeypatch: pytest.MonkeyPatch) -> None:
     """After a failover, all clients log in at once."""
     compared: list[str] = []
@@ -429,6 +433,7 @@ async def test_certificates(server: Logins) -> None:
     assert server.authenticator.caller_of_certificate("") == ANONYMOUS, "not the user of members"
 
 
+@pytest.mark.slow
 async def test_hashing_of_new_passwords(server: Logins) -> None:
     assert verify_password("new", await server.authenticator.hash_password("new"))
     with pytest.raises(InvalidRequest):

@@ -115,6 +115,7 @@ def test_a_client_port_beyond_loopback_needs_users(tmp_path, listen, is_exposed)
     assert "client_port_without_users" not in exposures.find(has_users=True)
 
 
+@pytest.mark.slow
 def test_the_loaded_files_count_and_each_change_is_logged_once(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(tls, "CHECK_INTERVAL_S", 0)
     exposures, _, peer = load(tmp_path, **port_files(tmp_path, "", [ROOT]), **port_files(tmp_path, "peer_", [OTHER]))

@@ -708,6 +708,7 @@ def test_connections_are_bounded(run: Run, caplog: pytest.LogCaptureFixture) -> 
     run(scenario())
 
 
+@pytest.mark.slow
 def test_ended_connections_are_not_kept(run: Run) -> None:
     async def scenario() -> None:
         async with opened() as rig:
@@ -730,6 +731,7 @@ def patient_stop(monkeypatch):
     return lambda: monkeypatch.setattr(http_server, "NEXT_REQUEST_S", real_s)
 
 
+@pytest.mark.slow
 def test_a_member_that_stops_accepts_nothing_new_and_answers_what_it_has(run: Run, patient_stop) -> None:
     async def scenario() -> None:
         async with opened() as rig:
@@ -810,6 +812,7 @@ def test_a_member_that_stops_waits_for_a_tls_handshake(run, tmp_path):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_a_silent_connection_does_not_keep_a_member_from_stopping(run):
     async def scenario():
         async with opened(first_bytes_deadline_ms=3_600_000) as rig:

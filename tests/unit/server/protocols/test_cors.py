@@ -25,6 +25,7 @@ def refusal(headers, method="GET", path="/status", policy=None, **options):
     return (policy or BrowserPolicy()).refusal(make_mocked_request(method, path, headers, **options))
 
 
+@pytest.mark.slow
 def test_no_route_is_open_to_a_foreign_page():
     console = [f"/api/v1/{route}" for route in ROUTES | SESSION_ROUTES]
     for path in (*PATHS, *console, *(f"/v3{path}" for path in GATEWAY)):

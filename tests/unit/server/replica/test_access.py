@@ -215,6 +215,7 @@ def test_permissions_of_lease_requests(secured: SecuredCluster):
     assert secured.read(ANONYMOUS, *questions) == ["user_empty"] * 3
 
 
+@pytest.mark.slow
 def test_a_refused_keep_alive_does_not_delay_expiry(secured: SecuredCluster):
     secured.write(secured.root, LEASE_GRANT, 7, 5_000)
     secured.do(PUT, b"b/leased", b"", 7, 0)
@@ -279,6 +280,7 @@ def test_waits(secured: SecuredCluster) -> None:
     assert secured.wait(secured.root, UNTIL_CHANGED, b"a/9") == []
 
 
+@pytest.mark.slow
 def test_members_still_propose_their_own_writes(secured: SecuredCluster):
     """Members' own writes need no login: proposals of the lessor and the member's record."""
     secured.write(secured.root, LEASE_GRANT, 7, 3_000)

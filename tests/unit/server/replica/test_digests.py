@@ -50,6 +50,7 @@ def claim(index: int, *, wrong: bool = False) -> PeerDigest:
 # What is kept, and what is reported.
 
 
+@pytest.mark.slow
 @given(st.integers(0, 5_000), st.integers(1, 5_000))
 def test_most_aligned_index_has_the_most_trailing_zeros(after: int, count: int):
     found = most_aligned_index(after, after + count)
@@ -269,6 +270,7 @@ def go_astray(member: Member) -> None:
     member.storage.store.digest ^= 0x80
 
 
+@pytest.mark.slow
 def test_members_with_equal_stores_continue():
     cluster = MiniCluster()
     leader = cluster.elect()

@@ -223,6 +223,7 @@ class LeaderWithPeers:
         self.solo.drain()
 
 
+@pytest.mark.slow
 def test_without_priorities_nothing_happens() -> None:
     leader = LeaderWithPeers()
     assert leader.pass_time(60_000, {}) == []
@@ -298,6 +299,7 @@ def test_with_a_bad_disk_the_other_policy_chooses_the_target():
     assert leader.pass_time(30_000, SECOND, is_healthy=False) == []
 
 
+@pytest.mark.slow
 def test_pauses_after_failed_attempts_double() -> None:
     """The target never takes over: proposals stop during each attempt, so attempts become rare."""
     leader = LeaderWithPeers()

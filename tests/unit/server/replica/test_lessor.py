@@ -22,7 +22,6 @@ from raftkv.wire.commands import (
 )
 from raftkv.wire.key_leases import key_lease_id
 from raftkv.wire.protocol import KEEP_ALIVE
-from tests.support.cases import first_quick
 from tests.unit.server.replica.minicluster import TICK_MS, Member, MiniCluster
 from tests.unit.server.replica.response_sinks import ResponseRecorder, get_group, put_group
 
@@ -111,6 +110,7 @@ def leader(mini_cluster: MiniCluster) -> Member:
     return leader
 
 
+@pytest.mark.slow
 def test_a_lease_ends_with_its_keys_after_its_time_and_not_before(mini_cluster: MiniCluster, leader: Member) -> None:
     grant(mini_cluster, leader)
     mini_cluster.pass_time(TTL_MS - TICK_MS)
@@ -158,6 +158,7 @@ def test_lease_ttl_refuses_too_many_bytes_of_keys(mini_cluster: MiniCluster, lea
     assert (refused[1], answered[3]) == ("request_too_large", TTL_MS)
 
 
+@pytest.mark.slow
 def test_a_revoked_lease_is_forgotten_by_the_lessor(mini_cluster: MiniCluster, leader: Member):
     for _ in range(50):
         grant(mini_cluster, leader)
@@ -188,6 +189,7 @@ def test_a_follower_names_the_leader_or_forwards_the_request(mini_cluster: MiniC
     assert forwarded.answers == [[[0, revision, [TTL_MS]], [0, revision, TTL_MS, TTL_MS, [b"on 7"]]]]
 
 
+@pytest.mark.slow
 def test_a_leader_without_a_majority_renews_and_ends_no_lease(mini_cluster: MiniCluster, leader: Member):
     grant(mini_cluster, leader, ttl_ms=2000)
     mini_cluster.pass_time(1900)
@@ -214,6 +216,7 @@ def test_no_lease_ends_without_a_leader(mini_cluster: MiniCluster, leader: Membe
     assert keep_alive(mini_cluster, again, 7) == [2000]
 
 
+@pytest.mark.slow
 def test_after_a_failover_a_lease_has_no_less_time_than_was_answered(mini_cluster: MiniCluster, leader: Member) -> None:
     grant(mini_cluster, leader)
     mini_cluster.pass_time(TTL_MS // 3)
@@ -225,6 +228,7 @@ def test_after_a_failover_a_lease_has_no_less_time_than_was_answered(mini_cluste
     assert lives(successor)
 
 
+@pytest.mark.slow
 def test_a_lease_that_is_not_renewed_ends_in_spite_of_failovers(mini_cluster: MiniCluster, leader: Member):
     grant(mini_cluster, leader)
     granted_at_ms = mini_cluster.now_ms
@@ -238,6 +242,7 @@ def test_a_lease_that_is_not_renewed_ends_in_spite_of_failovers(mini_cluster: Mi
     assert mini_cluster.now_ms - granted_at_ms < 4 * TTL_MS
 
 
+@pytest.mark.slow
 def test_a_checkpoint_leaves_a_new_leader_at_least_what_was_left(mini_cluster: MiniCluster, leader: Member) -> None:
     grant(mini_cluster, leader)
     mini_cluster.pass_time(TTL_MS * 6 // 10)
@@ -250,6 +255,7 @@ def test_a_checkpoint_leaves_a_new_leader_at_least_what_was_left(mini_cluster: M
     assert now_left_ms <= TTL_MS // 2
 
 
+@pytest.mark.slow
 def test_hours_are_measured_to_a_few_minutes_in_spite_of_a_failover(
     mini_cluster: MiniCluster, leader: Member, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -260,6 +266,7 @@ def test_hours_are_measured_to_a_few_minutes_in_spite_of_a_failover(
     assert time_left_ms(mini_cluster, fail_over(mini_cluster, leader)) <= 3_600_000 - interval_ms
 
 
+@pytest.mark.slow
 def test_a_keep_alive_after_a_checkpoint_is_logged_before_it_is_answered(mini_cluster: MiniCluster, leader: Member):
     grant(mini_cluster, leader)
     mini_cluster.pass_time(TTL_MS * 6 // 10)
@@ -273,6 +280,7 @@ def test_a_keep_alive_after_a_checkpoint_is_logged_before_it_is_answered(mini_cl
     assert len(entries_of(successor, CHECKPOINT_LEASES)) == 2, "and none is needed after it"
 
 
+@pytest.mark.slow
 def test_a_keep_alive_waits_for_the_checkpoint_that_overtook_it(mini_cluster: MiniCluster, leader: Member) -> None:
     grant(mini_cluster, leader)
     mini_cluster.pass_time(TTL_MS // 2 - 100)
@@ -323,7 +331,8 @@ def pause(cluster: MiniCluster, pause_ms: int) -> None:
     cluster.pass_time(TICK_MS)
 
 
-@pytest.mark.parametrize("first", first_quick(["tick", "step"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("first", ["tick", "step"])
 def test_after_a_pause_of_the_leader_a_lease_has_its_full_ttl(
     mini_cluster: MiniCluster, leader: Member, first: str
 ) -> None:
@@ -338,6 +347,7 @@ def test_after_a_pause_of_the_leader_a_lease_has_its_full_ttl(
     assert not lives(leader)
 
 
+@pytest.mark.slow
 def test_after_a_pause_a_lease_that_was_not_renewed_has_what_the_log_says(
     mini_cluster: MiniCluster, leader: Member
 ) -> None:
@@ -373,6 +383,7 @@ def test_a_lease_that_is_renewed_survives_every_pause(mini_cluster: MiniCluster,
         assert keep_alive(mini_cluster, leader, 7) == [TTL_MS]
 
 
+@pytest.mark.slow
 def test_a_lease_that_had_expired_before_a_pause_ends(mini_cluster: MiniCluster, leader: Member) -> None:
     grant(mini_cluster, leader, ttl_ms=2_000)
     leader.service.write_block = NoSpace()
@@ -415,6 +426,7 @@ def test_keep_alives_do_not_wait_for_writes_or_apply(mini_cluster: MiniCluster, 
     assert stuck.ends < 10
 
 
+@pytest.mark.slow
 def test_proposals_of_the_lessor_go_before_queued_writes(mini_cluster: MiniCluster, leader: Member):
     grant(mini_cluster, leader)
     mini_cluster.pass_time(TTL_MS * 6 // 10)  # checkpointed: the next keep-alive has to tell the log
@@ -448,6 +460,7 @@ def test_leases_that_end_together_share_an_entry_and_leftovers_get_another(
     assert 2 <= len(entries_of(leader, EXPIRE_LEASES)) <= 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ttl_ms", [2_000, 6_000])
 @pytest.mark.parametrize("crowd", ["keys", "locks"])
 def test_locks_and_keys_with_a_ttl_do_not_wait_for_each_other_to_expire(crowd, ttl_ms, monkeypatch):
@@ -468,6 +481,7 @@ def test_locks_and_keys_with_a_ttl_do_not_wait_for_each_other_to_expire(crowd, t
     assert not len(leader.storage.store.leases)
 
 
+@pytest.mark.slow
 def test_a_new_leader_takes_over_more_leases_than_it_checks_in_one_tick(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(lessor, "LEASES_PER_STEP_MAX", 3)
     cluster = MiniCluster()
@@ -481,6 +495,7 @@ def test_a_new_leader_takes_over_more_leases_than_it_checks_in_one_tick(monkeypa
     assert not any(lives(successor, lease) for lease in range(1, 11))
 
 
+@pytest.mark.slow
 def test_after_a_long_stall_and_with_all_leases_in_one_slot_nothing_is_forgotten(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -549,6 +564,7 @@ def test_a_keep_alive_whose_lease_ends_while_it_waits_is_answered(mini_cluster: 
     assert [answers[0][2] for answers in sink.answers] == [[0]]
 
 
+@pytest.mark.slow
 def test_leases_end_while_others_are_checkpointed_all_the_time(
     mini_cluster: MiniCluster, leader: Member, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -562,6 +578,7 @@ def test_leases_end_while_others_are_checkpointed_all_the_time(
     assert [lives(leader, lease) for lease in range(1, 9)] == [True, False] * 4
 
 
+@pytest.mark.slow
 def test_the_answer_to_a_proposal_of_an_earlier_term_is_ignored(mini_cluster: MiniCluster, leader: Member):
     grant(mini_cluster, leader)
     mini_cluster.pass_time(TTL_MS // 2 - 100)
@@ -603,6 +620,7 @@ def test_a_lease_request_ends_at_its_deadline(mini_cluster: MiniCluster, leader:
     assert leader.service.is_idle
 
 
+@pytest.mark.slow
 def test_no_checkpoint_is_proposed_behind_a_large_entry(mini_cluster: MiniCluster, leader: Member) -> None:
     grant(mini_cluster, leader)
     leader.storage.store.is_applying = True

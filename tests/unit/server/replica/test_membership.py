@@ -74,6 +74,7 @@ def test_a_follower_names_the_leader():
     assert code_of(ask(cluster, cluster.followers()[0], add=(N4,))) == "not_leader"
 
 
+@pytest.mark.slow
 def test_a_learner_that_wants_a_vote_gets_it_when_it_has_caught_up() -> None:
     cluster = MiniCluster(size=4)
     leader = led(cluster)

@@ -94,6 +94,7 @@ def test_a_flood_of_overwrites_is_slowed_and_small_writes_pass_it(live_percent):
     assert rig.flooder.waiting == 0
 
 
+@pytest.mark.slow
 def test_a_flood_of_small_writes_does_not_starve_a_large_one():
     rig = Rig()
     rig.fill(93)
@@ -103,6 +104,7 @@ def test_a_flood_of_small_writes_does_not_starve_a_large_one():
     assert (rig.other.waiting, set(rig.other.ends), rig.had_alarm) == (0, {"ok"}, False)
 
 
+@pytest.mark.slow
 def test_as_much_history_is_kept_as_fits():
     rig = Rig()
     for _ in range(70):
@@ -130,6 +132,7 @@ def test_history_that_frees_little_is_kept(restarts):
     assert (rig.store.compact_revision, rig.had_alarm) == (-1, False)
 
 
+@pytest.mark.slow
 def test_live_data_raises_the_alarm_and_a_delete_ends_it():
     rig = Rig()
     rig.fill(105)
@@ -143,6 +146,7 @@ def test_live_data_raises_the_alarm_and_a_delete_ends_it():
     assert rig.store.db_size_in_use_bytes < QUOTA * 95 // 100
 
 
+@pytest.mark.slow
 def test_a_full_store_refuses_a_large_write_without_waiting_for_its_last_delete_to_age():
     """A worker that empties the store uses the reserve only after such a refusal, so it would wait for each message."""
     rig = Rig()
@@ -238,6 +242,7 @@ def test_members_that_free_nothing_do_not_slow_the_writes_for_ever():
     assert not rig.store.full_members
 
 
+@pytest.mark.slow
 def test_the_next_leader_goes_on_after_a_restart():
     rig = Rig()
     rig.run(9, flood_bytes=30 * KIB)
@@ -249,6 +254,7 @@ def test_the_next_leader_goes_on_after_a_restart():
     assert rig.leader.service.space.compactions > 1
 
 
+@pytest.mark.slow
 def test_history_that_the_samples_miss_gives_way_at_the_quota(monkeypatch):
     monkeypatch.setattr(history_sizes, "SAMPLES_MAX", 1)
     rig = Rig()

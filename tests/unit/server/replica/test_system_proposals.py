@@ -2,6 +2,8 @@
 
 from typing import Any
 
+import pytest
+
 from raftkv.common.limits import Limits
 from raftkv.server.replica.system_proposals import AutoCompaction
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
@@ -43,6 +45,7 @@ def test_samples_are_bounded_and_cover_the_age() -> None:
     assert 9_999 - 3_200 - 110 <= wanted <= 9_999 - 3_200 + 2
 
 
+@pytest.mark.slow
 def test_the_leader_compacts_by_itself_and_so_does_the_next_one() -> None:
     cluster = MiniCluster(Limits(history_ms_max=10_000, history_revisions_max=10**6))
     leader = cluster.elect()

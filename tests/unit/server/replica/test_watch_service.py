@@ -112,6 +112,7 @@ def test_a_member_that_applies_nothing_ends_its_watches_and_waits():
     assert elsewhere.keys(1) == [b"a"]
 
 
+@pytest.mark.slow
 def test_a_wait_without_a_deadline_does_not_delay_the_end_of_others():
     """Its barrier is not confirmed for as long as it is willing to wait."""
     cluster = MiniCluster()

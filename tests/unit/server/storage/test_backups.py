@@ -14,7 +14,6 @@ from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
 from raftkv.wire.commands import OK
 from raftkv.wire.identity import ANONYMOUS
 from raftkv.wire.protocol import BACKUP_CLOSE, BACKUP_OPEN, BACKUP_READ, BACKUP_WAIT
-from tests.support.cases import first_quick
 from tests.support.waiting import eventually
 from tests.unit.server.storage_rig import Rig
 
@@ -129,7 +128,7 @@ async def test_a_stale_backup_does_not_count_for_the_alert(started, stale):
 
 @pytest.mark.parametrize(
     ("stale", "saved", "counts"),
-    first_quick([(False, [True], True), (False, [False], False), (False, [], False), (True, [True], False)], 2),
+    [(False, [True], True), (False, [False], False), (False, [], False), (True, [True], False)],
 )
 async def test_a_backup_counts_when_its_client_has_saved_it(started, stale, saved, counts):
     async with started() as member:
@@ -142,7 +141,7 @@ async def test_a_backup_counts_when_its_client_has_saved_it(started, stale, save
         assert (member.backups.last_at > 0) == counts
 
 
-@pytest.mark.parametrize("how", first_quick(["disconnects", "times out", "closes it", "falls silent"]))
+@pytest.mark.parametrize("how", ["disconnects", "times out", "closes it", "falls silent"])
 async def test_the_copy_stops_when_its_client_has_gone(started, monkeypatch, how):
     async with started() as member:
         if how in ("disconnects", "times out"):

@@ -75,7 +75,6 @@ class Members:
         return stopped
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_equal_members_go_on(run: Run, seed: int) -> None:
     async def scenario() -> None:
@@ -87,7 +86,6 @@ def test_equal_members_go_on(run: Run, seed: int) -> None:
     run(scenario())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("count", [3, 5])
 def test_the_member_with_other_content_stops(run: Run, way: str, count: int) -> None:
@@ -109,7 +107,6 @@ def test_the_member_with_other_content_stops(run: Run, way: str, count: int) -> 
     run(scenario())
 
 
-@pytest.mark.slow
 def test_history_is_compared(run: Run) -> None:
     async def scenario() -> None:
         members = Members(3)
@@ -137,7 +134,6 @@ LOADS = {
 """What clients write in one second. Each is more than a piece."""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("key", [b"a", b"z"], ids=["before the load", "behind the load"])
 @pytest.mark.parametrize("load", LOADS)
 def test_keys_are_compared_again_at_any_write_rate(run: Run, load: str, key: bytes) -> None:

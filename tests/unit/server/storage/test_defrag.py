@@ -27,7 +27,6 @@ from raftkv.server.store.store import Store
 from raftkv.server.store.watch.watcher import Batch
 from raftkv.wire.commands import LEASE_GRANT, LEASE_REVOKE, OK, Answer, encode_batch
 from raftkv.wire.protocol import WATCH_CREATE
-from tests.support.cases import first_quick
 from tests.unit.server.storage_rig import LIMITS, VALUE, Rig, content_of, files_size, state_of
 from tests.unit.server.store.stores import SESSION, get, increment, meta_of, put, ranged
 
@@ -138,7 +137,6 @@ async def test_a_small_overlay_is_committed_on_the_way(tmp_path: Path) -> None:
     assert not rig.failed
 
 
-@pytest.mark.slow
 async def test_watches_waits_ranges_and_leases_are_unaffected(rig: Rig) -> None:
     sink, hub = Sink(), rig.storage.watches
     watcher, revision = hub.create([WATCH_CREATE, b"w/", b"w0", 0, 0], sink, 1)
@@ -270,7 +268,6 @@ async def test_too_little_disk_space_is_refused_with_figures(rig: Rig, monkeypat
     await check_unchanged(rig, old, before)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("where", ["copy", "commit", "rename"])
 async def test_a_disk_that_becomes_full_changes_nothing(
     where: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -382,7 +379,7 @@ async def test_requests_during_an_attempt_get_its_result(rig: Rig) -> None:
     assert second.result() is first.result()
 
 
-@pytest.mark.parametrize("step", first_quick(STEPS))
+@pytest.mark.parametrize("step", STEPS)
 async def test_stopped_at_any_step_it_is_aborted_or_completed(rig: Rig, step: str) -> None:
     """For example by a snapshot: before the rename it is aborted, after it completed."""
     old, before = rig.storage.store, rig.state()

@@ -93,7 +93,6 @@ def test_saves_that_queue_up_during_a_sync_are_synced_together(run: Run) -> None
     run(scenario())
 
 
-@pytest.mark.slow
 def test_a_full_disk_keeps_the_saves_until_there_is_space(run: Run) -> None:
     async def scenario() -> None:
         full = threading.Event()
@@ -409,7 +408,6 @@ def test_two_slow_syncs_in_a_row_are_not_one_stall(run: Run, monkeypatch) -> Non
     run(scenario())
 
 
-@pytest.mark.slow
 @pytest.mark.plain_build
 def test_the_wait_for_space_is_no_stall_when_space_returns(run: Run, monkeypatch) -> None:
     """The member checks for a stall when it learns of the space, which is before it learns of the save."""

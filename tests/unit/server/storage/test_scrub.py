@@ -2,8 +2,6 @@
 
 import asyncio
 
-import pytest
-
 from raftkv.common.limits import Limits
 from raftkv.errors import Corruption
 from raftkv.server.storage.scrub import Scrub
@@ -11,7 +9,6 @@ from raftkv.server.store.keyspace.keyspace import HEAD, TableChange
 from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
 
 
-@pytest.mark.slow
 async def test_damage_is_found_within_seconds(tmp_path):
     path = tmp_path / "store.lmdb"
     keyspace = LmdbKeyspace.open(str(path), Limits())

@@ -136,7 +136,6 @@ def test_a_commit_without_checksums_stays_if_the_log_may_not_repeat_it(directory
 FREE_FLAGS_AT, MAIN_DEPTH_AT, MAIN_ROOT_AT = 44, 94, 128  # in a meta page
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes_of",
     [

@@ -156,6 +156,7 @@ def test_expensive_reads_are_answered_or_refused():
     assert refused == [(kind, message) for kind in ("a read of ranges", "a read of single keys", "many reads")]
 
 
+@pytest.mark.slow
 @pytest.mark.plain_build
 def test_each_step_of_an_expensive_request_does_little_work(monkeypatch):
     """Work is the number of keys that are scanned, compared, read and written, and of the KiB in them."""

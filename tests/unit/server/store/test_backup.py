@@ -18,6 +18,7 @@ def open_umask():
     os.umask(before)
 
 
+@pytest.mark.slow
 def test_only_the_owner_may_read_a_backup_or_its_parts(tmp_path: Path, open_umask: None) -> None:
     file, _ = made_snapshot(tmp_path)
     backup, part, store = tmp_path / "backup.rkv", tmp_path / "backup.rkv.part", tmp_path / "restored.mdb"

@@ -9,7 +9,6 @@ from raftkv.server.store.mvcc.creation_ranges import open_range
 from raftkv.server.store.mvcc.history import position_of, read_events, read_puts
 from raftkv.server.store.mvcc.records import POSITION_BYTES, PUT_EVENT
 from raftkv.wire.commands import COMPACT, KEYS_ONLY, SORT_DESCEND, SORT_VALUE, UNCOUNTED
-from tests.support.cases import first_quick
 from tests.unit.server.store.stores import TWINS, Driver, delete, keyspace_of, put, ranged
 
 
@@ -22,7 +21,8 @@ def finish(cursor, between=lambda: None):
     return cursor.answer()[2:4], steps
 
 
-@pytest.mark.parametrize("twin", first_quick(TWINS))
+@pytest.mark.slow
+@pytest.mark.parametrize("twin", TWINS)
 def test_the_answer_is_that_of_the_plain_range(twin, tmp_path, monkeypatch):
     for name in ("HEAD_ITEMS_PER_STEP", "RECENT_ITEMS_PER_STEP", "PAST_ITEMS_PER_STEP"):
         monkeypatch.setattr(ranges, name, 6)

@@ -110,6 +110,7 @@ def test_no_history_is_removed_before_the_compaction_is_durable(driver: Driver) 
     assert driver.store.compaction.has_work
 
 
+@pytest.mark.slow
 def test_the_file_does_not_grow_with_compaction(tmp_path: Path) -> None:
     """Ten times the same keys: with compaction the file stays at a size, without it would be ten times as large."""
     driver = Driver(keyspace_of("lmdb", tmp_path))

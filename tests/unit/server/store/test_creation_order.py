@@ -10,7 +10,6 @@ from raftkv.server.store.mvcc import creation_order, creation_ranges
 from raftkv.server.store.mvcc.ranges import RangeCursor
 from raftkv.server.store.store import Store
 from raftkv.wire.commands import KEYS_ONLY, SORT_ASCEND, SORT_CREATE, SORT_DESCEND, UNCOUNTED, Answer
-from tests.support.cases import first_quick
 from tests.support.seeds import seeds
 from tests.unit.server.store.stores import LIMITS, Driver, delete, put, ranged, txn
 
@@ -24,7 +23,8 @@ def plainly(store: Store, command: list[Any], bytes_max: int) -> Answer:
     return cursor.answer()
 
 
-@pytest.mark.parametrize("seed", first_quick(seeds(2, 4)))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [*seeds(2, 4)])
 def test_the_answer_is_that_of_reading_and_sorting_everything(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     draw = random.Random(seed)
     monkeypatch.setattr(creation_ranges, "SHORT_KEYS", 3)

@@ -9,7 +9,6 @@ from raftkv.errors import Compacted, FutureRevision, Overloaded
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.mvcc.hashing import ContentHash
 from raftkv.wire.commands import COMPACT, LEASE_GRANT, LEASE_REVOKE
-from tests.support.cases import first_quick
 from tests.unit.server.store.stores import TWINS, Driver, delete, keyspace_of, put
 
 
@@ -101,6 +100,7 @@ def pieces(driver: Driver, revision: int) -> list[tuple[int, bytes]]:
     return found
 
 
+@pytest.mark.slow
 def test_pieces_are_those_of_version_0_3_whatever_was_deleted_since() -> None:
     """A member with other pieces than a quorum of older ones would give up its store."""
     events = [b"e" + struct.pack(">QI", *position) for position in ((0, 0), (513, 1), (1002, 1), (1003, 100))]
@@ -129,8 +129,9 @@ def test_a_piece_is_refused_if_too_much_was_deleted_since(monkeypatch: pytest.Mo
         driver.store.hash_piece(revision, b"")
 
 
-@pytest.mark.parametrize(("count", "value_bytes"), first_quick([(40, 600_000), (5_000, 0)]), ids=["large", "many"])
-@pytest.mark.parametrize("hidden", first_quick(["deleted", "deleted before another write", "created later"]))
+@pytest.mark.slow
+@pytest.mark.parametrize(("count", "value_bytes"), [(40, 600_000), (5_000, 0)], ids=["large", "many"])
+@pytest.mark.parametrize("hidden", ["deleted", "deleted before another write", "created later"])
 def test_a_piece_reads_few_keys_that_it_does_not_hash(
     monkeypatch: pytest.MonkeyPatch, hidden: str, count: int, value_bytes: int
 ) -> None:

@@ -20,6 +20,7 @@ def driver(request, tmp_path):
     return Driver(keyspace_of(request.param, tmp_path))
 
 
+@pytest.mark.slow
 def test_the_pages_have_all_matching_keys_of_their_revision(driver, monkeypatch):
     monkeypatch.setattr(hinted_ranges, "SEARCHED_BYTES_MAX", 1_000)
     monkeypatch.setattr(hinted_ranges, "COMPARISONS_PER_STEP", 1_000)

@@ -21,11 +21,13 @@ def is_in(key: bytes, start: bytes, end: bytes) -> bool:
     return start <= key and (end == b"\0" or key < end)
 
 
+@pytest.mark.slow
 @given(ranges, st.sampled_from(KEYS))
 def test_a_key_is_covered_when_one_range_has_it(granted: list[tuple[bytes, bytes]], key: bytes) -> None:
     assert Coverage(granted).covers_key(key) == any(is_in(key, *pair) for pair in granted)
 
 
+@pytest.mark.slow
 @given(ranges, st.sampled_from(KEYS), st.sampled_from(ENDS))
 def test_a_range_is_covered_only_when_all_of_its_keys_are(
     granted: list[tuple[bytes, bytes]], start: bytes, end: bytes
@@ -47,6 +49,7 @@ def test_a_range_is_covered_only_when_all_of_its_keys_are(
         assert gaps, "what is not covered has a first key that is not, and it is an edge"
 
 
+@pytest.mark.slow
 @given(ranges, st.sampled_from(KEYS), st.sampled_from(ENDS))
 def test_the_parts_of_a_range_hold_exactly_its_permitted_keys(
     granted: list[tuple[bytes, bytes]], start: bytes, end: bytes

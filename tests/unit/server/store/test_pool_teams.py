@@ -106,6 +106,7 @@ def test_an_endless_sweep_of_others_starves_no_request(seed: int) -> None:
     assert any(one.id == "wide" or bench.token("wide") for one in ended)
 
 
+@pytest.mark.slow
 def test_shares_converge_to_the_weights_although_heads_keep_their_position() -> None:
     bench = Teams(capacity={"gpu": 24}, share=True, tenant_weights={"b": 2})
     used: Counter[str] = Counter()

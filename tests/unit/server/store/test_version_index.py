@@ -28,12 +28,14 @@ def pointer(revision: int, sub: int = 0, kind: int = 0) -> bytes:
     return POSITION.pack(revision, sub) + bytes((kind,))
 
 
+@pytest.mark.slow
 @given(short_keys, short_keys, st.integers(0, 2**40), st.integers(0, 2**40))
 def test_short_keys_keep_their_order_whatever_position_follows(one: bytes, other: bytes, a: int, b: int) -> None:
     if one != other:
         assert (one < other) == (encode_key(one) + POSITION.pack(a, 0) < encode_key(other) + POSITION.pack(b, 0))
 
 
+@pytest.mark.slow
 @given(long_keys | short_keys, long_keys | short_keys)
 def test_a_search_that_starts_at_a_key_meets_it_and_all_behind_it(start: bytes, other: bytes) -> None:
     if other >= start:

@@ -73,6 +73,7 @@ def test_the_limit_of_open_files_is_raised_to_open_max_and_never_lowered(soft, h
     assert system_calls.open_files_max() == highest
 
 
+@pytest.mark.slow
 def test_no_other_module_of_the_server_makes_these_calls(project):
     call = re.compile(r"\b(os\.(fsync|fdatasync|posix_f)|fcntl\.ioctl|resource\.RUSAGE_THREAD)")
     paths = (project / "raftkv" / "server").rglob("*.py")

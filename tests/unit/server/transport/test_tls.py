@@ -21,7 +21,6 @@ from raftkv.server.transport import tls
 from raftkv.server.transport.listening import accept_pending, listen
 from raftkv.server.transport.peer_tls import PeerTls
 from raftkv.server.transport.tls import TlsContexts, TlsHandshakes, matches_host
-from tests.support.cases import first_quick
 from tests.support.member_loop import Run
 from tests.support.waiting import eventually
 from tests.unit.server.transport.authority import Authority
@@ -362,17 +361,15 @@ class Renewing:
 
 @pytest.mark.parametrize(
     ("fault", "reason"),
-    first_quick(
-        [
-            ({"usages": [SERVER]}, "purpose"),
-            ({"usages": [CLIENT]}, "purpose"),
-            ({"ca": None}, "issuer"),
-            ({"host": "n2.test"}, "not valid for 'n1.test'"),
-            ({"common_name": "other"}, "peer_cert_allowed_cn"),
-            ({"days": (-2, -1)}, "expired"),
-            ({"days": (1, 2)}, "not yet valid"),
-        ]
-    ),
+    [
+        ({"usages": [SERVER]}, "purpose"),
+        ({"usages": [CLIENT]}, "purpose"),
+        ({"ca": None}, "issuer"),
+        ({"host": "n2.test"}, "not valid for 'n1.test'"),
+        ({"common_name": "other"}, "peer_cert_allowed_cn"),
+        ({"days": (-2, -1)}, "expired"),
+        ({"days": (1, 2)}, "not yet valid"),
+    ],
 )
 def test_a_certificate_that_other_members_would_refuse_is_not_taken(authority, caplog, fault, reason):
     port = Renewing(authority)

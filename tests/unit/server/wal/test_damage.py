@@ -15,7 +15,6 @@ from raftkv.server.raft.messages import ENTRY_CONFIGURATION, Configuration, Entr
 from raftkv.server.wal import frame, mark, vote
 from raftkv.server.wal.segment import DAMAGED_SUFFIX
 from raftkv.server.wal.wal import Wal
-from tests.support.cases import first_quick
 from tests.support.fakedisk import FakeDisk
 from tests.unit.server.wal.logs import (
     DIRECTORY,
@@ -197,7 +196,8 @@ def test_frames_that_end_before_the_store_prove_nothing():
     assert start(disk, LAST + 5)[1].lacks_before == TERM + 1
 
 
-@pytest.mark.parametrize("index", first_quick([5, 30]), ids=["nothing is lost", "entries are lost"])
+@pytest.mark.slow
+@pytest.mark.parametrize("index", [5, 30], ids=["nothing is lost", "entries are lost"])
 def test_a_power_loss_at_every_step_of_a_repair(index):
     for step in range(1000):
         disk = written_log()
@@ -308,8 +308,9 @@ def test_a_log_that_is_damaged_all_over_is_given_up_quickly():
     assert start(disk, 20)[1].lacks_before == TERM + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    "value", first_quick([bytes(100), b"\x01" * 300, b"x" * 700 + b"\x01", bytes(600) + b"\x01" + bytes(600)]), ids=len
+    "value", [bytes(100), b"\x01" * 300, b"x" * 700 + b"\x01", bytes(600) + b"\x01" + bytes(600)], ids=len
 )
 def test_no_torn_write_is_called_damage(value):
     """At every position to the sectors, with every choice of them. The numbers in the header have several bytes."""

@@ -28,6 +28,7 @@ def test_every_bit(size_bytes: int) -> None:
         assert repaired(bytes(damaged)) == whole, f"bit {bit}"
 
 
+@pytest.mark.slow
 def test_two_bits_and_missing_bytes_are_no_flipped_bit() -> None:
     source = Random(2)
     whole = frame_of(300)

@@ -275,6 +275,7 @@ def test_real_files(tmp_path: Path) -> None:
 # Compaction.
 
 
+@pytest.mark.slow
 def test_compaction_deletes_segments_that_hold_nothing_else() -> None:
     wal, disk = create()
     for index in range(1, 60):

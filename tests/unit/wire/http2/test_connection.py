@@ -56,6 +56,7 @@ def test_a_request_and_its_answer() -> None:
     assert not pair.server.streams
 
 
+@pytest.mark.slow
 def test_many_requests_with_headers_that_change_the_table() -> None:
     pair = Pair(streams_max=1000)
     ids = [pair.request(b"%d" % i, fields=[*FIELDS, ("grpc-timeout", f"{4999000 + i}u")]) for i in range(300)]
@@ -289,6 +290,7 @@ def test_floods_end_the_connection(flood: bytes) -> None:
     assert not connection.streams
 
 
+@pytest.mark.slow
 def test_occasional_resets_are_no_flood() -> None:
     connection, recorder = opened(streams_max=10_000)
     for second in range(20):

@@ -47,6 +47,7 @@ def drained(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return visited
 
 
+@pytest.mark.slow
 def test_a_ping_with_each_answer_is_no_flood() -> None:
     # As grpc-go measures the line: a ping per round trip that brings data, thousands a second on loopback.
     connection = answering()
@@ -55,6 +56,7 @@ def test_a_ping_with_each_answer_is_no_flood() -> None:
     assert not connection.has_failed
 
 
+@pytest.mark.slow
 def test_a_window_for_each_message_is_no_flood() -> None:
     connection = answering()
     for number in range(5_000):

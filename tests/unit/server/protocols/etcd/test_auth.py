@@ -72,7 +72,6 @@ class Users:
         return await unary(self.server, path, request, caller)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("path", "request_"), ROOTS, ids=[path.rpartition("/")[2] for path, _ in ROOTS])
 def test_cluster_changes_and_full_reads_need_root(run: Run, path: str, request_: Any) -> None:
     async def scenario() -> None:

@@ -182,7 +182,6 @@ async def test_incomplete_messages_are_limited_and_released() -> None:
     assert grpc_server.buffer_budget.bytes == 0
 
 
-@pytest.mark.slow
 async def test_a_compressed_request_is_served_as_etcd_does_and_a_bomb_is_not() -> None:
     transport = ClientTransport(grpc_server_of(ServerRig()))
     packed = gzip.compress(rpc.PutRequest(key=b"k", value=b"v" * 10_000).SerializeToString())

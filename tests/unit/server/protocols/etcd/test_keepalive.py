@@ -223,7 +223,6 @@ def test_commands_wait_for_a_leader_and_are_done_once(run: Run) -> None:
     run(scenario())
 
 
-@pytest.mark.slow
 def test_commands_wait_until_their_deadline(run: Run) -> None:
     async def scenario() -> None:
         waiters = Waiters()
@@ -276,7 +275,6 @@ def test_few_commands_wait_for_a_leader_and_they_fail_at_shutdown(run: Run) -> N
     run(scenario())
 
 
-@pytest.mark.slow
 def test_thousands_of_waiting_commands_are_retried_in_portions_and_once_each(run: Run) -> None:
     async def scenario() -> None:
         waiters = Waiters()

@@ -214,7 +214,6 @@ CHANGES = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("waits", ["Lock", "Campaign"])
 def test_a_user_who_loses_the_login_while_waiting_gives_up_the_place(

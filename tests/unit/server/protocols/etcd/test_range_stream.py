@@ -10,7 +10,6 @@ from raftkv.server.protocols.etcd.server import EtcdServer
 from raftkv.wire.commands import COMPACT, DELETE_RANGE, PUT
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.etcd.statuses import Status, status_of
-from tests.support.cases import first_quick
 from tests.support.member_loop import Run
 from tests.support.waiting import eventually
 from tests.unit.server.protocols.etcd.calls import ServerRig, opened
@@ -41,7 +40,7 @@ def merged(parts: list[rpc.RangeResponse]) -> rpc.RangeResponse:
     return whole
 
 
-@pytest.mark.parametrize("range_reply_bytes_max", first_quick([4 * 1024 * 1024, 20_000]))
+@pytest.mark.parametrize("range_reply_bytes_max", [4 * 1024 * 1024, 20_000])
 def test_the_parts_are_the_whole_range(run: Run, range_reply_bytes_max: int) -> None:
     async def scenario() -> None:
         rig = await filled(Limits(range_reply_bytes_max=range_reply_bytes_max))
@@ -68,7 +67,6 @@ def test_a_range_without_keys_and_a_count(run: Run) -> None:
     run(scenario())
 
 
-@pytest.mark.slow
 def test_all_parts_are_of_one_revision(run: Run) -> None:
     """Keys that are deleted during the stream are still in it; after a compaction it fails."""
 

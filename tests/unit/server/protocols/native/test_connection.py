@@ -71,6 +71,7 @@ def test_a_retry_of_a_sequence_gets_the_first_answer(run: Run) -> None:
     in_loop(run, scenario)
 
 
+@pytest.mark.slow
 def test_an_entry_holds_no_more_small_writes_than_can_be_applied_in_one_go(run: Run) -> None:
     def scenario() -> None:
         client = NativeClient()
@@ -491,6 +492,7 @@ def test_a_request_of_tiny_items_in_one_read_is_refused_before_it_is_decoded(run
     in_loop(run, scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("read_bytes", [1 << 20, 10_000])
 def test_a_valid_request_of_many_items_is_taken_however_it_arrives(run: Run, read_bytes: int) -> None:
     def scenario() -> None:
@@ -505,6 +507,7 @@ def test_a_valid_request_of_many_items_is_taken_however_it_arrives(run: Run, rea
     in_loop(run, scenario)
 
 
+@pytest.mark.slow
 def test_a_member_keeps_no_buffer_of_a_large_answer(run: Run) -> None:
     def scenario() -> None:
         client, value = NativeClient(), bytes(1 << 20)

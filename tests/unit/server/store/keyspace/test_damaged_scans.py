@@ -10,7 +10,6 @@ from raftkv.common.limits import Limits
 from raftkv.errors import Corruption
 from raftkv.server.store.keyspace.keyspace import HEAD, TableChange
 from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
-from tests.support.cases import first_quick
 
 KEYS = [b"key/%03d" % number for number in range(60)]
 VALUE = b"v" * 1000  # A leaf page holds only a few of these.
@@ -43,8 +42,8 @@ def keys(keyspace, end, limit):
     return keyspace.keys(HEAD, KEYS[0], end, limit)
 
 
-@pytest.mark.parametrize("first_byte", first_quick([b"j", b"o"]), ids=["smaller", "larger"])
-@pytest.mark.parametrize("scan", first_quick([window, keys]))
+@pytest.mark.parametrize("first_byte", [b"j", b"o"], ids=["smaller", "larger"])
+@pytest.mark.parametrize("scan", [window, keys])
 def test_a_damaged_key_cannot_hide_its_page_from_the_check(keyspace, scan, first_byte):
     bounds = [(end, limit) for end in (None, *KEYS[1::8]) for limit in (1, 20, 40, 100)]
     right = {bound: scan(keyspace, *bound) for bound in bounds}

@@ -56,7 +56,6 @@ def keyspace(request: pytest.FixtureRequest, tmp_path: Path) -> Any:
     opened.close()
 
 
-@pytest.mark.slow
 @settings(max_examples=60, suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture])
 @given(story=st.lists(groups, max_size=5), start=keys, end=keys | st.none(), items_max=st.integers(1, 5))
 def test_both_keyspaces_behave_like_one_map(
@@ -340,7 +339,6 @@ def test_a_copy_is_made_of_what_is_committed_and_not_after_the_end(tmp_path: Pat
         keyspace.copy(str(tmp_path / "copy2"))
 
 
-@pytest.mark.slow
 def test_a_copy_can_be_cancelled(tmp_path: Path) -> None:
     """A copy of gigabytes takes minutes, which a shutdown must not wait for."""
     keyspace = LmdbKeyspace.open(str(tmp_path / "store.mdb"), Limits(map_bytes=256 * MIB))

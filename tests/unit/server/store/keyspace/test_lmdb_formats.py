@@ -111,7 +111,6 @@ DAMAGE = {
 }
 
 
-@pytest.mark.slow
 @two_engines
 @pytest.mark.parametrize("way", DAMAGE)
 def test_a_damaged_store_of_lmdb_1_0_is_not_converted(path, way):

@@ -17,7 +17,6 @@ from raftkv.common.limits import Limits
 from raftkv.server.store.keyspace import lmdb_keyspace, page_sums
 from raftkv.server.store.keyspace.keyspace import HEAD, TableChange
 from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
-from tests.support.cases import first_quick
 
 FILES = (lmdb_keyspace.__file__, page_sums.__file__)
 FOREIGN = "another program has written"
@@ -83,9 +82,9 @@ def interrupt(action, other, step):
     return next(steps) > step
 
 
-@pytest.mark.parametrize("is_compared", first_quick([False, True]), ids=["trusted", "compared with its checksums"])
+@pytest.mark.parametrize("is_compared", [False, True], ids=["trusted", "compared with its checksums"])
 @pytest.mark.parametrize(
-    ("action", "other"), first_quick([(read, commit), (commit, read)]), ids=["commit in read", "read in commit"]
+    ("action", "other"), [(read, commit), (commit, read)], ids=["commit in read", "read in commit"]
 )
 def test_a_read_and_a_commit_in_any_order(keyspace, caplog, action, other, is_compared):
     if is_compared:

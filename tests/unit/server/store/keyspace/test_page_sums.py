@@ -71,7 +71,6 @@ def reopen(path):
     LmdbKeyspace.open(path, LIMITS).close()
 
 
-@pytest.mark.slow
 def test_one_flipped_bit_anywhere_in_use_keeps_the_store_from_being_opened(tmp_path):
     path = made_store(tmp_path)
     draw = random.Random(2)
@@ -86,7 +85,6 @@ def test_one_flipped_bit_anywhere_in_use_keeps_the_store_from_being_opened(tmp_p
     reopen(path)
 
 
-@pytest.mark.slow
 def test_the_only_member_can_flip_a_bit_back(tmp_path):
     path = made_store(tmp_path)
     with open(path, "rb") as file:
@@ -105,7 +103,6 @@ def test_the_only_member_can_flip_a_bit_back(tmp_path):
         page_sums.PageSums(path, flips_back=True)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_the_pages_that_a_commit_changed_are_found_in_the_trees(tmp_path, seed):
     path, draw = str(tmp_path / "any.lmdb"), random.Random(seed)
@@ -181,7 +178,6 @@ def test_a_commit_does_not_copy_damage_into_a_new_page(tmp_path):
         reopen(path)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("flip_bit", [damage.flip_bit_on_disk, damage.flip_bit])
 def test_pages_changed_on_disk_are_verified_before_a_read_returns(tmp_path, flip_bit):
     path = tmp_path / "store.lmdb"

@@ -18,7 +18,6 @@ INT63 = st.integers(0, 2**63 - 1)
 ITEMS = st.none() | st.tuples(st.binary(min_size=1), INT63, INT63, INT63, st.integers(-(2**63), 2**63 - 1), st.binary())
 
 
-@pytest.mark.slow
 @given(st.tuples(UINT64, UINT64, INT63), st.lists(st.tuples(INT63, ITEMS), max_size=5))
 def test_bytes_are_those_of_the_message(ids: tuple[int, int, int], answers: list[tuple[int, Any]]) -> None:
     ids = HeaderIds(*ids)
