@@ -3,7 +3,7 @@
 bench-bounds: $(DEV) network-tools ## bench: the tests of real members with their bounds on pauses and CPU time
 	$(PYTEST) -n 2 --dist loadfile --timed tests/integration
 
-bench-torchft: $(TORCH)/.installed $(TORCHFT)/.installed ## bench: torchft's rate while something fails every 30 s; 20 minutes
+bench-torchft: torch torchft ## bench: torchft's rate while something fails every 30 s; 20 minutes
 	$(TORCH_PYTEST) -raP tests/pytorch/torchft_rate.py
 
 # Compiled with the optimizations of C, unlike the build for the tests.

@@ -32,7 +32,8 @@ oldest: newest
 # torch takes five gigabytes on disk that nothing else needs: it stays beside the virtual environment's own packages.
 TORCH := $(VENV)/torch
 TORCHFT := $(VENV)/torchft
-torch: $(TORCH)/.installed $(TORCHFT)/.installed
+torch: $(TORCH)/.installed
+torchft: $(TORCHFT)/.installed
 
 # This needs only pip, so it runs beside the installation of the rest.
 $(TORCH)/.unpacked: | venv

@@ -13,9 +13,21 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
-  test-all:
+  test:
+    name: ${{ matrix.name }}
+    strategy:
+      fail-fast: false
+      matrix:
+        # Together, these are the parts of `make test-all`. tests/tidy/test_tiers.py checks that.
+        include:
+          - name: units
+            parts: check-style check-types test test-slow-units test-interpreter test-simulations docs
+          - name: processes
+            parts: test-processes test-crowds
+          - name: torch, etcd and old data
+            parts: test-short-torch test-differential test-old-data
     runs-on: ubuntu-24.04
-    timeout-minutes: 60 # It takes up to 30 minutes on two cores.
+    timeout-minutes: 60
     # The tests need root, and install Debian's packages: Ubuntu has chromium only as a snap.
     container:
       image: python:3.14-bookworm
@@ -28,4 +40,4 @@ jobs:
           persist-credentials: false
       - name: Let root use the checkout, which belongs to the runner's user
         run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
-      - run: .ci/run
+      - run: .ci/run ${{ matrix.parts }}

@@ -95,6 +95,7 @@ def test_what_was_not_searched_is_not_shown_as_free_of_failures(shared_cluster, 
         page.unroute_all(behavior="ignoreErrors")
 
 
+@pytest.mark.long
 def test_a_sweep_of_200_is_compared(shared_cluster, kv, open_page):
     page = open_page(shared_cluster.nodes[1], f"#/queues/{to_id('jobs:train')}")
     expect(page.get_by_role("link", name="4 recent failures")).to_be_visible()
@@ -131,6 +132,7 @@ def test_a_sweep_of_200_is_compared(shared_cluster, kv, open_page):
     assert last == ["-2.5", "nan", HOSTILE[0], *["CUDA out of memory"] * 3]
 
 
+@pytest.mark.long
 def test_a_phone_sorts_and_filters_a_sweep_that_changes(shared_cluster, kv, open_page):
     page = open_page(shared_cluster.nodes[0], SWEEP, width=PHONE)
     page.get_by_role("link", name="Duration").click()
@@ -145,6 +147,7 @@ def test_a_phone_sorts_and_filters_a_sweep_that_changes(shared_cluster, kv, open
     kv.jobs("train").retry("asr.198")
 
 
+@pytest.mark.long
 def test_a_very_large_sweep_says_what_is_covered(shared_cluster, kv, open_page):
     page = open_page(shared_cluster.nodes[2], f"#/queues/{to_id('jobs:large')}?sweep=grid")
     expect(page.get_by_text(f"cover only the first {JOBS_MAX:,} by id")).to_be_visible()

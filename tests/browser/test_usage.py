@@ -4,6 +4,7 @@ import json
 import re
 from dataclasses import replace
 
+import pytest
 from playwright.sync_api import expect
 
 import raftkv
@@ -18,6 +19,7 @@ BUSY = {"vision": 1.0, "speech": 0.1, HOSTILE[0]: 0.5}
 """Half of these tenants' time is measured."""
 
 
+@pytest.mark.long
 def test_the_ranking_and_the_chart(shared_cluster, open_page):
     with raftkv.Client(shared_cluster.endpoints) as kv:
         for number, (tenant, hours) in enumerate(HOURS.items()):

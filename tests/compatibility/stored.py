@@ -15,8 +15,9 @@ from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions, Place
 from . import common
 
 FORMATS = sorted(Path(__file__).parent.glob("format-*"))
-LONG_FORMATS = ("format-3-v0.6", "format-3-v0.7", "format-3-v0.8")
-"""CI leaves these to the release check. Later folders have the same store format and all their kinds of data."""
+LAST_FORMAT = "format-3-v0.10"
+CI_FORMATS = ("format-1", "format-3-v0.4", LAST_FORMAT)
+"""The first release with format 1, the first with formats 2 and 3, and the last one. The release check opens all."""
 QUICK_REFUSAL = {"RAFTKV_LIMITS_LOGIN_REFUSAL_MS": "1"}  # by default a wrong password is refused after one second
 ALONE = {**QUICK_REFUSAL, "RAFTKV_ELECTION_TIMEOUT_MS": "300"}  # a cluster of one member elects it after this time
 cluster_key = pytest.StashKey[Cluster]()
@@ -25,7 +26,7 @@ cluster_key = pytest.StashKey[Cluster]()
 def folders_with(name: str, marks: Callable[[Path], list[pytest.MarkDecorator]] = lambda path: []) -> list[Any]:
     """The folders that have this file, as parameters of a test."""
     return [
-        pytest.param(path, id=path.name, marks=[pytest.mark.long] if path.name in LONG_FORMATS else marks(path))
+        pytest.param(path, id=path.name, marks=marks(path) if path.name in CI_FORMATS else [pytest.mark.long])
         for path in FORMATS
         if (path / name).exists()
     ]

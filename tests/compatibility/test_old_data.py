@@ -30,17 +30,15 @@ from . import (
     questions,
 )
 from .states import wait_equal
-from .stored import ALONE, Opened, folders_with, unpack
+from .stored import ALONE, LAST_FORMAT, Opened, folders_with, unpack
 
 pytestmark = pytest.mark.integration
 
 ROOT = ("root", common.USERS["root"])
-QUICK_FORMATS = ("format-3-v0.5",)
-"""Each folder costs `make test` the start of a cluster. CI opens all but LONG_FORMATS."""
-
+# Each folder costs `make test` the start of a cluster.
 partly_quick = pytest.mark.parametrize(
     "data",
-    folders_with("cluster.json", lambda path: [] if path.name in QUICK_FORMATS else [pytest.mark.slow]),
+    folders_with("cluster.json", lambda path: [] if path.name == LAST_FORMAT else [pytest.mark.slow]),
     indirect=True,
 )
 

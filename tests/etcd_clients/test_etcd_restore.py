@@ -207,6 +207,7 @@ def test_users_keep_their_passwords_and_rights_on_a_member_that_joins(start_etcd
     assert run_restore(file, tmp_path / "open", "--without-users").returncode == 0
 
 
+@pytest.mark.long
 def test_the_cluster_gets_limits_with_which_the_data_can_be_written_again(start_etcd, target, api, tmp_path):
     etcd = start_etcd(**{"max-request-bytes": str(8 * MIB), "max-txn-ops": "1000"})
     puts = [rpc.RequestOp(request_put=rpc.PutRequest(key=b"%d" % number)) for number in range(300)]

@@ -160,6 +160,7 @@ def test_members_come_and_go(ctl3: Etcdctl, three: Servers, new_closed_address: 
     assert len(ctl3("member", "list").splitlines()) == 3
 
 
+@pytest.mark.long
 def test_a_learner_joins_is_promoted_and_leaves(kind: str, make: Any) -> None:
     """Announced by its URL, then started; it gets all that is there, a vote when it has caught up, and stops when it is
     removed.
@@ -194,6 +195,7 @@ def test_a_learner_joins_is_promoted_and_leaves(kind: str, make: Any) -> None:
     assert len(ctl("member", "list").splitlines()) == 1
 
 
+@pytest.mark.long
 def test_alarm(kind: str, make: Any) -> None:
     """A store that is full says so, takes deletes, and no puts until somebody has made room and, with etcd, disarmed
     it.
@@ -226,6 +228,7 @@ def test_alarm(kind: str, make: Any) -> None:
     assert ctl("put", "fill/0", "v") == "OK\n"
 
 
+@pytest.mark.long
 def test_defrag(ctl3: Etcdctl, three: Servers) -> None:
     for number in range(20):
         ctl3("put", f"defrag/{number}", "v" * 1000)

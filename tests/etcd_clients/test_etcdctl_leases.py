@@ -53,6 +53,7 @@ def test_keep_alive(ctl: Etcdctl) -> None:
     ctl("lease", "revoke", lease)
 
 
+@pytest.mark.long
 def test_a_lease_that_nobody_keeps(ctl: Etcdctl, key: str) -> None:
     lease = ctl("lease", "grant", "10").split()[1]  # long enough for another etcdctl to put in it
     revision = ctl.json("put", key, "1", f"--lease={lease}")["header"]["revision"]

@@ -10,6 +10,8 @@ from typing import Any
 
 import pytest
 
+from tests.support.cases import first_in_ci
+
 from .environments import LIBRARIES, PROGRAMS, missing, python_with
 from .servers import Servers
 
@@ -22,7 +24,7 @@ TOOZ_TESTS_MIN = 75
 TOOZ_SKIPPED_MAX = 25  # shared locks, and what only other drivers have; as with etcd
 
 
-@pytest.mark.parametrize("library", LIBRARIES)
+@pytest.mark.parametrize("library", first_in_ci(LIBRARIES))
 def test_library(library: str, make: Any) -> None:
     """The program says by its exit code whether all went as its library promises; each gets a member of its own."""
     command, environment = LIBRARIES[library]()

@@ -64,6 +64,7 @@ def test_the_name_in_a_certificate_is_a_user(guarded: Guarded) -> None:
     assert root("get", "secret") == "secret\nv\n"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("library", [name for name in LIBRARIES if name not in ("aetcd", "rust")])  # those know no TLS
 def test_library(guarded: Guarded, library: str) -> None:
     command, environment = LIBRARIES[library]()

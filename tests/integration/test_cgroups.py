@@ -82,6 +82,7 @@ def test_a_container_that_is_short_of_memory(make_cluster, make_group):
     cluster.wait_applied_equal()
 
 
+@pytest.mark.long
 def test_more_clients_than_memory(make_cluster, make_group):
     """Another member leads while the leader is short of memory, which ends at the latest when the clients have left."""
     cluster = start_with_memory(make_cluster, make_group, size=3, limit_bytes=112 * MIB)
@@ -133,6 +134,7 @@ def is_closed(client: socket.socket) -> bool:
     return True
 
 
+@pytest.mark.long
 def test_large_lists_at_once_fit_into_the_memory(make_cluster, make_group):
     """Each takes a fifth of it."""
     cluster = start_with_memory(make_cluster, make_group, size=1, limit_bytes=224 * MIB)

@@ -98,6 +98,7 @@ def defrag(*words):
     return json.loads(done.stdout)
 
 
+@pytest.mark.long
 def test_free_pages_are_reused_and_the_command_line_gives_them_back(shrunk):
     before = sizes(shrunk)
     assert min(before) > 20 * MIB
@@ -170,6 +171,7 @@ def defragment_in_a_thread(node: Node) -> threading.Thread:
     return thread
 
 
+@pytest.mark.long
 def test_killed_in_the_middle_it_is_the_old_file_or_the_new_one(make_cluster):
     """kill -9 while the copy is written, while it catches up, and around the moment at which it gets the name; log
     bounds are tiny.

@@ -220,6 +220,7 @@ def disk(tmp_path):
     disk.unmount()
 
 
+@pytest.mark.long
 def test_a_store_that_fills_its_disk_says_so_however_the_write_was_cut(disk):
     """LMDB reports a partial write as an I/O error, which must not stop the member."""
     source = random.Random(7)

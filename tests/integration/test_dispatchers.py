@@ -56,6 +56,7 @@ def dispatch(login, options=""):
     return process
 
 
+@pytest.mark.long
 def test_submit_warns_only_of_what_will_not_happen(login, kv):
     kv.jobs("jobs").pause()
     dispatch(login)
@@ -93,6 +94,7 @@ def test_submit_warns_only_of_what_will_not_happen(login, kv):
     ).stderr
 
 
+@pytest.mark.long
 def test_a_worker_is_drained_by_a_user_who_may_only_read_the_queue_of_a_dispatcher(login, kv):
     def drain(user, words, code=0):
         return login.run(f"RAFTKV_USER={user} RAFTKV_PASSWORD=secret raftkv job {words} -o json", code)
@@ -126,6 +128,7 @@ def test_the_copies_of_output_leave_a_checkout_clean(login, kv):
     assert kv.jobs("jobs").wait(job.id, 30).state == "succeeded"
 
 
+@pytest.mark.long
 def test_a_dispatcher_is_listed_only_on_request_and_its_failure_shows(login, kv, cluster):
     def states(options):
         return [row["state"] for row in json.loads(login.run(f"raftkv job workers -o json {options}").stdout)]
@@ -247,6 +250,7 @@ def test_a_launch_is_declared_gone_only_if_its_executor_has_lost_its_node(login,
     assert (job.state, job.attempt, job.error) == ("queued", 1, "lost its node: n1 was declared gone")
 
 
+@pytest.mark.long
 def test_of_two_dispatchers_with_different_settings_only_the_later_one_launches(login, kv):
     def template_of_a_job():
         return jobs.wait(jobs.submit('echo $TEMPLATE > "$RAFTKV_JOB_RESULT_FILE"').id, 30).result

@@ -39,6 +39,7 @@ def run_trials(
     print(f"seed {seed}: {trials.outcomes}, ready again after at most {max(trials.seconds):.1f} s", flush=True)
 
 
+@pytest.mark.long
 def test_a_few_flipped_bits(make_cluster):
     run_trials(make_cluster, 1, 5, pause_s=0.03)
 

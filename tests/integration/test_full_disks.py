@@ -163,6 +163,7 @@ def fill(cluster: Cluster) -> None:
         wait_until(is_full, "the disks to be full", deadline_s=60, seen=kv.status, interval_s=0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("file_system", ["tmpfs", pytest.param("ext4", marks=pytest.mark.long)])
 def test_the_way_out_when_the_data_has_filled_all_disks(make_cluster, file_system):
     cluster = make_cluster(environment=ENVIRONMENT)

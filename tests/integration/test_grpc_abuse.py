@@ -129,6 +129,7 @@ HALF_HEADS = (b"PRI * HTTP/2.0\r\n\r\nSM", b"POST /v3/kv/put HTTP/1.1\r\nHost: x
 HALF_BODIES = (b"POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nContent-Length: 30\r\n\r\n{",)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "halves", [HALF_HEADS, pytest.param(HALF_BODIES, marks=pytest.mark.long)], ids=["heads", "bodies"]
 )

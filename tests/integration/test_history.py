@@ -62,6 +62,7 @@ def write(cluster: Cluster, count: int, value: bytes) -> int:
     return put_all(cluster.leader(), ((b"k%d" % (number % 10), b"%d " % number + value) for number in range(count)))
 
 
+@pytest.mark.long
 def test_by_number_also_under_the_next_leader_and_the_room_comes_back(make_cluster):
     cluster = make_cluster(environment={"RAFTKV_LIMITS_HISTORY_REVISIONS_MAX": str(KEPT)}).start()
     value = b"v" * 8_000

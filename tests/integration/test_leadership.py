@@ -26,6 +26,7 @@ def wait_leader(cluster: Cluster, node: Node, deadline_s: float = 30.0) -> None:
     )
 
 
+@pytest.mark.long
 def test_the_preferred_member_leads_again(make_cluster):
     """Killed, followed by another, back and caught up: leadership is transferred to it, and nothing is lost."""
     cluster = make_cluster()

@@ -11,6 +11,7 @@ import pytest
 
 import raftkv
 from raftkv_jepsen.machines.etcd_program import binary
+from tests.support.cases import first_in_ci
 from tests.support.etcd import OverEtcd
 from tests.support.relay import Relay
 
@@ -87,7 +88,9 @@ def merge(kv, name, folder):
     assert not kv.lock(name).locked()
 
 
-@pytest.mark.parametrize("life", [job_with_a_dependent, job_that_does_not_succeed, jobs_in_batches, item, merge])
+@pytest.mark.parametrize(
+    "life", first_in_ci([job_with_a_dependent, job_that_does_not_succeed, jobs_in_batches, item, merge])
+)
 def test_each_answer_can_be_lost(server, life, tmp_path):
     scheme, address = server
     for number in itertools.count():

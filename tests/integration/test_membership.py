@@ -82,6 +82,7 @@ def test_a_member_that_needs_a_snapshot_joins_and_a_restart_finds_it_a_member(ma
     cluster.wait_applied_equal()
 
 
+@pytest.mark.long
 def test_all_three_are_replaced_in_one_change_under_load(real_cluster):
     old = list(real_cluster.nodes)
     with LibraryWorkload(real_cluster.endpoints, pause_s=PAUSE_S) as workload:

@@ -130,6 +130,7 @@ def put_in_child(kv, key):
     kv.put(key, "after")
 
 
+@pytest.mark.long
 def test_what_a_client_starts_follows_the_cluster(real_cluster, run, tmp_path):
     endpoints = real_cluster.endpoints
     aliases = endpoints.replace("127.0.0.1", "localhost")

@@ -61,6 +61,7 @@ async def test_a_far_asyncio_client_writes_and_watches(hidden, scheme, attempt_s
             assert (await asyncio.wait_for(anext(aiter(watch)), 60)).text == scheme
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_blocking", [True, False])
 async def test_a_transfer_that_outlasts_an_attempt_is_made_once(hidden, is_blocking):
     value = bytes(5 * BYTES_PER_S)

@@ -120,6 +120,7 @@ def check_recover_refuses(node):
     aside.rename(sums)
 
 
+@pytest.mark.long
 def test_a_member_without_a_store_refuses_everything(make_cluster):
     cluster = make_cluster(environment=SMALL_LOG | ENVIRONMENT).start()
     fill(cluster)

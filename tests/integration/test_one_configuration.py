@@ -214,6 +214,7 @@ def test_a_removed_member_ends_cleanly_at_each_start_until_it_is_added_again(mak
     cluster.wait_applied_equal()
 
 
+@pytest.mark.long
 def test_a_backup_that_is_restored_on_each_machine_does_not_split_the_cluster(make_cluster):
     """As etcd requires it. The members start at the same time, and then the operator follows their advice."""
     cluster = with_settings_of("compose", make_cluster()).start()
@@ -268,6 +269,7 @@ def test_a_backup_is_restored(make_cluster):
         assert kv.get("saved") == b"1"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("values", [100, pytest.param(20_000, marks=pytest.mark.long)])
 def test_from_one_member_to_three_to_five_and_back(make_cluster, values):
     """Under writes. Each new member has the configuration that the documentation asks for, and joins by itself."""

@@ -82,6 +82,7 @@ def test_the_command_line(run):
     assert raftkv("status")[::2] == (0, "")
 
 
+@pytest.mark.long
 def test_a_command_that_holds_a_lock(run):
     def hold(text, ttl="60"):
         return run("raftkv", "lock", "merge", "--ttl", ttl, "--", sys.executable, "-c", text)
@@ -95,6 +96,7 @@ def test_a_command_that_holds_a_lock(run):
     assert (code, "lock_lost" in error) == (1, True)
 
 
+@pytest.mark.long
 def test_a_command_that_does_a_job(run):
     queue = "--queue", run.system
     assert run("raftkv", "job", "submit", "text", "--id", "a", *queue) == (0, "a\n", "")
@@ -115,6 +117,7 @@ def test_members_do_not_run_on_windows(run, verb, tmp_path, monkeypatch):
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.long
 def test_the_other_verbs_work_or_name_the_system_that_they_need(run, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     on_windows = "needs Linux or macOS" * (run.system == "win32")
@@ -135,6 +138,7 @@ def test_the_other_verbs_work_or_name_the_system_that_they_need(run, tmp_path, m
         assert error.count("\n") == 1 or not text
 
 
+@pytest.mark.long
 def test_raftkv_dev_on_macos(tmp_path, request):
     path = os.pathsep.join([str(PROGRAM.with_name("as_macos")), raftkv_environment({})["PYTHONPATH"]])
     # With `--port 0`, it would avoid the ephemeral ports of macOS, and take ones that Linux gives to any connection.

@@ -13,6 +13,7 @@ from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.native import NativeConnection
 from raftkv_jepsen.machines.netns import CLIENTS, NamespacesUnavailable, Network
 from raftkv_jepsen.machines.node import Node
+from tests.support.cases import first_in_ci
 from tests.support.processes.ledger import UNKNOWN, check_everywhere
 from tests.support.processes.workload import LibraryWorkload
 from tests.support.real_cluster import clusters_key
@@ -227,7 +228,7 @@ def test_returning_member_does_not_disturb_the_leader(network, separated, isolat
         assert connection.get(b"while-away") == b"x"
 
 
-@pytest.mark.parametrize("fault", ["leader deaf", "leader mute", "follower deaf", "follower mute"])
+@pytest.mark.parametrize("fault", first_in_ci(["leader deaf", "leader mute", "follower deaf", "follower mute"]))
 def test_one_way_cut(network, separated, fault):
     """Half a cable: the cluster goes on, with a new leader where the old one cannot lead, and heals."""
     role, defect = fault.split()
@@ -253,6 +254,7 @@ def test_one_way_cut(network, separated, fault):
     check_everywhere(separated, ledger)
 
 
+@pytest.mark.long
 def test_flapping_link_of_a_follower(network, separated):
     """Cut and mended many times: it causes no election, nobody is lost, and it ends equal."""
     leader = separated.leader()

@@ -98,6 +98,7 @@ STORE_LOSSES = {
 }
 
 
+@pytest.mark.long
 def test_a_log_from_the_first_entry_replaces_any_lost_store(make_cluster, tmp_path):
     cluster = make_cluster().start()
     survivor = lose_two(cluster)
@@ -137,6 +138,7 @@ DAMAGES = {
 }
 
 
+@pytest.mark.long
 def test_the_only_member_goes_on_without_its_damaged_log(make_cluster):
     cluster = make_cluster(size=1, environment=SMALL_LOG).start()
     node = cluster.nodes[0]
@@ -165,6 +167,7 @@ def test_the_only_member_goes_on_without_its_damaged_log(make_cluster):
         kv.put("after", "it")
 
 
+@pytest.mark.long
 def test_recover_asks_for_confirmation_and_creates_a_separate_cluster(real_cluster):
     """Without the right answer nothing is changed; with it, neither members nor clients of the old cluster mistake the
     new one for it.
@@ -239,6 +242,7 @@ def test_a_cluster_that_lives_is_left_alone(real_cluster):
     real_cluster.wait_applied_equal()
 
 
+@pytest.mark.long
 def test_a_cluster_that_answers_late_is_not_taken_for_lost(real_cluster):
     (stopped, follower), leader = real_cluster.followers(), real_cluster.leader()
     assert stopped.terminate() == 0
@@ -299,6 +303,7 @@ def owners(path: Path) -> set[int]:
     return {entry.lstat().st_uid for entry in path.rglob("*") if entry.name != "lost+found"}
 
 
+@pytest.mark.long
 def test_backup_and_survivor_on_a_mounted_volume(make_cluster, volume):
     """The directory cannot be renamed and nothing can be made beside it. What root repairs stays the member's own."""
     cluster = make_cluster(size=1, environment=SMALL_LOG)

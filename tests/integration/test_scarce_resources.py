@@ -23,6 +23,7 @@ pytestmark = pytest.mark.integration
 OPEN_FILES = 320
 
 
+@pytest.mark.long
 def test_more_clients_than_open_files(make_cluster):
     """The log begins new segments meanwhile: without a descriptor for them every member would have to stop."""
     cluster = make_cluster(environment=SMALL_LOG)
@@ -74,6 +75,7 @@ def limited_user(make_cluster):
     return ("setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups", *options, "prlimit", "--nproc=50")
 
 
+@pytest.mark.long
 def test_no_thread_can_be_started(make_cluster, limited_user):
     """LMDB needs one for each copy of the store. Everything else has its threads from the start."""
     cluster = make_cluster(environment=SMALL_LOG)

@@ -82,6 +82,7 @@ HARMS = {
 }
 
 
+@pytest.mark.long
 def test_doctor_changes_nothing_in_a_data_directory(make_cluster, tmp_path):
     def contents(path):
         return {
@@ -150,6 +151,7 @@ def test_without_self_repair_a_damaged_member_stops(short_logs):
     victim.wait_ready()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("role", ["follower", "leader"])
 def test_a_store_is_damaged_while_the_member_runs(short_logs, role):
     """The first read that meets the damage ends the member's part, and no client gets a wrong answer."""
@@ -245,6 +247,7 @@ def test_an_acknowledged_write_in_a_damaged_last_record(make_cluster):
     cluster.wait_applied_equal()
 
 
+@pytest.mark.long
 def test_every_member_is_damaged_in_another_place(short_logs):
     """Two have whole logs and no store, one has a whole store and not all of its log: together they have everything."""
     fill(short_logs)
@@ -264,6 +267,7 @@ def test_every_member_is_damaged_in_another_place(short_logs):
         assert connection.get(b"key/99") == b"value-299-" * 50
 
 
+@pytest.mark.long
 def test_damaged_stores_stay_until_a_member_with_an_intact_one_is_back(short_logs):
     fill(short_logs)
     for node in short_logs.nodes:
@@ -315,6 +319,7 @@ def test_the_last_member_of_a_shrunk_cluster_keeps_its_damaged_store(short_logs)
     assert data_of(last) == before
 
 
+@pytest.mark.long
 def test_a_bit_flips_in_each_store(short_logs):
     """No member has a whole one. The bits are flipped back."""
     fill(short_logs)
@@ -328,6 +333,7 @@ def test_a_bit_flips_in_each_store(short_logs):
         assert connection.get(b"key/99") == b"value-299-" * 50
 
 
+@pytest.mark.long
 def test_the_only_member_of_a_cluster(make_cluster):
     """One bit of its store is flipped back. More damage ends it, and it says what is left to do."""
     cluster = make_cluster(size=1, environment=SMALL_LOG).start()

@@ -127,6 +127,7 @@ def late(make_cluster):
         late.cut()
 
 
+@pytest.mark.long
 def test_a_transfer_outlives_broken_connections(late):
     """Reset in the middle, then away for longer than an election timeout: the bytes that had arrived are not sent
     again.
@@ -145,6 +146,7 @@ def test_a_transfer_outlives_broken_connections(late):
     check_everywhere(late.cluster, Ledger())
 
 
+@pytest.mark.long
 def test_a_transfer_keeps_to_its_budget_and_outlives_the_receiver(late):
     """So many bytes in a second.
 
@@ -165,6 +167,7 @@ def test_a_transfer_keeps_to_its_budget_and_outlives_the_receiver(late):
     check_everywhere(late.cluster, Ledger())
 
 
+@pytest.mark.long
 def test_two_followers_are_served_at_once(make_cluster, is_timed):
     """One copy of the store serves both, neither waits for the other, and the writers of the remaining three do not
     notice.

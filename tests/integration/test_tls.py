@@ -406,6 +406,7 @@ def test_a_member_with_the_certificate_of_another_is_not_heard(make_cluster, sho
     assert row["leader"] in ("", None), "nobody told it, or it has ended because a majority refuses it"
 
 
+@pytest.mark.long
 def test_a_cluster_that_lives_is_not_recovered_however_it_speaks(town):
     stopped = next(node for node in town.cluster.nodes if node is not town.leader())
     assert stopped.terminate() == 0
@@ -519,6 +520,7 @@ def test_a_member_joins_over_tls(town, left_out):
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "patch", ["from gevent import monkey; monkey.patch_all()", "import eventlet; eventlet.monkey_patch()"]
 )

@@ -13,6 +13,7 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.integration
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("package", "named"), [("google", "google.protobuf"), ("hpack", "hpack")])
 def test_a_missing_package_costs_only_the_api_of_etcd(make_cluster, tmp_path, package, named):
     (tmp_path / "sitecustomize.py").write_text(f"import sys\nsys.modules[{package!r}] = None\n")

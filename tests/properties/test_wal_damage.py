@@ -136,6 +136,7 @@ def test_a_frame_of_another_segment_or_place_is_refused() -> None:
         assert opened(disk) is None, "the second frame in the place of the first"
 
 
+@pytest.mark.long
 def test_every_file_cut_at_every_byte_is_refused() -> None:
     checked = finished_example()
     make = copy_of(checked)

@@ -20,15 +20,13 @@ PHASE_S_MAX = 600
 pytestmark = [pytest.mark.integration, pytest.mark.netns]
 
 
-def faults(*short, names=("", "killed", "cut off")):
-    """What happens to the leader of the cluster. `make test-all` runs the `short` ones."""
-    values = [
-        pytest.param(name, id=name or "healthy", marks=() if name in short else pytest.mark.long) for name in names
-    ]
+def faults(names=("", "killed", "cut off")):
+    """What happens to the leader of the cluster."""
+    values = [pytest.param(name, id=name or "healthy", marks=pytest.mark.long) for name in names]
     return pytest.mark.parametrize("fault", values)
 
 
-@faults("killed")
+@faults()
 def test_the_same_command_five_times_of_which_the_third_fails(site, end, fault):
     end.touch()
     for number in range(5):

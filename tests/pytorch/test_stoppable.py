@@ -33,10 +33,6 @@ with raftkv.torch.stoppable(save=print):
 """
 
 
-def long(*values):
-    return pytest.param(*values, marks=pytest.mark.long)
-
-
 @pytest.fixture
 def torchrun(start, shared_cluster, tmp_path):
     """Starts a node in the test's folder. `before` are words in front of torchrun."""
@@ -63,7 +59,8 @@ def saved_steps(*nodes):
     return [step for node in nodes for step in re.findall(r"has saved step (\d+);", output_of(node))]
 
 
-@pytest.mark.parametrize(("number", "target"), [(USR1, "all"), long(TERM, "agent"), long(TERM, "rank")])
+@pytest.mark.long
+@pytest.mark.parametrize(("number", "target"), [(USR1, "all"), (TERM, "agent"), (TERM, "rank")])
 def test_two_nodes_save_one_step_and_continue_with_a_replacement(torchrun, tmp_path, number, target):
     words = (
         "--nnodes=2",

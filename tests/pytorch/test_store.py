@@ -158,6 +158,7 @@ def test_a_program_that_just_ends(shared_cluster, start):
     assert finish(program, 60) == "ends\n"
 
 
+@pytest.mark.long
 def test_groups_and_agents_that_have_ended_leave_nothing(shared_cluster, start):
     said = finish(start(*script("trials.py", shared_cluster.endpoints, "trials"), TP_SOCKET_IFNAME="lo"))
     assert "the round has ended: its process group was destroyed" in said

@@ -57,6 +57,7 @@ def test_five_seeds_with_the_whole_data_model():
     assert heard > 500 and gone > 2 and transactions > 100 and past > 25 and waits > 25
 
 
+@pytest.mark.long
 @pytest.mark.plain_build
 def test_two_seeds_with_large_answers():
     with (
@@ -113,6 +114,7 @@ def test_a_seed_with_everything():
     run(2, **EVERYTHING)
 
 
+@pytest.mark.long
 @pytest.mark.compiled
 @pytest.mark.parametrize("seed", [0, 1])
 def test_more_seeds_with_everything(seed):

@@ -7,6 +7,8 @@ from statistics import mean
 
 import pytest
 
+from tests.support.cases import first_in_ci
+
 from .scale import Place, election_on_paper, measure, reads_on_paper, split_share, writes_on_paper
 
 ELECTIONS = 15
@@ -14,7 +16,7 @@ REPEATS_MAX = 5  # in a row; each is a split with a chance below one in five
 QUICK_S = 10.0
 
 
-@pytest.mark.parametrize(("members", "round_trip_us"), [(5, 400_000), (7, 200_000)])
+@pytest.mark.parametrize(("members", "round_trip_us"), first_in_ci([(5, 400_000), (7, 200_000)]))
 def test_far_members_with_loss(members: int, round_trip_us: int):
     place = Place(members, round_trip_us, 0.01)
     measured = measure(place, elections=ELECTIONS, seconds=QUICK_S)

@@ -34,6 +34,7 @@ MARKERS_OF_PATH = {
     "kubernetes": ("long",),
     "orchestrators": ("long",),
     "slurm": ("long", "integration"),
+    "pytorch/test_torchft.py": ("long", "integration"),  # It needs a second torch, for the oldest Python.
     "systemd": ("long",),
     "upgrade": ("long",),
     "integration/test_kill.py": (),  # It has the killed leader of `make test`, and marks its other tests itself.
@@ -51,6 +52,7 @@ MARKERS_OF_PATH = {
     "unit/api": ("interpreter",),
     "unit/client": ("interpreter",),
     "unit/client/recipes": (),
+    "unit/client/test_call_outcomes.py": (),
     "unit/common": ("interpreter",),
     "unit/wire": ("interpreter",),
 }

@@ -47,7 +47,7 @@ def targets_named_in(page):
 def test_each_target_is_listed_or_used(project, makefiles, targets, help_text):
     listed = re.findall(rf"^  ({NAME}) ", help_text, re.MULTILINE)
     prerequisites = re.findall(r"^[^\s:=]+:(?!=)(.*)", makefiles, re.MULTILINE)
-    called = re.findall(r"\$\(MAKE\)([^;&\n]*)", makefiles)
+    called = re.findall(r"\$\(MAKE\)([^;&\n]*)", makefiles.replace("timed/", ""))
     released = runpy.run_path(str(project / "tools" / "release_check.py"))["TARGETS"]
     unused = targets - {*listed, *released, *" ".join(prerequisites + called).split()}
     assert unused == set(), "end the target's line with `## GROUP: TEXT` for `make help-all`, or delete the target"

@@ -80,7 +80,7 @@ def test_bounds_on_time_hold_only_when_they_are_asked_for(run_pytest):
     assert run_pytest("--timed", "tests/unit", files=files)[1] == ["test_pause"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_resumed_run_repeats_only_what_has_not_passed(run_pytest):
     text = "@pytest.fixture\ndef end():\n yield\n assert {0}\ndef test_end(end): pass\ndef test_call(): assert {0}\n"
     words = "--resume=passed", "tests/unit"
@@ -96,7 +96,7 @@ def test_the_tables_name_what_exists():
 
 
 def make(project, *words):
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("MAKE")}
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(("MAKE", "PART_TIMES"))}
     return subprocess.check_output(["make", *words], cwd=project, env=environment, text=True, timeout=60)
 
 
@@ -113,6 +113,14 @@ def test_each_file_is_named_by_a_target_of_each_of_its_tiers(project, tier, targ
             named.update(project / word for word in shlex.split(line) if word.startswith("tests/"))
     files = [path for path in TESTS.rglob("test_*.py") if TIERS.index(tier_of(markers_of(path))) <= TIERS.index(tier)]
     assert files and [path for path in files if named.isdisjoint((path, *path.parents))] == []
+
+
+@pytest.mark.slow
+def test_the_jobs_on_github_run_each_part_of_ci_once(project):
+    jobs = re.findall(r"parts: (.*)", (project / ".github/workflows/ci.yml").read_text())
+    parts = re.findall(r"^tools/timed.sh (\S+)", make(project, "--dry-run", "test-all"), re.MULTILINE)
+    installations = ["setup", "test-environments"]  # on GitHub, each part installs what it needs
+    assert sorted(installations + " ".join(jobs).split()) == sorted(parts)
 
 
 @pytest.mark.slow

@@ -71,6 +71,7 @@ with clients[1].lock("kept", ttl=30):
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "patch", ["from gevent import monkey; monkey.patch_all()", "import eventlet; eventlet.monkey_patch()"]
 )

@@ -68,6 +68,7 @@ def test_the_active_list_has_the_queued_jobs_in_their_order(healthy, site, shell
     assert re.findall(r"(\w+) +queued", said) == ["first", "second", "third"]
 
 
+@pytest.mark.long
 def test_a_failure_is_notified_and_then_retried(healthy, site, shell, tmp_path):
     for name, text in {"download.sh": "test -e repaired", "bin/mail": "cat >> mailbox"}.items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
@@ -84,6 +85,7 @@ def test_a_failure_is_notified_and_then_retried(healthy, site, shell, tmp_path):
     assert (tmp_path / "mailbox").read_text() == "fetch has failed\n", "a success is not notified"
 
 
+@pytest.mark.long
 def test_four_jobs_of_a_sweep_run_at_a_time(healthy, site, shell, tmp_path):
     def running():
         return sorted(job.id for job in site.jobs.list(state="running"))

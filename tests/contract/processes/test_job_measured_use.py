@@ -66,6 +66,7 @@ def test_cpu_time_and_memory_are_those_of_all_processes_or_else_unknown(site):
     assert "used cpu (asked for 2): unknown, because the job has run docker" in shown
 
 
+@pytest.mark.long
 def test_an_idle_gpu_is_found_and_a_query_that_hangs_delays_no_job(site):
     uuids = [f"GPU-{name}{os.getpid()}" for name in "ab"]
     (tool := site.folder / "nvidia-smi").write_text(

@@ -65,6 +65,7 @@ def test_keys_watches_locks_and_jobs_work_through_a_follower(healthy, follower, 
     assert raftkv_(healthy, "get", f"{prefix}k", "--endpoints", follower)[:2] == (0, "second\n")
 
 
+@pytest.mark.long
 def test_a_delete_returns_all_previous_values(kv, endpoints, prefix):
     values = fill(kv, prefix, 41, 1_000_000)
     with raftkv.Client(endpoints, **PATIENT) as client:
@@ -91,6 +92,7 @@ async def test_concurrent_transactions_each_get_their_large_answer(kv, endpoints
     assert [result.responses[0].kvs[0].value for result in results] == [values[key] for key in keys]
 
 
+@pytest.mark.long
 def test_concurrent_deletes_by_the_api_of_etcd_each_get_their_previous_value(kv, follower, prefix):
     def delete(key):
         with closing(HTTPConnection(follower, timeout=60)) as connection:

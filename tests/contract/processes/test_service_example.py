@@ -101,6 +101,7 @@ def test_uvicorn_releases_what_the_client_of_a_module_holds(kv, start, tmp_path)
     assert not kv.lock("of-a-module").locked()
 
 
+@pytest.mark.long
 def test_the_tests_of_the_example():
     pytest.importorskip("fastapi", reason="fastapi is not installed: make setup")
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-c", "/dev/null", "--rootdir", ".", "."]

@@ -148,6 +148,7 @@ def test_real_followed_keys_and_pickles(earlier_processes):
 """
 
 
+@pytest.mark.long
 def test_the_tests_of_a_program_leave_its_cluster_alone(kv, start, tmp_path):
     kv.put("app/precious", "kept")
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["raftkv.testing"]\n')

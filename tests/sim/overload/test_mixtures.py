@@ -4,6 +4,7 @@ import pytest
 
 from tests.sim.networks.scenario import Unlucky
 from tests.sim.overload.mixtures import PATIENT_S, Load, Mixture, Plan, Run, Writes, without_rules
+from tests.support.cases import first_in_ci
 
 pytestmark = pytest.mark.plain_build
 
@@ -51,7 +52,7 @@ PLANS = {
 }
 
 
-@pytest.mark.parametrize("name", PLANS)
+@pytest.mark.parametrize("name", first_in_ci(PLANS, 2))
 def test_an_ordinary_load_is_spared(name):
     Mixture(0, plan=PLANS[name]).run()
 
@@ -61,6 +62,7 @@ def test_a_forwarded_burst_stays_with_the_follower_that_serves_it():
     Mixture(95241702, plan=Plan((burst,), capacity=300, round_trip_s=0.2, timeout_s_min=1)).run()
 
 
+@pytest.mark.long
 def test_a_quiet_client_beside_a_late_burst_is_served_sooner_than_without_the_rules():
     quiet, busy = Writes(5, 7, "transactions"), PLANS["a burst of transactions beside two loops"]
     plan = busy._replace(loads=(*busy.loads, Load("steady", (quiet,), 1)))

@@ -6,29 +6,34 @@ from raftkv.client.sansio import write_window
 from raftkv.server.replica import answer_weights, write_queue
 from tests.sim.networks.scenario import Broken
 from tests.sim.overload.scenario import CASES, Scenario
+from tests.support.cases import first_in_ci
 
 pytestmark = pytest.mark.plain_build
 
 
 @pytest.mark.parametrize(
     ("load", "kind", "clients"),
-    [
-        ("gather", "transactions", 1),
-        ("gather", "puts", 1),
-        ("flood", "transactions", 20),
-        ("retries", "transactions", 1),
-        ("burst", "transactions", 1),
-        ("burst", "puts", 1),
-        ("pause", "puts", 1),
-        ("failover", "puts", 1),
-        ("far", "puts", 1),
-        ("slow disks", "puts", 1),
-    ],
+    first_in_ci(
+        [
+            ("gather", "transactions", 1),
+            ("gather", "puts", 1),
+            ("flood", "transactions", 20),
+            ("retries", "transactions", 1),
+            ("burst", "transactions", 1),
+            ("burst", "puts", 1),
+            ("pause", "puts", 1),
+            ("failover", "puts", 1),
+            ("far", "puts", 1),
+            ("slow disks", "puts", 1),
+        ],
+        4,
+    ),
 )
 def test_the_promises_hold(load, kind, clients):
     Scenario(CASES.index((load, kind, clients))).run()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "seed",
     [

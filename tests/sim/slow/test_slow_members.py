@@ -7,27 +7,31 @@ from raftkv.server.raft import election, sending_limit, state
 from raftkv.server.replica import leader_transfer, lessor, slowness
 from tests.sim.networks.scenario import Broken
 from tests.sim.slow.scenario import CASES, Scenario
+from tests.support.cases import first_in_ci
 
 NEVER = 10**9
 
 
 @pytest.mark.parametrize(
     ("fault", "whom", "strength_s"),
-    [
-        ("starved", "leader", 0.6),
-        ("starved", "all", 0.6),
-        ("starved", "any leader", 0.3),
-        ("starved", "second leader", 0.6),
-        ("disk", "preferred", 0.3),
-        ("disk", "all", 1.5),
-        ("thin", "preferred", 8.0),
-        ("thin", "leader", 1.6),
-        ("thin", "all", 2.0),
-        ("thin", "all", 8.0),
-        ("late", "leader", 0.4),
-        ("busy", "leader", 0.5),
-        ("paused", "all", 15.0),
-    ],
+    first_in_ci(
+        [
+            ("starved", "leader", 0.6),
+            ("starved", "all", 0.6),
+            ("starved", "any leader", 0.3),
+            ("starved", "second leader", 0.6),
+            ("disk", "preferred", 0.3),
+            ("disk", "all", 1.5),
+            ("thin", "preferred", 8.0),
+            ("thin", "leader", 1.6),
+            ("thin", "all", 2.0),
+            ("thin", "all", 8.0),
+            ("late", "leader", 0.4),
+            ("busy", "leader", 0.5),
+            ("paused", "all", 15.0),
+        ],
+        4,
+    ),
 )
 def test_the_promises_hold(fault, whom, strength_s):
     Scenario(CASES.index((fault, whom)), strength_s=strength_s).run()

@@ -8,6 +8,7 @@ from raftkv.client.sansio.txn import Put
 from raftkv.jobs.queries import failures
 from raftkv.jobs.storage.entries import STATE_ENTRY, entry_key
 from raftkv.server.store.mvcc.mvcc import Mvcc
+from tests.support.cases import first_in_ci
 from tests.support.ended_jobs import End, finish
 
 DAY_S = 86_400
@@ -97,7 +98,9 @@ async def test_stale_entries_of_older_clients_and_keys_of_other_programs_are_ski
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "kept", [{"state": "succeeded"}, {"ago_s": MONTH_S}, {}], ids=["succeeded", "failed long ago", "failed now"]
+    "kept",
+    first_in_ci([{"state": "succeeded"}, {"ago_s": MONTH_S}, {}]),
+    ids=["succeeded", "failed long ago", "failed now"],
 )
 async def test_the_cost_does_not_grow_with_the_kept_jobs(jobs, answered, monkeypatch, kept):
     """It counts the requests, and the keys that the store visits for them once it has counted and sorted the queue."""

@@ -124,7 +124,7 @@ def test_a_pause_before_a_read_arrives_does_not_count_against_it():
     assert 1 in member.writer.responses
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_steady_overload_keeps_a_goodput_and_starves_no_patient_read():
     member, sinks, in_time = SlowMember(), [], 0
     # Each read scans the keys eight times, which takes 2 s. One arrives per second, with a timeout of 25 s.

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from raftkv.rendezvous.runs import close_run
+from tests.support.cases import first_in_ci
 from tests.unit.client.recipes.faults import FAULTS, LONG_S, Fault, at_each_request
 
 from .hosts import Job
@@ -33,7 +34,7 @@ def past_the_first_request(scenario):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_first", [True, False], ids=["coordinator", "other"])
+@pytest.mark.parametrize("is_first", first_in_ci([True, False]), ids=["coordinator", "other"])
 @pytest.mark.parametrize(
     "fault", [one if one == QUICK else pytest.param(one, marks=pytest.mark.long) for one in ALL], ids=str
 )

@@ -84,6 +84,7 @@ class CountingClient(NativeClient):
         return max(lines)
 
 
+@pytest.mark.long
 @pytest.mark.plain_build
 def test_no_request_holds_a_member_for_a_heartbeat() -> None:
     async def main() -> None:
