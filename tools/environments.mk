@@ -49,12 +49,13 @@ $(TORCH)/.installed: $(TORCH)/.unpacked $(DEV)
 # be imported with 1.46. Nightly versions may be removed from PyPI. Without that Python, its tests are skipped.
 INTO_TORCHFT := nice $(OLDEST_BIN)/pip install $(PIP_OPTIONS) --no-compile --no-warn-conflicts --upgrade --target $(TORCHFT)
 $(TORCHFT)/.installed: | oldest
-	@if test -x $(OLDEST_BIN)/pip; then $(MAKE) install-torchft && touch $@; fi
+	@if test -x $(OLDEST_BIN)/pip; then $(MAKE) install-torchft; fi
 install-torchft:
 	$(INTO_TORCHFT)/torchft --no-deps torchft==0.2.0
 	-$(INTO_TORCHFT)/torchft-nightly --no-deps torchft-nightly==2026.10.26
 	$(INTO_TORCHFT)/torch torch==2.13.0 numpy opentelemetry-sdk==1.39.1 opentelemetry-exporter-otlp-proto-http==1.39.1
 	@PYTHONPATH=$(TORCHFT)/torch:$(TORCHFT)/torchft nice $(OLDEST_BIN)/python -c "import torchft"
+	@touch $(TORCHFT)/.installed
 
 # These are the versions that docs/preemption.md names.
 FRAMEWORKS := $(VENV)/frameworks
