@@ -101,7 +101,7 @@ def make(project, *words):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("tier", "targets"), [("slow", ["test-rest"]), ("long", TARGETS)])
+@pytest.mark.parametrize(("tier", "targets"), [("slow", ["test-all"]), ("long", TARGETS)])
 def test_each_file_is_named_by_a_target_of_each_of_its_tiers(project, tier, targets):
     named = set()
     for line in make(project, "--dry-run", *targets).replace("\\\n", "").splitlines():
