@@ -54,6 +54,7 @@ def failures_of(page, queue):
     return column(page.locator("tr", has=page.get_by_role("link", name=queue, exact=True)), "Recent failures")
 
 
+@pytest.mark.long
 def test_the_overview_shows_recent_failures_and_leads_to_them(shared_cluster, kv, open_page):
     page = open_page(shared_cluster.nodes[0], "#/queues")
     expect(failures_of(page, "train")).to_have_text(re.compile(r"3 failed\s*1 timed out\s*latest \d+ min ago"))

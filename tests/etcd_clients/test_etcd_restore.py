@@ -176,6 +176,7 @@ def test_both_give_the_same_answers_and_go_on_alike(start_etcd, target, api, tmp
     assert_same_answers(real, ours)
 
 
+@pytest.mark.long
 def test_users_keep_their_passwords_and_rights_on_a_member_that_joins(start_etcd, target, tmp_path):
     etcd, long_password = start_etcd(), "ü" * 50
     ctl = Etcdctl(etcd.client_endpoint)
@@ -287,6 +288,7 @@ def test_an_older_snapshot_gives_out_no_revision_again(snapshot, target, api):
     assert "compacted" in ours(RANGE, rpc_range(revision=402))[1]
 
 
+@pytest.mark.long
 def test_the_revision_is_kept_unless_the_replaced_data_has_a_higher_one(snapshot, tmp_path):
     def revision_after(*flags):
         place = ("--data-dir", str(tmp_path / "n1"), "--name", "n1", "--replace", "-o", "json")

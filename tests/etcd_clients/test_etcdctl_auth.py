@@ -170,6 +170,7 @@ def test_a_lease_is_for_who_may_write_its_keys(kind: str, root: Etcdctl, alice: 
     assert root("lease", "revoke", lease) == f"lease {lease} revoked\n"
 
 
+@pytest.mark.long
 def test_a_changed_password_and_a_deleted_user(root: Etcdctl, guarded: Servers) -> None:
     root("user", "add", "carol:old")
     root("user", "grant-role", "carol", "reader")
@@ -183,6 +184,7 @@ def test_a_changed_password_and_a_deleted_user(root: Etcdctl, guarded: Servers) 
     assert "authentication failed" in new.refused("get", "data/k", code=2)
 
 
+@pytest.mark.long
 def test_off_and_on_again(make: Any) -> None:
     servers = make()
     ctl = Etcdctl(servers.endpoints)

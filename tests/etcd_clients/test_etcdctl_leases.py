@@ -39,6 +39,7 @@ def test_forms_of_output(ctl: Etcdctl) -> None:
     assert "too large lease TTL" in ctl.refused("lease", "grant", "9000000001")
 
 
+@pytest.mark.long
 def test_keep_alive(ctl: Etcdctl) -> None:
     lease = ctl("lease", "grant", "60").split()[1]
     assert ctl("lease", "keep-alive", "--once", lease) == f"lease {lease} keepalived with TTL(60)\n"

@@ -62,6 +62,7 @@ def lines(kv, name):
     return kv.get_text(name, "").splitlines()
 
 
+@pytest.mark.long
 def test_results_retries_and_workflows(tasks):
     from celery import chain, chord, group
 
@@ -111,6 +112,7 @@ def test_a_retry_does_not_replace_a_success_that_is_stored_while_it_is_written(t
     assert tasks.app.AsyncResult(task_id).get(timeout=5) == 7
 
 
+@pytest.mark.long
 def test_priorities_eta_revoke_and_remote_control(tasks, kv):
     app = tasks.app
     for priority in (0, 0, 9, 9, 5, 5):

@@ -52,6 +52,7 @@ with raftkv.Client(sys.argv[1], timeout=10) as kv:
 """
 
 
+@pytest.mark.long
 def test_a_container_that_is_short_of_memory(make_cluster, make_group):
     """By another process in it. The member is not killed: writes are refused, another member leads, and it goes on."""
     cluster = make_cluster()

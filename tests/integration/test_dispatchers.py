@@ -225,6 +225,7 @@ def test_of_several_missing_pods_only_those_that_run_answer(login, kv):
     assert tooling.answering_launches(jobs, workers) == []
 
 
+@pytest.mark.long
 def test_a_launch_is_declared_gone_only_if_its_executor_has_lost_its_node(login, kv, cluster):
     def refusal():
         return login.run("raftkv job declare-gone n1", 1).stderr
@@ -276,6 +277,7 @@ def test_a_launch_has_the_options_and_the_words_of_its_job(login, kv, tmp_path):
     assert jobs.wait(missing.id, 30).error.startswith(f"cannot enter {tmp_path}/missing on n0")
 
 
+@pytest.mark.long
 def test_a_skipped_save_does_not_repeat_for_ever(login, kv):
     (login.folder / "train.py").write_text(STOPPABLE)
     dispatch(login)

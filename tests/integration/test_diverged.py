@@ -118,6 +118,7 @@ def test_a_follower_that_has_diverged_stops_and_the_others_serve_on(real_cluster
     wait_until(lambda: agreed_everywhere(real_cluster), "all to know that they are one", seen=real_cluster.statuses)
 
 
+@pytest.mark.long
 def test_a_leader_that_has_diverged_gets_the_store_of_a_quorum(make_cluster):
     """With one other member nobody can say who is right: both go on, and say so. With two it is known."""
     cluster = make_cluster().start()
@@ -146,6 +147,7 @@ def test_a_leader_that_has_diverged_gets_the_store_of_a_quorum(make_cluster):
         assert kv.get("key") == b"right"
 
 
+@pytest.mark.long
 def test_other_content_with_right_checksums_is_found_without_a_write(real_cluster):
     """The running digest is of what apply did. So the members compare what they have, too."""
     with raftkv.Client(real_cluster.endpoints) as kv:

@@ -61,6 +61,7 @@ def test_rapid_resets(victim):
         )
 
 
+@pytest.mark.long
 def test_windows_of_nothing_that_open_by_a_byte(victim):
     waiting = b"".join(put(2 * i + 1) for i in range(3_000))
     games = (
@@ -87,6 +88,7 @@ def test_answers_that_nobody_makes_room_for(victim):
         work()
 
 
+@pytest.mark.long
 def test_calls_that_are_begun_and_no_more(make_cluster):
     environment = {"RAFTKV_LIMITS_HTTP2_STREAMS_TOTAL_MAX": "20000"}
     node = make_cluster(size=1, environment=environment).start().nodes[0]
@@ -99,6 +101,7 @@ def test_calls_that_are_begun_and_no_more(make_cluster):
         assert node.daemon.resident_bytes() < before_bytes + 96 * MIB
 
 
+@pytest.mark.long
 def test_messages_that_never_become_whole(make_cluster):
     environment = {"RAFTKV_LIMITS_HTTP2_PARTIAL_BYTES_TOTAL_MAX": "16MiB"}
     node = make_cluster(size=1, environment=environment).start().nodes[0]
@@ -112,6 +115,7 @@ def test_messages_that_never_become_whole(make_cluster):
         assert node.daemon.resident_bytes() < before_bytes + 96 * MIB, "216 MB were sent"
 
 
+@pytest.mark.long
 def test_a_bomb_in_each_request(victim):
     """Two kilobytes that unpack to two megabytes, many times over."""
     import gzip

@@ -64,7 +64,7 @@ def test_all_members_killed_at_once_come_back_with_everything(healthy):
     check_everywhere(healthy, ledger)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_followers_killed_in_turn_disturb_nobody(stable, is_timed):
     """A follower's death costs no election and no pause worth the name."""
     cluster = stable

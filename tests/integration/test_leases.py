@@ -313,6 +313,7 @@ async def test_load_does_not_starve_keep_alives(steady):
     assert leading_term(cluster) == term, "a new leader would have given the leases their whole time again"
 
 
+@pytest.mark.long
 def test_thousands_of_leases_end_together(leaseless):
     ended = 0
 

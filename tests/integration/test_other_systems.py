@@ -70,6 +70,7 @@ def test_the_client(run, code):
     assert run("code", code) == (0, "", "")
 
 
+@pytest.mark.long
 def test_the_command_line(run):
     def raftkv(*words):
         return run("raftkv", *words)

@@ -206,6 +206,7 @@ def test_clients_that_cannot_reach_the_leader_are_forwarded(network, separated):
     check_everywhere(separated, ledger)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("isolated", ["follower", "old leader"])
 def test_returning_member_does_not_disturb_the_leader(network, separated, isolated):
     """Pre-vote (9.6): it comes back with the term it left with, and causes no election."""
@@ -272,6 +273,7 @@ def test_flapping_link_of_a_follower(network, separated):
     check_everywhere(separated, ledger)
 
 
+@pytest.mark.long
 def test_isolated_members_refuse_requests_until_the_partition_heals(network, separated):
     """Three lonely members refuse; one heal later there is a leader and nothing is lost."""
     with separated.leader().connect() as connection:

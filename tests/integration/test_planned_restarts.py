@@ -51,6 +51,7 @@ def test_each_member_in_turn(healthy_five, is_timed):
         restart(healthy_five, node, is_timed=is_timed)
 
 
+@pytest.mark.long
 def test_a_follower_and_then_the_leader(healthy_five, is_timed):
     restart(healthy_five, healthy_five.followers()[0], healthy_five.leader(), is_timed=is_timed)
 

@@ -207,6 +207,7 @@ def test_recover_asks_for_confirmation_and_creates_a_separate_cluster(real_clust
     assert status["leader"] == survivor.name
 
 
+@pytest.mark.long
 def test_the_survivor_that_is_behind_is_refused(real_cluster):
     (behind, ahead), leader = real_cluster.followers(), real_cluster.leader()
     real_cluster.wait_applied_equal()

@@ -74,6 +74,7 @@ def wait_voters(count: int, node: Node) -> None:
         wait_until(lambda: sum(each.voter for each in kv.members()) == count, "the voters", deadline_s=DEADLINE_S)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("way", ["recover", pytest.param("restore", marks=pytest.mark.long)])
 def test_an_old_majority_stands_by_until_the_operator_goes_back(real_cluster, way):
     n1, n2, n3 = replace_cluster(real_cluster, way)

@@ -16,6 +16,7 @@ from raftkv_jepsen.machines.native import ConnectionEnded
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import run_raftkv
 from raftkv_jepsen.nemesis.damage import place_in_store
+from tests.support.cases import first_in_ci
 from tests.support.processes.damage import damage, find_in_log, flip_bit, last_words
 from tests.support.processes.store_files import MAGIC_AT, fill, store_of
 from tests.support.waiting import wait_until
@@ -53,6 +54,7 @@ def test_doctor_remembers_a_store_that_cannot_be_checked(make_cluster):
     assert b"cannot be checked" in diagnosis_after_restart()
 
 
+@pytest.mark.long
 def test_doctor_of_a_directory_remembers_a_store_that_cannot_be_checked(make_cluster):
     (node,) = make_cluster(size=1).start().nodes
     node.terminate()
@@ -109,7 +111,7 @@ def test_a_recovered_member_remembers_a_store_that_cannot_be_checked(make_cluste
     assert b"cannot be checked" in run_raftkv("doctor", "--endpoints", node.client_endpoint).stdout
 
 
-@pytest.mark.parametrize("how", ["stopped", "killed"])
+@pytest.mark.parametrize("how", first_in_ci(["killed", "stopped"]))
 def test_a_member_with_a_damaged_store_gets_a_snapshot(short_logs, how):
     """Term, vote and log are whole: it stays a voter, and the others need not do anything."""
     fill(short_logs)
@@ -134,6 +136,7 @@ def test_a_member_with_a_damaged_store_gets_a_snapshot(short_logs, how):
     assert "damaged" not in victim.daemon.log_text()
 
 
+@pytest.mark.long
 def test_without_self_repair_a_damaged_member_stops(short_logs):
     """For those who want to look first: nothing has changed, and the line says what to do."""
     fill(short_logs)
@@ -288,6 +291,7 @@ def test_damaged_stores_stay_until_a_member_with_an_intact_one_is_back(short_log
     assert damaged[0].own_dump() == intact.own_dump()
 
 
+@pytest.mark.long
 def test_old_damage_in_the_logs_of_all_members_costs_nothing(make_cluster):
     cluster = make_cluster().start()
     with cluster.leader().connect() as connection:
@@ -305,6 +309,7 @@ def test_old_damage_in_the_logs_of_all_members_costs_nothing(make_cluster):
         assert connection.get(b"needle/19") == b"needle-19-" * 20
 
 
+@pytest.mark.long
 def test_the_last_member_of_a_shrunk_cluster_keeps_its_damaged_store(short_logs):
     fill(short_logs)
     last = short_logs.leader()

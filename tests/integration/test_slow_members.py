@@ -84,6 +84,7 @@ def check_slow_leader(cluster, resource, fault):
     wait(lambda: all(check() is False for check in checks), "its recovery")
 
 
+@pytest.mark.long
 def test_a_starved_leader(real_cluster):
     check_slow_leader(real_cluster, "CPU", lambda node: starved(node, run_ms=30, stop_ms=600))
 

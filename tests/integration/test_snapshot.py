@@ -259,6 +259,7 @@ def test_follower_returns_by_snapshot_while_the_leader_serves(small, is_timed):
     assert {b"%s/%d" % (prefix, number) for prefix in (b"bulk", b"more") for number in range(BULK_KEYS)} <= found
 
 
+@pytest.mark.long
 def test_both_sides_killed_in_the_middle_of_a_snapshot(make_cluster):
     """Half a snapshot whose sender is gone is no state: the next leader sends its own, and all end equal."""
     cluster = make_cluster(environment=SLOW_SNAPSHOTS).start()

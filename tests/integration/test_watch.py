@@ -163,6 +163,7 @@ def anonymous_bytes(pid):
     return int(line.split()[1]) * 1024
 
 
+@pytest.mark.long
 def test_a_thousand_watches_and_a_thousand_waits(healthy):
     """On a hundred connections: each hears twenty changes in order; all waits are answered by one write."""
 

@@ -104,6 +104,7 @@ def test_a_job_is_followed_through_its_attempts_and_then_has_only_its_kept_lines
     assert (code, kept, "m1 is down" in said) == (1, "attempt 2\n", True)
 
 
+@pytest.mark.long
 def test_a_follower_says_that_a_dependency_has_failed_and_misses_no_short_attempt(site, start):
     site.submit("true", job_id="first", hold=True)
     site.submit("echo attempt $RAFTKV_JOB_ATTEMPT; exit 1", job_id="a", needs=["first"])
@@ -120,6 +121,7 @@ def test_a_follower_says_that_a_dependency_has_failed_and_misses_no_short_attemp
     assert re.findall(r"^attempt (\d)$", reader.log_text(), re.MULTILINE) == ["1", "2", "3"]
 
 
+@pytest.mark.long
 def test_the_follower_of_a_local_file_says_that_the_worker_does_not_answer(site, start):
     worker = site.worker(gpus=0, is_forked=False)
     site.submit("echo training; sleep 600", job_id="a")

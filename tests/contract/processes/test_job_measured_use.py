@@ -48,6 +48,7 @@ PROGRAMS = {
 }
 
 
+@pytest.mark.long
 def test_cpu_time_and_memory_are_those_of_all_processes_or_else_unknown(site):
     (site.folder / "docker").symlink_to("/bin/sleep")
     site.worker()
