@@ -50,7 +50,10 @@ def run(call: Call) -> int:
 def readiness(endpoint: str, timeout_seconds: float, tls: TlsConnector | None) -> ProbeReply:
     """Returns the endpoint's reply to /readyz, with its lines joined into one."""
     reply = probe(endpoint, "/readyz?verbose", timeout_seconds, tls)
-    return reply._replace(text=" ".join(reply.text.split()))
+    words = reply.text.split()
+    if reply.ok and words[-1:] != ["ok"]:
+        return reply._replace(status=MISDIRECTED, text="the response is not that of a raftkv member")
+    return reply._replace(text=" ".join(words))
 
 
 def cluster_mismatches(ready: Sequence[str], settings: Settings, tls: TlsConnector | None) -> dict[str, str]:

@@ -1,18 +1,16 @@
 """The requests of health checks: a GET of HTTP, and the handshake of the native protocol."""
 
+import io
+import socket
 import threading
 import time
-from contextlib import closing
-from typing import TYPE_CHECKING, Callable, Mapping, NamedTuple, Sequence, TypeVar
+from typing import Any, Callable, NamedTuple, Sequence, TypeVar
 
 from raftkv.client.sansio.endpoints import Handshake, split_address
 from raftkv.client.sansio.protocol import ClientProtocol
 from raftkv.client.threads.connection import BlockingConnection, open_socket, remaining_s
 from raftkv.client.tls import TlsConnector
 from raftkv.errors import RaftKVError
-
-if TYPE_CHECKING:
-    from http.client import HTTPConnection
 
 Reply = TypeVar("Reply")
 
@@ -31,6 +29,30 @@ class ProbeReply(NamedTuple):
         return self.status == 200
 
 
+class SocketWithDeadline(io.RawIOBase):
+    """What http.client uses of a socket. A socket's own timeout begins anew with each byte of a slow response."""
+
+    def __init__(self, sock: socket.socket, deadline: float) -> None:
+        self._sock, self._deadline = sock, deadline
+
+    def sendall(self, data: bytes) -> None:
+        self._sock.settimeout(remaining_s(self._deadline))
+        self._sock.sendall(data)
+
+    def makefile(self, mode: str) -> io.BufferedReader:
+        return io.BufferedReader(self)
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        self._sock.settimeout(remaining_s(self._deadline))
+        return self._sock.recv_into(buffer)
+
+    def close(self) -> None:
+        """Does nothing, because http.client calls it before the body is read."""
+
+
 def probe(
     endpoint: str, path: str, timeout_seconds: float, tls: TlsConnector | None = None, credentials: str | None = None
 ) -> ProbeReply:
@@ -43,10 +65,19 @@ def probe(
     headers = {"Connection": "close"} | ({} if credentials is None else {"Authorization": f"Basic {credentials}"})
     began = time.monotonic()
     try:
-        with closing(HTTPConnection(*split_address(endpoint))) as connection:
-            # This socket has the client's TLS, and its name is resolved within the timeout.
-            connection.sock = open_socket(endpoint, began + timeout_seconds, tls)
-            status, text = get(connection, path, headers, began + timeout_seconds)
+        connection = HTTPConnection(*split_address(endpoint))
+        # This socket has the client's TLS, and its name is resolved within the timeout.
+        with open_socket(endpoint, began + timeout_seconds, tls) as sock:
+            connection.sock = SocketWithDeadline(sock, began + timeout_seconds)
+            connection.request("GET", path, headers=headers)
+            response = connection.getresponse()
+            body = response.read(REPLY_BYTES_MAX)
+        if len(body) == REPLY_BYTES_MAX:
+            status, text = 0, f"the response has reached the limit of {REPLY_BYTES_MAX:,} bytes"
+        elif response.length:
+            status, text = 0, "the connection was closed in the middle of the response"
+        else:
+            status, text = response.status, body.decode("utf-8", "replace")
     except TimeoutError:
         status, text = 0, f"no answer within {timeout_seconds:g} s"
     except HTTPException:
@@ -83,19 +114,3 @@ def ask_all(endpoints: Sequence[str], ask: Callable[[str], Reply]) -> dict[str, 
     for thread in threads:
         thread.join()
     return {endpoint: replies[endpoint] for endpoint in endpoints}
-
-
-def get(connection: "HTTPConnection", path: str, headers: Mapping[str, str], deadline: float) -> tuple[int, str]:
-    """The status and the text of a ProbeReply. Raises OSError and HTTPException."""
-    sock, body = connection.sock, bytearray()
-    sock.settimeout(remaining_s(deadline))
-    connection.request("GET", path, headers=headers)
-    with connection.getresponse() as response:
-        while not response.isclosed() and response.length != 0:
-            sock.settimeout(remaining_s(deadline))  # A body that arrives slowly must not outlast the deadline.
-            body += response.read1(REPLY_BYTES_MAX)
-            if len(body) >= REPLY_BYTES_MAX:
-                return 0, f"the response has reached the limit of {REPLY_BYTES_MAX:,} bytes"
-    if response.length:
-        return 0, "the connection was closed in the middle of the response"
-    return response.status, body.decode("utf-8", "replace")

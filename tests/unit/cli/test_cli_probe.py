@@ -3,6 +3,8 @@
 import json
 import socket
 import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import pytest
 
@@ -11,6 +13,7 @@ from raftkv_cli.commands import health
 from raftkv_cli.connection.probe import ProbeReply, probe
 
 TIMEOUT_SECONDS = 10.0
+CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 
 
 class Server:
@@ -99,6 +102,37 @@ def test_a_silent_server_times_out():
     with socket.create_server(("127.0.0.1", 0)) as silent:
         reply = probe(f"127.0.0.1:{silent.getsockname()[1]}", "/readyz", 0.05)
     assert (reply.status, reply.text) == (0, "no answer within 0.05 s")
+
+
+@pytest.mark.parametrize(
+    "start",
+    [b"HTTP/1.1 200 ", b"HTTP/1.1 200 OK\r\nA: ", b"HTTP/1.1 200 OK\r\n\r\n", CHUNKED + b"1;"],
+    ids=["status", "header", "body", "chunk"],
+)
+def test_a_response_that_drips_for_ever_times_out(start):
+    """It would take ten minutes to reach a limit of length."""
+
+    def drip():
+        with listener.accept()[0] as connection, suppress(OSError):
+            connection.sendall(start)
+            while not has_returned.wait(0.01):
+                connection.sendall(b"x")
+
+    has_returned = threading.Event()
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor() as threads:
+        threads.submit(drip)
+        reply = threads.submit(probe, f"127.0.0.1:{listener.getsockname()[1]}", "/readyz", 0.06)
+        try:
+            assert reply.result(TIMEOUT_SECONDS)[:2] == (0, "no answer within 0.06 s")
+        finally:
+            has_returned.set()
+
+
+@pytest.mark.parametrize("answer", [b"HTTP/1.1 200 OK\r\n\r\n<html>Welcome</html>", b"HTTP/1.1 200 OK\r\nCont"])
+def test_another_web_server_is_not_healthy(cli, servers, answer):
+    servers.append(Server(answer))
+    result = cli("health", "--endpoints", servers[0].endpoint)
+    assert (result.code, b"not that of a raftkv member" in result.stdout) == (1, True)
 
 
 def test_endpoints_are_probed_at_the_same_time(cli, servers):
