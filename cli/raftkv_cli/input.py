@@ -7,9 +7,9 @@ this process from huge input; the cluster enforces the real limits.
 import sys
 from contextlib import nullcontext
 from io import BufferedIOBase
-from typing import Iterable, Iterator, cast
+from typing import Callable, Iterable, Iterator, cast
 
-from raftkv.common.text_files import decode_chunks, decode_text, refuse_nul
+from raftkv.common.text_files import MARK, decode_chunks, decode_text, refuse_nul
 from raftkv_cli.exit_codes import Failed
 
 BYTES_MAX = 64 * 1024 * 1024
@@ -43,15 +43,25 @@ def read_line() -> str:
     return as_text(data, source("-"))
 
 
+def read_first_line() -> str | None:
+    """The first line of standard input, whatever follows it; None if the input is empty. Raises Failed."""
+    _, line = next(as_lines(standard_input().readline, source("-")), (0, None))
+    return line
+
+
 def read_lines(name: str = "-") -> Iterator[tuple[int, str]]:
     """The numbered lines of a file of any size, or of standard input for `-`. Raises Failed and OSError."""
     with nullcontext(standard_input()) if name == "-" else open_file(name) as file:
-        try:
-            texts = decode_chunks(iter(lambda: file.read1(CHUNK_BYTES), b""))
-            for number, line in enumerate(split_lines(texts, LONG_LINE_CHARACTERS_MAX), 1):
-                yield number, refuse_nul(line, number).removeprefix("\ufeff")  # Joined files have several marks.
-        except ValueError as error:
-            raise Failed(f"{source(name)}: {error}") from None
+        yield from as_lines(file.read1, source(name))
+
+
+def as_lines(read: Callable[[int], bytes], name: str) -> Iterator[tuple[int, str]]:
+    try:
+        texts = decode_chunks(iter(lambda: read(CHUNK_BYTES), b""))
+        for number, line in enumerate(split_lines(texts, LONG_LINE_CHARACTERS_MAX), 1):
+            yield number, refuse_nul(line, number).removeprefix(MARK)
+    except ValueError as error:
+        raise Failed(f"{name}: {error}") from None
 
 
 def split_lines(texts: Iterable[str], characters_max: int) -> Iterator[str]:

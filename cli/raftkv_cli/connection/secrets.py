@@ -4,7 +4,7 @@ import os
 import sys
 
 from raftkv_cli.exit_codes import UsageError
-from raftkv_cli.input import read_lines
+from raftkv_cli.input import read_first_line
 
 TERMINAL = "/dev/tty" if os.name == "posix" else "CONIN$"
 
@@ -32,7 +32,7 @@ def new_password(user: str) -> str:
     Prompts twice on a terminal, otherwise reads a line from standard input. Raises UsageError and Failed.
     """
     if sys.stdin is None or not sys.stdin.isatty():
-        _, password = next(read_lines(), (0, None))
+        password = read_first_line()
         if password is None:
             raise UsageError("standard input has no password: write it there as one line, or use --new-user-password")
         if password != password.strip():

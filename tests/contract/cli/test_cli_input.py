@@ -14,6 +14,8 @@ CLEAN = "größe = 1\nname = 'a'\n"
         b"\xef\xbb\xbf" + CLEAN.encode(),
         CLEAN.replace("\n", "\r\n").encode("utf-8-sig"),
         CLEAN.replace("\n", "\r").encode(),
+        b"".join(line.encode("utf-8-sig") for line in CLEAN.splitlines(keepends=True)),  # joined files
+        b"".join(line.encode("utf-16") for line in CLEAN.splitlines(keepends=True)),
         b"\xff\xfe" + CLEAN.encode("utf-16-le"),
         b"\xfe\xff" + CLEAN.replace("\n", "\r\n").encode("utf-16-be"),
     ],
@@ -46,6 +48,12 @@ def test_other_encodings_are_named(cli, recording_cluster, data, facts):
 def test_the_same_password(cli, recording_cluster, encoding, end):
     assert cli("user", "add", "ann", stdin=f"gehéim{end}".encode(encoding)).code == 0
     assert ("user_add", {"name": "ann", "password": "gehéim"}) in [asked[:2] for asked in recording_cluster.asked]
+
+
+@pytest.mark.parametrize("note", [b"caf\xe9\n", b"\0"])
+def test_the_lines_after_a_password_are_not_read(cli, recording_cluster, note):
+    assert cli("user", "add", "ann", stdin=b"secret\n" + note).code == 0
+    assert ("user_add", {"name": "ann", "password": "secret"}) in [asked[:2] for asked in recording_cluster.asked]
 
 
 @pytest.mark.parametrize(("data", "fact"), [(b"# \xe9\n", "0xe9"), ("#!/bin/bash\n".encode("utf-16-le"), "NUL")])
