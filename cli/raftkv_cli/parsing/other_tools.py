@@ -127,6 +127,7 @@ UNKNOWN_ACTION_ADVICE: dict[str, dict[str, str]] = {
         **dict.fromkeys(
             ("hold", "suspend"), "raftkv job pause for a whole queue, or raftkv job submit --hold for a new job"
         ),
+        "release": "raftkv job unblock ID",
         **dict.fromkeys(("update", "edit", "priority"), "raftkv job prioritize; a job's other options cannot change"),
         "worker": UNKNOWN_VERB_ADVICE["worker"],
         **dict.fromkeys(("nodes", "machines", "sinfo"), "raftkv job workers"),
@@ -201,7 +202,7 @@ JOB_OPTION_ADVICE: dict[str, dict[str, str]] = {
             "--attempts NUMBER, which also counts the first attempt",
         ),
         "--no-requeue": "--attempts 1",
-        **dict.fromkeys(("--retry-interval", "--retry-backoff", "--backoff"), "--retry-delay DURATION"),
+        **dict.fromkeys(("--retry-interval", "--retry-backoff", "--backoff", "--pause"), "--retry-delay DURATION"),
         **dict.fromkeys(
             ("--name", "--job-name", "-J", "--job-id", "--task-id"),
             "--id ID, which is unique in its queue, or --label name=NAME",
@@ -214,7 +215,7 @@ JOB_OPTION_ADVICE: dict[str, dict[str, str]] = {
         ),
         **dict.fromkeys(("--array", "-a"), "--sweep NAME, with a file that has a command on each line"),
         **dict.fromkeys(("--begin", "--eta", "--schedule-at"), "--at TIME"),
-        **dict.fromkeys(("--countdown", "--schedule-in"), "--delay DURATION"),
+        **dict.fromkeys(("--countdown", "--schedule-in", "--after"), "--delay DURATION"),
         "--schedule": "--cron TIMES, or --every DURATION",
         "--result-ttl": "--keep DURATION",
         "--failure-ttl": "--keep-failed DURATION",
