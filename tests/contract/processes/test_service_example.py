@@ -13,7 +13,6 @@ import pytest
 
 from tests.contract.snippets import PROJECT, snippets
 from tests.contract.support import PortReservations, wait_until
-from tests.support.cases import first_in_ci
 
 pytestmark = pytest.mark.integration
 
@@ -46,7 +45,9 @@ def are_workers_idle(stats):
             return all(worker["status"] == "idle" for worker in json.load(answer)["workers"])
 
 
-@pytest.mark.parametrize("server", first_in_ci(SERVERS))
+@pytest.mark.parametrize(
+    "server", [pytest.param(name, marks=() if name == "uvicorn" else pytest.mark.long) for name in SERVERS]
+)
 def test_two_instances(healthy, kv, start, server, tmp_path):
     def stop(number):
         # A worker of uWSGI is busy for a moment after its answer, and a busy one runs no exit handlers.
