@@ -35,7 +35,7 @@ def read_text(name: str = "-", *, bytes_max: int = BYTES_MAX) -> str:
     return as_text(read_bytes(name, bytes_max=bytes_max), source(name))
 
 
-def read_line() -> str:
+def read_typed_line() -> str:
     """The next line that a user types; empty at the end of the input. Raises Failed."""
     data = standard_input().readline(LINE_BYTES_MAX + 1)
     if len(data) > LINE_BYTES_MAX:

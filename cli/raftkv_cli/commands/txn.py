@@ -14,7 +14,7 @@ from raftkv.errors import LeaseNotFound
 from raftkv.wire.commands import prefix_range_end
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
-from raftkv_cli.input import read_line, read_text
+from raftkv_cli.input import read_text, read_typed_line
 from raftkv_cli.output import kv_document, readable, write_message
 from raftkv_cli.parsing.txn_script import (
     SCRIPT_BYTES_MAX,
@@ -65,7 +65,7 @@ def ask() -> list[list[Line]]:
         sys.stderr.write(f"{prompt}\n")
         sys.stderr.flush()
         parts.append([])
-        while not (line := Line(number := number + 1, read_line())).at_end():
+        while not (line := Line(number := number + 1, read_typed_line())).at_end():
             if not line.is_comment:
                 parts[-1].append(line)
     return parts
