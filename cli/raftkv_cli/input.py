@@ -9,7 +9,8 @@ from contextlib import nullcontext
 from io import BufferedIOBase
 from typing import Callable, Iterable, Iterator, cast
 
-from raftkv.common.text_files import MARK, decode_chunks, decode_text, refuse_nul
+from raftkv.common.input_text import BYTE_ORDER_MARK
+from raftkv.common.text_files import decode_chunks, decode_text, refuse_nul
 from raftkv_cli.exit_codes import Failed
 
 BYTES_MAX = 64 * 1024 * 1024
@@ -59,7 +60,7 @@ def as_lines(read: Callable[[int], bytes], name: str) -> Iterator[tuple[int, str
     try:
         texts = decode_chunks(iter(lambda: read(CHUNK_BYTES), b""))
         for number, line in enumerate(split_lines(texts, LONG_LINE_CHARACTERS_MAX), 1):
-            yield number, refuse_nul(line, number).removeprefix(MARK)
+            yield number, refuse_nul(line, number).removeprefix(BYTE_ORDER_MARK)
     except ValueError as error:
         raise Failed(f"{name}: {error}") from None
 

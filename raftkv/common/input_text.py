@@ -7,7 +7,7 @@ secret.
 import re
 from typing import Final
 
-_BOM: Final = "\ufeff"
+BYTE_ORDER_MARK: Final = "\ufeff"
 _QUOTES: Final = "\"'“”„‘’‚"
 
 
@@ -18,7 +18,7 @@ def clean_value(text: str, *, is_secret: bool = False) -> str:
 
     Raises ValueError if it is in quotes: `docker --env-file` and lists of Compose keep them as a part of the value.
     """
-    text = text.removeprefix(_BOM)
+    text = text.removeprefix(BYTE_ORDER_MARK)
     text = text.rstrip("\r\n") if is_secret else text.strip()
     if len(text) > 1 and text[0] in _QUOTES and text[-1] in _QUOTES:
         raise ValueError("must not be in quotes (docker --env-file keeps them as a part of the value)")

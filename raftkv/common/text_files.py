@@ -5,19 +5,19 @@ secret.
 """
 
 from io import IncrementalNewlineDecoder
-from typing import Final, Iterable, Iterator
+from typing import Iterable, Iterator
 
-MARK: Final = "\ufeff"
-"""The byte-order mark. In files that were joined, it also begins later lines, where the decoder leaves it."""
+from raftkv.common.input_text import BYTE_ORDER_MARK
 
 
 def decode_text(data: bytes) -> str:
     """The text of a file, without byte-order marks and with Unix line ends. Raises ValueError."""
-    return "".join(decode_chunks([data])).replace(f"\n{MARK}", "\n")
+    # In files that were joined, a mark also begins later lines, where the decoder leaves it.
+    return "".join(decode_chunks([data])).replace(f"\n{BYTE_ORDER_MARK}", "\n")
 
 
 def decode_chunks(chunks: Iterable[bytes]) -> Iterator[str]:
-    """As `decode_text`, for a file that is read in pieces. The caller removes MARK from its lines."""
+    """As `decode_text`, for a file that is read in pieces. The caller removes the marks of later lines."""
     import webencodings  # Most commands read no text.
 
     decoder = IncrementalNewlineDecoder(webencodings.IncrementalDecoder("utf-8", errors="strict"), translate=True)
