@@ -30,7 +30,7 @@ class ProbeReply(NamedTuple):
 
 
 class SocketWithDeadline(io.RawIOBase):
-    """What http.client uses of a socket. A socket's own timeout begins anew with each byte of a slow response."""
+    """What http.client uses of a socket. A socket's own timeout restarts with each byte of a slow response."""
 
     def __init__(self, sock: socket.socket, deadline: float) -> None:
         self._sock, self._deadline = sock, deadline
