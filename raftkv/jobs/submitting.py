@@ -45,7 +45,8 @@ from raftkv.jobs.model.job import (
     time_in,
 )
 from raftkv.jobs.model.label_entries import is_label_entry, labels_of
-from raftkv.jobs.model.options import NewJob, Payload, plain_job, text_if_plain, user_resources
+from raftkv.jobs.model.options import NewJob, Payload, plain_job, text_if_plain
+from raftkv.jobs.model.resources import user_resources
 from raftkv.jobs.older_clients.marks import marked
 from raftkv.jobs.queries.summary import no_job_has
 from raftkv.jobs.storage import label_waits

@@ -14,6 +14,7 @@ from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.errors import FencingTokenStale, JobNotFound, RaftKVError
 from raftkv.jobs import tooling
+from raftkv.jobs.model.verdict import verdict_of
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
@@ -56,9 +57,8 @@ from raftkv_cli.spec import (
     split_list,
 )
 from raftkv_cli.stop_signals import StopSignals
-from raftkv_cli.supervision.exit_cause import Outcome, Work
+from raftkv_cli.supervision.exit_cause import Outcome, Work, event_of_claim
 from raftkv_cli.supervision.held_command import check_runnable
-from raftkv_cli.supervision.verdict import event_of_claim, verdict_of
 
 REQUEUE = Option(
     "--requeue-exit-code",

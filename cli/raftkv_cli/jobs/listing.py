@@ -14,7 +14,7 @@ from raftkv.common.durations import plain_number
 from raftkv.errors import PermissionDenied, RaftKVError
 from raftkv.jobs import tooling
 from raftkv.jobs.model.job import QUEUED, RUNNING, SUBMITTED, Job, State, machine_of, without_header
-from raftkv.jobs.model.options import user_resources
+from raftkv.jobs.model.resources import user_resources
 from raftkv.jobs.model.run_time import run_seconds
 from raftkv.jobs.queries.explain import ITS_TURN, advice_on_silent, why_not_queued
 from raftkv.jobs.queries.machine_search import machines_by_queue

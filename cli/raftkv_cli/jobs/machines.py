@@ -15,7 +15,7 @@ from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.common.durations import plain_number
 from raftkv.errors import PermissionDenied
 from raftkv.jobs.model.job import NAME_BYTES_MAX, machine_of, quoted_queues, shortened
-from raftkv.jobs.model.options import user_resources
+from raftkv.jobs.model.resources import user_resources
 from raftkv.jobs.placement.amounts import numbers_of, without
 from raftkv.jobs.placement.dispatchers import is_launch, lost_launches, read_dispatchers
 from raftkv.jobs.placement.records import MachineRecord, is_silent, read_machines

@@ -9,6 +9,7 @@ from enum import Enum, auto
 from typing import Callable, Final, NamedTuple
 
 from raftkv.common.exit_codes import SAVED
+from raftkv.jobs.model.verdict import Event, Stop
 from raftkv_cli import exit_codes
 from raftkv_cli.stop_signals import STOPPING, WARNING
 
@@ -131,3 +132,16 @@ def outcome_of(cause: Cause, facts: Facts, *, awaits_leftovers: bool) -> Outcome
     if facts.is_lost:
         return StoppedByLoss(exit_codes.FAILED, stopped_by)
     return Outcome(exit_codes.FAILED if facts.is_limit_exceeded else facts.code, stopped_by)
+
+
+def failure_of(code: int) -> str:
+    return "" if code == exit_codes.OK else f"exit code {code}"
+
+
+def event_of_claim(outcome: Outcome, requeue_code: int | None = None) -> Event:
+    """The event of `job claim` and `queue claim`. Only a signal to this process is a stop, and it comes from outside.
+
+    The exit code does not show that signal: a command that runs `kill 0` exits with 143, too.
+    """
+    stop = Stop.OUTSIDE if outcome.stopped_by else None
+    return Event(failure_of(outcome.code), stop, has_saved=outcome.code == requeue_code)

@@ -18,8 +18,7 @@ from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import page, read
 from raftkv.client.results import KeyValue
 from raftkv.jobs.model.job import Job
-from raftkv.jobs.model.options import RUNS_COMMANDS, user_resources
-from raftkv.jobs.model.resources import GPU_MODEL
+from raftkv.jobs.model.resources import GPU_MODEL, RUNS_COMMANDS, user_resources
 from raftkv.jobs.storage.keys import DispatcherKeys
 
 SLURM: Final = "slurm"

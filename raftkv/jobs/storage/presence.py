@@ -5,7 +5,7 @@ from typing import Final, Sequence
 
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Get
-from raftkv.jobs.model.options import RUNS_COMMANDS
+from raftkv.jobs.model.resources import RUNS_COMMANDS
 from raftkv.jobs.storage.keys import FleetKeys
 from raftkv.jobs.storage.reading import JobReader
 

@@ -15,8 +15,7 @@ from raftkv.client.sansio.txn import Get
 from raftkv.common.units import Revision
 from raftkv.errors import FencingTokenStale, InvalidRequest, NotAcquired
 from raftkv.jobs.model.job import QUEUED, RUNNING, Job, machine_of
-from raftkv.jobs.model.options import user_resources
-from raftkv.jobs.model.resources import has_all
+from raftkv.jobs.model.resources import has_all, user_resources
 from raftkv.jobs.placement.pool_of_queue import pool_of_queue
 from raftkv.jobs.storage.dependencies import recheck_dependencies
 from raftkv.jobs.storage.table import JobTable

@@ -3,7 +3,7 @@
 import pytest
 
 from raftkv.client.recipes.base.adapter import run
-from raftkv.jobs.model.options import RUNS_COMMANDS
+from raftkv.jobs.model.resources import RUNS_COMMANDS
 from raftkv.jobs.placement.records import MachineRecord, pack
 from raftkv.jobs.storage.keys import FleetKeys
 

@@ -3,7 +3,7 @@
 import pytest
 
 from raftkv.jobs.model.job import Job
-from raftkv.jobs.model.options import RUNS_COMMANDS
+from raftkv.jobs.model.resources import RUNS_COMMANDS
 from raftkv.jobs.placement.records import MachineRecord, pack
 from raftkv.jobs.storage.keys import FleetKeys
 from raftkv_cli.jobs.work.causes import advice_on_missing_file

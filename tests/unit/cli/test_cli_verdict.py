@@ -8,9 +8,9 @@ import pytest
 from raftkv.common.exit_codes import SAVE_DONE, SAVE_SKIPPED
 from raftkv.jobs.model.job import Job
 from raftkv.jobs.model.run_ends import as_unsaved, unsaved_in_a_row, with_cause
+from raftkv.jobs.model.verdict import verdict_of
 from raftkv_cli.jobs.dispatch.surroundings import Run, event_of
-from raftkv_cli.supervision.exit_cause import KilledByWarning, Outcome
-from raftkv_cli.supervision.verdict import event_of_claim, verdict_of
+from raftkv_cli.supervision.exit_cause import KilledByWarning, Outcome, event_of_claim
 from tests.support.replay import PROJECT
 
 TERM, USR1 = signal.SIGTERM, signal.SIGUSR1

@@ -11,7 +11,7 @@ import time
 from typing import Callable, Final, Mapping, NamedTuple
 
 from raftkv.jobs.model.job import Job
-from raftkv.jobs.model.options import user_resources
+from raftkv.jobs.model.resources import user_resources
 from raftkv.jobs.placement.dispatchers import link_to_pod
 from raftkv_cli.jobs.dispatch import pod_status
 from raftkv_cli.jobs.dispatch.executor import (

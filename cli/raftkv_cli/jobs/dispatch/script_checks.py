@@ -7,7 +7,7 @@ from typing import Final, Iterator, Sequence
 
 from raftkv.common.limits import KIB
 from raftkv.jobs.model.job import Job
-from raftkv.jobs.model.options import user_resources
+from raftkv.jobs.model.resources import user_resources
 from raftkv.jobs.placement.dispatchers import SLURM, DispatcherRecord, cannot_run
 from raftkv_cli.jobs.dispatch import directives
 from raftkv_cli.jobs.dispatch.directives import Directive

@@ -12,9 +12,9 @@ from typing import Final, NamedTuple, Sequence
 
 from raftkv.common.exit_codes import SAVE_DONE, SAVE_SKIPPED, SAVED
 from raftkv.jobs.model.job import Job
-from raftkv.jobs.model.options import RUNS_COMMANDS
-from raftkv.jobs.model.resources import has_all
+from raftkv.jobs.model.resources import RUNS_COMMANDS, has_all
 from raftkv.jobs.model.run_ends import UNSAVED_IN_PODS_MAX, UNSAVED_IN_SLURM_MAX, unsaved_in_a_row
+from raftkv.jobs.model.verdict import Event, Stop
 from raftkv.jobs.placement.dispatchers import link_to_pod
 from raftkv_cli.jobs.dispatch import directives, squeue
 from raftkv_cli.jobs.dispatch.executor import ExecutorError
@@ -22,8 +22,7 @@ from raftkv_cli.jobs.dispatch.kubernetes import launch_id_for
 from raftkv_cli.jobs.work.launch import torch_variables
 from raftkv_cli.output import write_message
 from raftkv_cli.stop_signals import StopSignals
-from raftkv_cli.supervision.exit_cause import KilledByWarning, Outcome
-from raftkv_cli.supervision.verdict import Event, Stop, failure_of
+from raftkv_cli.supervision.exit_cause import KilledByWarning, Outcome, failure_of
 
 ASK_AGAIN_S: Final = 5.0
 FIRST_READ_S: Final = 900.0

@@ -22,7 +22,7 @@ from raftkv.jobs.fleet.log_transfer import LogServer
 from raftkv.jobs.fleet.loops import side_by_side
 from raftkv.jobs.fleet.machine import Machine, Started
 from raftkv.jobs.model.job import NAME_BYTES_MAX, quoted_queues
-from raftkv.jobs.model.options import KNOWS_SIGTERM, RUNS_COMMANDS
+from raftkv.jobs.model.resources import KNOWS_SIGTERM, RUNS_COMMANDS
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import without_library_advice

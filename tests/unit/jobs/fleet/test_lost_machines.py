@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.errors import JobState
 from raftkv.jobs.fleet.log_transfer import LogServer
-from raftkv.jobs.model.options import RUNS_COMMANDS
+from raftkv.jobs.model.resources import RUNS_COMMANDS
 from raftkv.jobs.queries.explain import short_reasons
 from tests.support.outages import set_full
 from tests.unit.jobs.fleet.machines import GPUS, job, with_machines

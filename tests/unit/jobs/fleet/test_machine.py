@@ -9,7 +9,7 @@ from raftkv import InvalidRequest, PoolNotFound
 from raftkv.errors import JobState, NotAcquired
 from raftkv.jobs.fleet.lingering_offers import KEPT_S
 from raftkv.jobs.fleet.machine import Machine
-from raftkv.jobs.model.options import RUNS_COMMANDS
+from raftkv.jobs.model.resources import RUNS_COMMANDS
 from raftkv.jobs.placement.records import read_machines
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM

@@ -9,8 +9,6 @@ from enum import Enum, auto
 from typing import Literal, NamedTuple
 
 from raftkv.common.exit_codes import SAVED
-from raftkv_cli import exit_codes
-from raftkv_cli.supervision.exit_cause import Outcome
 
 
 class Stop(Enum):
@@ -69,16 +67,3 @@ def verdict_of(event: Event) -> Verdict:
     if event.unsaved_before < event.unsaved_max:
         return Verdict("give back", event.why, is_unsaved=True)
     return Verdict("fail", f"{event.why}, and {unsaved}, {event.unsaved_before + 1} times in a row", is_unsaved=True)
-
-
-def failure_of(code: int) -> str:
-    return "" if code == exit_codes.OK else f"exit code {code}"
-
-
-def event_of_claim(outcome: Outcome, requeue_code: int | None = None) -> Event:
-    """The event of `job claim` and `queue claim`. Only a signal to this process is a stop, and it comes from outside.
-
-    The exit code does not show that signal: a command that runs `kill 0` exits with 143, too.
-    """
-    stop = Stop.OUTSIDE if outcome.stopped_by else None
-    return Event(failure_of(outcome.code), stop, has_saved=outcome.code == requeue_code)
