@@ -48,8 +48,9 @@ class AsyncClient(AsyncBaseClient):
         user: The user as whom each connection logs in. None means no login with a password.
         password: The password of `user`.
         tls: The TLS settings. With None, TLS is used only if the scheme of the endpoints asks for it.
-        lease_process: Start a second process that renews leases while a call holds the GIL or blocks gevent, and
-            revokes them when the program is killed. It needs Linux. None means RAFTKV_LEASE_PROCESS, or else False.
+        lease_process: Which leases a second process renews while a call holds the GIL or blocks gevent. It needs Linux.
+            True means all, and the process also revokes them when the program is killed. False means none. None means
+            RAFTKV_LEASE_PROCESS, or else the leases of job workers, if the system supports it.
 
     Raises:
         ConfigError: An argument or an environment variable is invalid.
@@ -133,9 +134,9 @@ def _made_by(cls: Callable[P, AsyncClient]) -> Callable[P, AsyncClient]:
             user: The user as whom each connection logs in. None means no login with a password.
             password: The password of `user`.
             tls: The TLS settings. With None, TLS is used only if the scheme of the endpoints asks for it.
-            lease_process: Start a second process that renews leases while a call holds the GIL or blocks gevent, and
-                revokes them when the program is killed. It needs Linux. None means RAFTKV_LEASE_PROCESS, or else
-                False.
+            lease_process: Which leases a second process renews while a call holds the GIL or blocks gevent. It needs
+                Linux. True means all, and the process also revokes them when the program is killed. False means none.
+                None means RAFTKV_LEASE_PROCESS, or else the leases of job workers, if the system supports it.
 
         Returns:
             The client. Close it with `async with` or `close`.

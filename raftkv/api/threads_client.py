@@ -59,8 +59,9 @@ class Client(BaseClient):
         tls: The TLS settings. With None, TLS is used only if the scheme of the endpoints asks for it.
         connections_max: The maximum number of connections per member. Each call holds a connection while it runs, and
             further threads wait.
-        lease_process: Start a second process that renews leases while a call holds the GIL or blocks gevent, and
-            revokes them when the program is killed. It needs Linux. None means RAFTKV_LEASE_PROCESS, or else False.
+        lease_process: Which leases a second process renews while a call holds the GIL or blocks gevent. It needs Linux.
+            True means all, and the process also revokes them when the program is killed. False means none. None means
+            RAFTKV_LEASE_PROCESS, or else the leases of job workers, if the system supports it.
 
     Raises:
         ConfigError: An argument or an environment variable is invalid.

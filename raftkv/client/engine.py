@@ -39,6 +39,9 @@ class Renewer(Protocol):
     def add(self, renewal: Renewal) -> None:
         """Keep a lease alive from now on. Raises ClientClosed."""
 
+    def keep_while_blocked(self, renewal: Renewal) -> None:
+        """Have the lease process renew an added lease, too, unless it is turned off or cannot work here."""
+
     def remove(self, renewal: Renewal) -> None:
         """Stop renewing a lease."""
 

@@ -61,7 +61,8 @@ class Options(NamedTuple):
     tls: TlsConnector | None = None
     connections_max: int = CONNECTIONS_MAX
     """The maximum number of connections per member. Only the native blocking engine has a pool of them."""
-    lease_process: bool = False
+    lease_process: bool | None = False
+    """Whether a lease process keeps all leases, or none. None means that it keeps only those of job workers."""
     greeted_by: set[str] | None = None
     """The endpoints that have completed a handshake with this client. Each connection adds its endpoint."""
 
@@ -217,15 +218,17 @@ def tls_of(options: Mapping[str, object], environment: Mapping[str, str]) -> Tls
     return Tls(ca_file, cert_file, key_file, verify=not skips) if ca_file or cert_file or skips else None
 
 
-def _wants_lease_process(argument: bool | None) -> bool:
-    """Whether to use a lease process. Raises ConfigError.
+def _wants_lease_process(argument: bool | None) -> bool | None:
+    """Whether to use a lease process, or None if neither the argument nor the variable says. Raises ConfigError.
 
     RAFTKV_LEASE_PROCESS describes the program, not its cluster, so it also applies when endpoints are given.
     """
     if argument is not None and not isinstance(argument, bool):
         raise ConfigError(f"lease_process must be True, False or None, not {argument!r}")
+    is_wanted = argument
     try:
-        is_wanted = _switch_of(environ, "RAFTKV_LEASE_PROCESS") if argument is None else argument
+        if argument is None and variable(environ, "RAFTKV_LEASE_PROCESS"):
+            is_wanted = _switch_of(environ, "RAFTKV_LEASE_PROCESS")
     except ValueError as error:
         raise ConfigError(str(error)) from None
     if is_wanted:

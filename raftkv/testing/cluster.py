@@ -579,6 +579,9 @@ class _Line:
             self.newest_lease = renewal
             self.cluster.expect(renewal.next_at)
 
+    def keep_while_blocked(self, renewal: Renewal) -> None:
+        """Do nothing: a cluster in memory is blocked together with its program."""
+
     def remove(self, renewal: Renewal) -> None:
         """Stop renewing a lease."""
         self._renewals.pop(renewal, None)

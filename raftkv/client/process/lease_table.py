@@ -19,7 +19,7 @@ ROWS_MAX: Final = 2**20  # rows that were never used take no memory
 _ROWS, _IS_PAUSED = range(2)
 _HEADER: Final = 2
 # The cells of a row. A row is in use while its id is not 0. The lease process writes only the last cell.
-_ID, _TTL, _IS_SHARED, _IS_PATIENT, _VALID_UNTIL, _REPORT = range(6)
+_ID, _TTL, _IS_LEFT_TO_EXPIRE, _IS_PATIENT, _VALID_UNTIL, _REPORT = range(6)
 _ROW: Final = 6
 _BYTES: Final = 8 * (_HEADER + _ROW * ROWS_MAX)
 
@@ -35,7 +35,7 @@ class Lease(NamedTuple):
 
     ends_at: float
     lease_id: int
-    is_shared: bool
+    is_left_to_expire: bool
     first_cell: int
 
 
@@ -100,7 +100,8 @@ class LeaseTable:
                 first_cell = _HEADER + _ROW * number
                 ends_at = self.ends_at(first_cell, lease_id)
                 if 1000 * ends_at - now_ms <= left_max * ttl_ms:
-                    found.append(Lease(ends_at, lease_id, bool(self._cells[first_cell + _IS_SHARED]), first_cell))
+                    is_left_to_expire = bool(self._cells[first_cell + _IS_LEFT_TO_EXPIRE])
+                    found.append(Lease(ends_at, lease_id, is_left_to_expire, first_cell))
         return found
 
     def ends_at(self, first_cell: int, lease_id: int) -> float:
@@ -135,14 +136,15 @@ class Row:
         self._lease_id = lease_id
         self._generation = fork.generation()
 
-    def fill(self, ttl_s: float, is_shared: bool, valid_until: float, is_patient: bool = False) -> None:
+    def fill(self, ttl_s: float, is_left_to_expire: bool, valid_until: float, is_patient: bool = False) -> None:
         """Hand the lease to the lease process.
 
-        A patient lease is renewed even after its local expiry, until the cluster answers that it is gone.
+        A lease that is left to expire is not revoked when the program has exited. A patient lease is renewed even after
+        its local expiry, until the cluster answers that it is gone.
         """
         cells, first = self._cells, self._first
         cells[first + _TTL] = int(1000 * ttl_s)
-        cells[first + _IS_SHARED] = is_shared
+        cells[first + _IS_LEFT_TO_EXPIRE] = is_left_to_expire
         cells[first + _IS_PATIENT] = is_patient
         cells[first + _REPORT] = 0  # clear the report of an earlier lease with this id
         self.publish(valid_until)

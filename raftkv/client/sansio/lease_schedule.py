@@ -56,6 +56,7 @@ class Renewal:
         "_was_over",
         "at_risk",
         "error",
+        "has_lease_process",
         "in_flight",
         "is_loss_harmless",
         "lease_id",
@@ -91,6 +92,8 @@ class Renewal:
         self.error: RaftKVError | None = None
         """Why the renewals since the last successful one have failed."""
         self.on_change = on_change
+        self.has_lease_process = False
+        """Whether the lease was handed to the lease process. Unlike `shared_times`, this outlasts the lease."""
         self.shared_times: SharedTimes | None = None
         self._draw = draw
         self._was_over = False
@@ -201,6 +204,9 @@ class RenewalSchedule:
 
     def __len__(self) -> int:
         return len(self._renewals)
+
+    def __contains__(self, renewal: Renewal) -> bool:
+        return id(renewal) in self._renewals
 
     def add(self, renewal: Renewal) -> None:
         self._renewals[id(renewal)] = renewal

@@ -4,9 +4,9 @@
 
 The thread has its own connection, so that renewals do not wait behind other calls. Each request times out before the
 next moment at which one of its leases has to be reported as at risk or lost. Only after a request without any answer
-does the next one take longer, and a second thread reports meanwhile. With the option `lease_process`, a second process
-renews the leases that the thread has not renewed in time (lease_process.py). Between renewals, the thread stays
-connected, so that it learns of new members (member_contact.py).
+does the next one take longer, and a second thread reports meanwhile. A second process renews the leases of job
+workers, or all with `lease_process=True`, if the thread has not done so in time (lease_process.py). Between renewals,
+the thread stays connected, so that it learns of new members (member_contact.py).
 
 A restored cluster may grant a lock again at once. So the leases are lost when only another cluster answers, and not
 only when their time is over.
@@ -31,7 +31,7 @@ from raftkv.client.sansio.member_contact import FIRST_PING_S, MemberContact
 from raftkv.client.sansio.retry import LEADER_READ, READ, STALE_READ, WRITE_WITHOUT_SESSION
 from raftkv.client.sansio.stalls import Stalls
 from raftkv.client.threads.dispatcher import Dispatcher, NativeDispatcher, patient_call_s, poll_connections
-from raftkv.errors import ClientClosed, ClusterMismatch, RaftKVError
+from raftkv.errors import ClientClosed, ClusterMismatch, ConfigError, RaftKVError
 from raftkv.wire.protocol import PING
 
 if TYPE_CHECKING:
@@ -164,11 +164,9 @@ class LeaseRenewer:
         self._is_pause_logged = False
         self._closed = False
         self._generation = fork.generation()
-        self._process: LeaseProcess | None = None
-        if options.lease_process:
-            from raftkv.client.threads import lease_process
-
-            self._process = lease_process.LeaseProcess(new_dispatcher, options.timeout_s)
+        self._uses_process = options.lease_process
+        """True for all leases, False for none, and None for those that are passed to `keep_while_blocked`."""
+        self._process = self._new_process() if self._uses_process else None
         self.thread = fork.new_thread("raftkv-leases", self._run)
         self.thread.start()
         at_exit.add(self)
@@ -197,15 +195,39 @@ class LeaseRenewer:
                 raise ClientClosed()
             self._schedule.network_s = self._network_s()
             self._schedule.add(renewal)
-            if self._process is not None:
+            if self._uses_process and self._process is not None:
                 self._process.add(renewal)
             if renewal.renew_at < self._stalls.expected_at:
                 # After a slow grant the renewal is overdue at once. That must not count as a stall of the thread.
                 self._stalls.expected_at = min(self._stalls.expected_at, max(renewal.renew_at, _now()))
                 self._wake()
-        if self._process is not None:
+        if self._uses_process and self._process is not None:
             # Start the process here, because the thread may not get to run before the lease is due.
             self._process.keep_running()
+
+    def keep_while_blocked(self, renewal: Renewal) -> None:
+        """Have the lease process renew an added lease, too, unless it is turned off or cannot work here."""
+        if self._uses_process is not None or self.is_of_another_process:
+            return
+        with self._lock:
+            if renewal not in self._schedule or renewal.released:
+                return  # the lease is lost or released, or the client is closed
+            if self._process is None:
+                try:
+                    self._process = self._new_process()
+                except ConfigError:
+                    self._uses_process = False  # the program has not asked for the process, so this is no error
+                    return
+            if not renewal.has_lease_process:
+                self._process.add(renewal)
+        self._process.keep_running()
+
+    def _new_process(self) -> "LeaseProcess":
+        """Raises ConfigError if a lease process cannot work here."""
+        from raftkv.client.threads.lease_process import LeaseProcess
+
+        # Only a program that has asked for it has its leases revoked when it is killed. Its children may still run.
+        return LeaseProcess(self.new_dispatcher, self._timeout_s, revokes=bool(self._uses_process))
 
     def remove(self, renewal: Renewal) -> None:
         """Stop renewing a lease."""
@@ -473,7 +495,7 @@ class LeaseRenewer:
                     warn(_PAUSED, renewal.lease_id, renewal.ttl_s)
                 return
             if stalled_s:
-                advice = _USE_A_PROCESS if self._process is None else _DESPITE_A_PROCESS
+                advice = _USE_A_LONGER_TTL if renewal.has_lease_process else _USE_A_PROCESS
                 warn(_STALLED, renewal.lease_id, renewal.ttl_s, stalled_s, advice)
                 return
 
@@ -483,10 +505,8 @@ _PAUSED: Final = (
     "while something is held, or use raftkv.Client"
 )
 _STALLED: Final = "lease %x (ttl %g s) is lost, because the thread that renews it could not run for %.1f s. %s"
+_USE_A_LONGER_TTL: Final = "If the process was stopped, suspended or short of CPU, use a longer ttl"
 _USE_A_PROCESS: Final = (
     "If a call kept the GIL or blocked gevent, make the client with lease_process=True, or set "
-    "RAFTKV_LEASE_PROCESS=true. If the process was stopped, suspended or short of CPU, use a longer ttl"
-)
-_DESPITE_A_PROCESS: Final = (
-    "The option lease_process does not help while the program is stopped or suspended, or the cluster is away"
+    f"RAFTKV_LEASE_PROCESS=true. {_USE_A_LONGER_TTL}"
 )

@@ -1,8 +1,8 @@
-"""The program's side of the option `lease_process`: starts the lease process, and restarts it if it exits.
+"""The program's side of the lease process: starts it, and restarts it if it exits.
 
-The program's thread still renews the leases (lease_keepalive.py). The process renews only overdue leases, and revokes
-the leases when the program has exited (lease_process_main.py). So no lease is lost while the process starts or after it
-was killed, and a program whose thread can run sends no extra renewals.
+The program's thread still renews the leases (lease_keepalive.py). The process renews only overdue leases
+(lease_process_main.py). So no lease is lost while the process starts or after it was killed, and a program whose thread
+can run sends no extra renewals. With `lease_process=True`, the process also revokes the leases of an exited program.
 
 The two share a table of leases (process/lease_table.py) and two pipes. The process's stdin carries its settings,
 including the password, and closes when the program exits. Its stderr closes when the process itself exits.
@@ -27,13 +27,22 @@ CHECK_EVERY_S: Final = 0.05
 RESTART_S_MIN: Final = 1.0
 RESTART_S_MAX: Final = 60.0
 OUTPUT_BYTES_MAX: Final = 65_536
+# A process that revokes nothing waits before it imports raftkv, so that a short-lived client does not pay for that.
+LOAD_DELAY_TTL_SHARE: Final = 0.05
+LOAD_DELAY_S_MAX: Final = 0.5
 
 
 class LeaseProcess:
     """The lease process of one client. Thread-safe."""
 
-    def __init__(self, new_dispatcher: Callable[[], Dispatcher], timeout_s: float) -> None:
-        """Raises ConfigError if the system has no memory or descriptor for the table."""
+    def __init__(self, new_dispatcher: Callable[[], Dispatcher], timeout_s: float, *, revokes: bool = False) -> None:
+        """With `revokes`, the process revokes the leases that are not shared when the program has exited.
+
+        Raises ConfigError if the process cannot work on this system, or there is no memory or descriptor for the table.
+        """
+        detached.check_system()
+        self._revokes = revokes
+        self._load_delay_s = 0.0
         self._settings = (new_dispatcher, timeout_s)
         try:
             self._file = LeaseTable.new_file()
@@ -53,9 +62,12 @@ class LeaseProcess:
 
     def add(self, renewal: Renewal) -> None:
         """Let the process renew a lease until `renewal.stop_sharing`. Only one thread at a time may call this."""
+        if not self._revokes:
+            self._load_delay_s = min(LOAD_DELAY_S_MAX, LOAD_DELAY_TTL_SHARE * renewal.ttl_s)
         row = renewal.shared_times = self._table.new_row(renewal.lease_id)
         # Fill the row last, so that an interrupted caller can always withdraw it through `renewal`.
-        row.fill(renewal.ttl_s, renewal.shared, renewal.valid_until)
+        row.fill(renewal.ttl_s, renewal.shared or not self._revokes, renewal.valid_until)
+        renewal.has_lease_process = True
 
     def add_until_gone(self, lease_id: int, ttl_s: float, valid_until: float) -> Row:
         """Let the process renew a lease until `withdraw`, even after an outage of any length, and never revoke it."""
@@ -98,7 +110,7 @@ class LeaseProcess:
                 self._starts_at = now + self._restart_s
 
     def close(self) -> None:
-        """Stop the process. It revokes the leases that are still in the table."""
+        """Stop the process. With `revokes`, it revokes the leases that are still in the table."""
         with self._lock:
             self._close_descriptors()
 
@@ -139,7 +151,7 @@ class LeaseProcess:
             settings = pickle.dumps(self._settings)  # They include the members, which may have changed.
             if os.write(ours, settings) < len(settings):
                 raise ConfigError("the client's options do not fit into a pipe")
-            detached.start(MAIN, (self._file, stat), stdin=stdin, stderr=stderr)
+            detached.start(MAIN, (self._file, stat), stdin=stdin, stderr=stderr, delay_s=self._load_delay_s)
 
     def _has_ended(self) -> bool:
         """Whether the process has closed its stderr. Keeps the last line of its output for the warning."""

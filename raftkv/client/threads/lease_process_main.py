@@ -1,7 +1,7 @@
 """The main module of a client's lease process. lease_process.py starts it, and describes what the two share.
 
 The process renews the leases that the program's thread has not renewed in time, unless the program is stopped. When the
-program has exited, the process revokes the leases that are not shared, and exits.
+program has exited, the process revokes the leases that are not left to expire, and exits.
 """
 
 import os
@@ -103,10 +103,10 @@ class Keeper:
                 self._table.report(lease, sent_at + ttl_ms / 1000 if ttl_ms else None)
 
     def revoke_all(self) -> None:
-        """Revoke the leases that the program has left in the table, unless other clients keep them alive, too."""
+        """Revoke the leases that the program has left in the table, except those that are left to expire."""
         # Begin with the lease that expires last, because it would block other clients for the longest time.
         for lease in sorted(self._table.leases(), reverse=True):
-            if not lease.is_shared and not self._revoke(lease.lease_id):
+            if not lease.is_left_to_expire and not self._revoke(lease.lease_id):
                 return
 
     def _revoke(self, lease_id: int) -> bool:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from kombu.log import get_logger
 
-from raftkv.client.process import detached, fork
+from raftkv.client.process import fork
 from raftkv.client.threads.lease_keepalive import LeaseRenewer
 from raftkv.client.threads.lease_process import LeaseProcess
 from raftkv.errors import ConfigError
@@ -32,7 +32,6 @@ def _lease_process(client: "Client", generation: int) -> LeaseProcess | None:
     if not isinstance(renewer, LeaseRenewer):
         return None  # a cluster in memory
     try:
-        detached.check_system()
         return LeaseProcess(renewer.new_dispatcher, client._options.timeout_s)
     except ConfigError as error:
         logger.info("lease_ttl has to be longer than a task keeps the GIL or blocks gevent: %s", error)

@@ -56,6 +56,7 @@ class JobWorker:
         call = ClaimById(self.table, self.starter, self._upkeep, job_id)
 
         async def find(idle: IdleWorker) -> AsyncJobClaim:
+            idle.lease.keep_while_blocked()
             if token is None:
                 deadline = idle.deadline if timeout else Deadline(0)
                 return AsyncJobClaim(self.reporter, await call.start(idle.lease, self._workers.resources, deadline))
@@ -102,6 +103,8 @@ class JobWorker:
         await self._shared_lease.claim(self.table.prefix, timeout, run_next, keep, checks_block=False)
 
     async def _wait(self, idle: IdleWorker) -> StartedJob | None:
+        # This comes before the claim, because the handler may take the GIL at once, and keep it beyond the TTL.
+        idle.lease.keep_while_blocked()
         while True:
             # A compaction can come between two reads at one revision. The next try uses a newer revision.
             with suppress(Compacted):

@@ -246,6 +246,8 @@ def test_the_option_and_its_variable(make, monkeypatch):
     def has_it(**options):
         return pickle.loads(pickle.dumps(make("memory.invalid:1", **options)))._options.lease_process
 
+    assert (has_it(), has_it(lease_process=True)) == (None, True)
+    monkeypatch.setenv("RAFTKV_LEASE_PROCESS", "false")
     assert (has_it(), has_it(lease_process=True)) == (False, True)
     monkeypatch.setenv("RAFTKV_LEASE_PROCESS", "yes")
     assert (has_it(), has_it(lease_process=False)) == (True, False)
