@@ -1,4 +1,4 @@
-"""The option `lease_process`, with programs in processes of their own.
+"""The lease process, with programs in processes of their own.
 
 Leases of the scripted cluster never expire, so a lease that has ended there was revoked.
 """
@@ -239,6 +239,97 @@ def test_the_lease_process_does_not_renew_for_an_abandoned_event_loop(run):
         "tell(lease)"
     )
     assert program.line() == "lost False"
+
+
+BY_DEFAULT = {"RAFTKV_LEASE_PROCESS": ""}
+WORKER_TTL_S = 2.0
+JOBS = f"kv = raftkv.Client(timeout=30); jobs = kv.jobs('q', ttl={WORKER_TTL_S}); jobs.submit('x', job_id='a')\n"
+ASYNCIO_WORKER = f"""
+import asyncio
+async def handle(claim):
+    keep_gil(), tell(claim)
+async def main():
+    async with raftkv.connect(timeout=30) as kv:
+        await kv.jobs('q').submit('x')
+        await kv.jobs('q', ttl={WORKER_TTL_S}).work(handle, timeout=0)
+asyncio.run(main())
+"""
+
+
+def test_a_job_worker_that_takes_the_gil_at_once_keeps_its_claim_by_default(run):
+    workers = [
+        JOBS + "jobs.work(lambda claim: keep_gil() or tell(claim), timeout=0)",
+        JOBS + "with jobs.claim(job_id='a') as claim: keep_gil(), tell(claim)",
+        JOBS + "with kv.lease(2) as lease, kv.jobs('q', lease=lease).claim() as claim: keep_gil(), tell(claim)",
+        ASYNCIO_WORKER,
+    ]
+    programs = []
+    for number, code in enumerate(workers):
+        programs.append(run(code.replace("'q'", f"'q{number}'"), **BY_DEFAULT))
+        assert programs[-1].line() == "blocked"
+    time.sleep(WORKER_TTL_S)
+    for program in programs:
+        program.go_on()
+        assert program.line() == "held True"
+        assert program.process.communicate(timeout=DEADLINE_S) == (b"", b"")
+
+
+def test_the_lease_of_a_killed_job_worker_is_left_to_expire_by_default(fake_cluster, run):
+    program = run(JOBS + "with jobs.claim(): keep_gil()", **BY_DEFAULT)
+    assert program.line() == "blocked"
+    program.ready_lease_process()
+    program.process.kill()
+    wait_for(lambda: not program.lease_processes(), "the exit of the lease process")
+    assert len(fake_cluster.store.leases) == 1
+
+
+def test_a_program_that_adopts_orphans_collects_no_zombies(run):
+    program = run(
+        "ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)  # PR_SET_CHILD_SUBREAPER\n"
+        "for _ in range(3):\n"
+        "    with raftkv.Client(timeout=30) as kv: kv.jobs('q').work(print, timeout=0)\n"
+        "    os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT)\n"
+        "os.wait()\n"
+        "try: say(os.wait())\nexcept ChildProcessError: say('no child')",
+        **BY_DEFAULT,
+    )
+    assert program.line() == "no child"
+
+
+@pytest.fixture
+def starts(monkeypatch):
+    """Records each start of a lease process, and starts none."""
+    started = []
+    monkeypatch.setattr(detached, "start", lambda *arguments, **_: started.append(arguments))
+    return started
+
+
+def test_by_default_only_the_lease_of_a_job_worker_goes_to_the_process(fake_cluster, starts):
+    with raftkv.Client(fake_cluster.endpoints, timeout=30) as kv:
+        jobs = kv.jobs("q")
+        with kv.lock("before"):
+            jobs.submit("x", job_id="a")
+            jobs.show("a")
+        assert starts == []
+        with jobs.claim(), kv.lock("inside"):
+            ((_, (table_file, _)),) = starts
+            assert (len(LeaseTable(table_file).leases()), len(fake_cluster.store.leases)) == (1, 2)
+
+
+@pytest.mark.parametrize("obstacle", ["turned off", "no /proc", "frozen", "no table"])
+def test_a_job_worker_does_without_the_process(fake_cluster, starts, monkeypatch, caplog, obstacle):
+    if obstacle == "turned off":
+        monkeypatch.setenv("RAFTKV_LEASE_PROCESS", "false")
+    elif obstacle == "no /proc":
+        monkeypatch.setattr(detached, "OWN_STAT", "/nonexistent/stat")
+    elif obstacle == "frozen":
+        monkeypatch.setattr(sys, "frozen", True, raising=False)
+    else:
+        monkeypatch.setattr(LeaseTable, "new_file", lambda: os.open("/nonexistent/table", os.O_RDWR))
+    with raftkv.Client(fake_cluster.endpoints, timeout=30) as kv:
+        kv.jobs("q").submit("x", job_id="a")
+        kv.jobs("q").work(lambda claim: "done", timeout=0)
+        assert (kv.jobs("q").show("a").state, starts, caplog.messages) == ("succeeded", [], [])
 
 
 @pytest.mark.parametrize("make", [raftkv.Client, raftkv.connect])
