@@ -70,7 +70,7 @@ def start(module: str, descriptors: Sequence[int], *, stdin: int, stderr: int, d
 
 
 def _reap_adopted() -> None:
-    """Reap the helpers that have exited. Otherwise each client would leave a zombie in a program that adopts orphans."""
+    """Reap the helpers that have exited. Otherwise each client leaves a zombie in a program that adopts orphans."""
     for group in list(_adopted):
         with suppress(ChildProcessError):  # another process has adopted the helper, or the program has reaped it
             if os.waitpid(-group, os.WNOHANG)[0] == 0:
