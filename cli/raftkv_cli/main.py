@@ -45,13 +45,12 @@ class Plan(NamedTuple):
     text: str = ""
     code: int = exit_codes.OK
     """The exit code after printing `text`."""
-    warning: str = ""
-    """Printed on stderr after the verb has run, so that an error stays the only line there."""
 
 
 def entry() -> int:
     """The console script."""
     open_closed_outputs()
+    restore_locale_variable()
     is_interruptible = signal.getsignal(signal.SIGINT) is not signal.SIG_IGN
     if is_interruptible:
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -81,6 +80,19 @@ def open_closed_outputs() -> None:
             setattr(sys, name, open(number, "w", encoding="utf-8"))  # noqa: SIM115  # for the whole run
 
 
+def restore_locale_variable() -> None:
+    """Undoes the LC_CTYPE that Python sets if there is no locale (PEP 538), so that no command inherits it.
+
+    With it, grep would drop the lines that are not UTF-8. Only /proc has the environment as it was at the start.
+    """
+    if os.environ.get("LC_CTYPE") in ("C.UTF-8", "C.utf8", "UTF-8"):
+        with suppress(OSError), open("/proc/self/environ", "rb") as file:
+            original = dict(entry.partition(b"=")[::2] for entry in file.read().split(b"\0"))
+            del os.environ["LC_CTYPE"]
+            if b"LC_CTYPE" in original:
+                os.environb[b"LC_CTYPE"] = original[b"LC_CTYPE"]
+
+
 def main(argv: Sequence[str]) -> int:
     """Runs one command line and returns its exit code.
 
@@ -102,8 +114,6 @@ def main(argv: Sequence[str]) -> int:
             assert plan.verb.run is not None, "the function of the verb, or of its action"
             with nullcontext() if plan.verb.parses_itself else signals_as_exceptions(), call.opened:
                 code = plan.verb.run(call) or exit_codes.OK
-            if plan.warning:
-                write_message(name, plan.warning)
         sys.stdout.flush()
         return code
     except Terminated as ended:
@@ -241,13 +251,11 @@ def make_plan(before: ParsedArgs) -> Plan:
     options = {**before.options, **after.options}
     settings = cluster_settings(options) if verb.uses_cluster else Settings()
     output = str(options.get("--output", verb.default_output))
-    warning = ""
-    # Before the verb, or beside --run-limit, --timeout can only be meant for the request.
-    if command.name == "job submit" and "--timeout" in after.options and "--run-limit" not in options:
-        from raftkv_cli.parsing.other_tools import SUBMIT_TIMEOUT_WARNING
+    if command.name == "job submit" and "--timeout" in after.options:
+        from raftkv_cli.parsing.other_tools import SUBMIT_TIMEOUT
 
-        warning = SUBMIT_TIMEOUT_WARNING
-    return Plan(command, Call(arguments, options, output, settings, tuple(rest), name), warning=warning)
+        raise UsageError(SUBMIT_TIMEOUT)
+    return Plan(command, Call(arguments, options, output, settings, tuple(rest), name))
 
 
 def command_of(verb: Verb, words: Sequence[str]) -> Verb:

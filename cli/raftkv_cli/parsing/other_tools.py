@@ -259,9 +259,9 @@ SUBMIT_VALUE_ADVICE = {
 }
 """Global options that mean something else to sbatch or RQ, and the advice if `job submit` refuses their value."""
 
-SUBMIT_TIMEOUT_WARNING = (
-    f"warning: --timeout limits one request to the cluster, so the job has no time limit; {RUN_LIMIT} sets one. If you "
-    "mean the request, write --timeout before `job`"
+SUBMIT_TIMEOUT = (
+    f"--timeout would not limit the job: {RUN_LIMIT} does. To limit a request to the cluster, write --timeout before "
+    "`job`"
 )
 
 SURPLUS_ADVICE: dict[str, str] = {

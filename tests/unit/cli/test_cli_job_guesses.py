@@ -12,15 +12,15 @@ WAYS = [["x"], ["--", "python", "a.py"], ["--lines"], ["--sweep", "s"], ["x", "-
 
 
 @pytest.mark.parametrize("way", WAYS, ids=" ".join)
-def test_a_timeout_after_submit_names_the_run_limit_once(cli, recording_cluster, way):
+def test_a_timeout_after_submit_is_refused_and_names_the_run_limit(cli, recording_cluster, way):
     code, stdout, stderr = cli("job", "submit", "--timeout", "2h", *way, stdin=b"a\nb\n")
-    assert (code, stderr.count("--run-limit")) == (0, 1) and b"--run-limit" not in stdout
-    assert {job.run_limit for job in recording_cluster.kv.jobs("jobs").list()} == {0}
+    assert (code, stdout, stderr.count("--run-limit")) == (2, b"", 1)
+    assert not recording_cluster.kv.jobs("jobs").list()
 
 
 @pytest.mark.parametrize(
     "line",
-    ["--timeout 30 job submit x", "job submit x --timeout 30 --run-limit 2h", "job submit -- a.py --timeout 30"],
+    ["--timeout 30 job submit x", "job submit -- a.py --timeout 30"],
 )
 def test_a_timeout_that_is_not_meant_for_the_job_gets_no_warning(cli, recording_cluster, line):
     code, _, stderr = cli(*line.split())
@@ -64,7 +64,7 @@ def test_a_submit_without_lines_warns_of_no_gpu(cli, recording_cluster):
         ("job submit x --pause 9", "--retry-delay"),
         ("job release a", "job unblock"),
         ("job submit x --timeout 2h --retries 3", "--attempts"),
-        ("job submit --timeout 2h", "PAYLOAD"),
+        ("job submit x --timeout 30 --run-limit 2h", "before `job`"),
         ("job list -u ann", "--owner"),
         ("job work --burst", "--idle-timeout"),
         ("job work --gpus 2", "--resources gpu"),
