@@ -7,7 +7,9 @@ import os
 import signal
 import stat
 from contextlib import suppress
-from typing import Iterable, Iterator, NamedTuple
+from typing import Final, Iterable, Iterator, NamedTuple
+
+SHELLS: Final = frozenset(["sh", "ash", "bash", "busybox", "csh", "dash", "fish", "ksh", "mksh", "tcsh", "zsh"])
 
 
 class Process(NamedTuple):
@@ -66,6 +68,38 @@ def read_processes(pids: Iterable[int]) -> Iterator[Process]:
 def all_pids() -> list[int]:
     """Returns the pids of all processes on the machine, or an empty list without /proc."""
     return [int(name) for name in os.listdir("/proc") if name.isdigit()] if os.path.isdir("/proc/self") else []
+
+
+def read_file(pid: int, name: str) -> bytes:
+    """Returns a file of the process in /proc, or nothing if it has exited or belongs to another user."""
+    with suppress(OSError), open(f"/proc/{pid}/{name}", "rb") as file:
+        return file.read()
+    return b""
+
+
+def is_shell(pid: int) -> bool:
+    with suppress(OSError):  # it has exited, or belongs to another user
+        return os.path.basename(os.readlink(f"/proc/{pid}/exe")).removesuffix(" (deleted)") in SHELLS
+    return False
+
+
+def pipe_at(path: str) -> str | None:
+    """Returns the name of the pipe behind a descriptor. It does not follow the link, because a disk can hang."""
+    with suppress(OSError):
+        if (target := os.readlink(path)).startswith("pipe:"):
+            return target
+    return None
+
+
+def children_of(pid: int) -> list[int]:
+    """Returns the children of a process's first thread."""
+    return [*map(int, read_file(pid, f"task/{pid}/children").split())]
+
+
+def cpu_seconds_of(pid: int) -> float:
+    """Returns the CPU time of a process without that of its children, or 0 if it has exited."""
+    user_and_system = read_file(pid, "stat").rpartition(b")")[2].split()[11:13]
+    return sum(map(int, user_and_system)) / os.sysconf("SC_CLK_TCK")
 
 
 def paths_open_for_writing(pid: int) -> Iterator[str]:

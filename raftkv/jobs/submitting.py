@@ -46,7 +46,6 @@ from raftkv.jobs.model.job import (
 )
 from raftkv.jobs.model.label_entries import is_label_entry, labels_of
 from raftkv.jobs.model.options import NewJob, Payload, plain_job, text_if_plain
-from raftkv.jobs.model.resources import user_resources
 from raftkv.jobs.older_clients.marks import marked
 from raftkv.jobs.queries.summary import no_job_has
 from raftkv.jobs.storage import label_waits
@@ -508,13 +507,12 @@ def _differences(one: Job, other: Job) -> list[str]:
     for name, own in one._arguments().items():
         others = of_other[name]
         if isinstance(own, dict):
-            keys = user_resources(own | others) if name == "resources" else own | others
-            found += [f"{name} {key}" for key in sorted(keys) if own.get(key) != others.get(key)]
+            found += [f"{name} {key}" for key in sorted(own | others) if own.get(key) != others.get(key)]
         elif name in ("needs", "follows"):
             found += sorted({f"{name}_labels" if is_label_entry(each) else name for each in {*own} ^ {*others}})
         elif own != others:
             found.append({"attempts_max": "attempts", "pause": "retry_delay"}.get(name, name))
-    return found or ["resources"]  # only the resource that `user_resources` leaves out
+    return found
 
 
 async def _check_tenants(kv: ClientOperations, tenants: Iterable[str]) -> None:

@@ -11,6 +11,7 @@ from raftkv.client.recipes.base.paging import pages
 from raftkv.common.units import Revision
 from raftkv.jobs.jobs import AsyncJobs
 from raftkv.jobs.model.job import Job, State, as_id, replaced
+from raftkv.jobs.model.verdict import Verdict
 from raftkv.jobs.placement.avoidance import Failures
 from raftkv.jobs.queries import explain
 from raftkv.jobs.storage.bulk import Action
@@ -146,16 +147,9 @@ def change(jobs: BlockingJobs, job_id: str, changed: Callable[[Job], Job]) -> Jo
     return run(jobs._async._table.change(job_id, changed))
 
 
-def give_back(claim: BlockingClaim, why: str, *, is_unsaved: bool) -> None:
-    """Like `nack`, with a reason for the job's history, and perhaps the mark UNSAVED. Raises RaftKVError."""
-    own = claim._async
-    run(own._end(own._reporter.give_back(own.id, own.token, 0.0, own._known, why, is_unsaved)))
-
-
-def fail(claim: BlockingClaim, error: str, *, retry: bool, is_unsaved: bool) -> None:
-    """Like the claim's `fail`, and perhaps with the mark UNSAVED. Raises RaftKVError."""
-    own = claim._async
-    run(own._end(own._reporter.failure(own.id, own.token, error, retry, own._known, is_unsaved)))
+def report(claim: BlockingClaim, verdict: Verdict, details: str = "") -> None:
+    """Give a job back or fail it, as the verdict says. `details` follow its reason. Raises RaftKVError."""
+    run(claim._async._report(verdict, details))
 
 
 def drop_link(claim: BlockingClaim) -> None:

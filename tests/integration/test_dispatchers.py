@@ -61,20 +61,15 @@ def test_submit_warns_only_of_what_will_not_happen(login, kv):
     kv.jobs("jobs").pause()
     dispatch(login)
     (login.folder / "fit.sbatch").write_text(SCRIPT)
-    (login.folder / "sweep.txt").write_text("#SBATCH --time=8:00:00\necho 1\n")
     advice = "--sbatch partition=gpu --sbatch gres=gpu:1 --sbatch time=8:00:00"
     warnings = {
         "--resources gpu=1,cpu=2 --run-limit 8h --sbatch partition=gpu true": "",
         "- < fit.sbatch": "",
-        "--here true": "without --all-jobs",
+        "--here true": "",
         "--resources gpu=a100:1 true": "write gpu=1,gpu_model=a100",
         "--resources gpu=2 - < fit.sbatch": "does not agree with the job's gpu=2",
         "--run-limit 9h - < fit.sbatch": "--time=8:00:00 is shorter than its --run-limit",
-        "-- ./fit.sbatch 0.1": f"`- < ./fit.sbatch`, or if it needs arguments, add {advice}",
-        "-- bash fit.sbatch": "Slurm ignores its #SBATCH lines",
         f"{advice} -- ./fit.sbatch 0.1": "",
-        "-- sbatch fit.sbatch": "only submits another batch job",
-        "--sweep lr sweep.txt": "--sbatch time=8:00:00",
         "--queue job true": "did you mean --queue jobs?",
     }
     for words, warning in warnings.items():
@@ -88,10 +83,7 @@ def test_submit_warns_only_of_what_will_not_happen(login, kv):
     assert ids[0] == ids[1]
     login.start("exec raftkv job work --logs logs --state-dir state --resources gpu=0", "worker.out")
     wait_until(kv.jobs("jobs").workers, "the worker")
-    assert "would ignore --sbatch" in login.run("raftkv job submit --sbatch qos=low true").stderr
-    assert not login.run(
-        "raftkv job submit --sbatch qos=low --resources gpu=1 true; raftkv job submit --here true"
-    ).stderr
+    assert not login.run("raftkv job submit --sbatch qos=low true; raftkv job submit --here true").stderr
 
 
 @pytest.mark.long
@@ -133,7 +125,7 @@ def test_a_dispatcher_is_listed_only_on_request_and_its_failure_shows(login, kv,
     def states(options):
         return [row["state"] for row in json.loads(login.run(f"raftkv job workers -o json {options}").stdout)]
 
-    jobs, browser, process = kv.jobs("jobs"), Browser(cluster.nodes[0]), dispatch(login, "--all-jobs")
+    jobs, browser, process = kv.jobs("jobs"), Browser(cluster.nodes[0]), dispatch(login)
     (row,) = jobs.workers(dispatchers=True)
     assert (jobs.workers(), states(""), states("--dispatchers"), row.resources["dispatcher"]) == (
         [],
@@ -256,7 +248,7 @@ def test_of_two_dispatchers_with_different_settings_only_the_later_one_launches(
     def template_of_a_job():
         return jobs.wait(jobs.submit('echo $TEMPLATE > "$RAFTKV_JOB_RESULT_FILE"').id, 30).result
 
-    jobs, earlier = kv.jobs("jobs"), dispatch(login)
+    jobs, earlier = kv.jobs("jobs"), dispatch(login, "--no-all-jobs")
     (login.folder / "header.sh").write_text("TEMPLATE=new")
     later = dispatch(login, "--all-jobs")
     earlier.wait_logged("standing by")
@@ -264,12 +256,12 @@ def test_of_two_dispatchers_with_different_settings_only_the_later_one_launches(
     later.send(signal.SIGTERM)
     later.wait_exit()
     assert template_of_a_job() == ""
-    wait_until(lambda: "without --all-jobs" in login.run("raftkv job submit --here true").stderr, "the earlier record")
+    wait_until(lambda: "--no-all-jobs" in login.run("raftkv job submit --here true").stderr, "the earlier record")
 
 
 def test_a_launch_has_the_options_and_the_words_of_its_job(login, kv, tmp_path):
     jobs = kv.jobs("jobs")
-    dispatch(login, "--all-jobs --logs elsewhere")
+    dispatch(login, "--logs elsewhere")
     words = jobs.submit(["sh", "-c", 'echo "$0 $A" > "$RAFTKV_JOB_RESULT_FILE"', "$(one) word"], env={"A": "1"})
     missing = jobs.submit("true", directory=str(tmp_path / "missing"), attempts=1)
     assert jobs.wait(words.id, 30).result == "$(one) word 1"

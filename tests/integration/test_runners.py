@@ -18,6 +18,7 @@ from tests.support.job_story import tell_story
 pytestmark = pytest.mark.integration
 
 SHORT = ("work", "instant-slurm")
+LOCALES = ("LC_CTYPE=C", "LC_CTYPE=C.UTF-8")
 REAL = ("work-with-users", "slurm-22.05", "slurm-24.11")
 
 
@@ -46,3 +47,20 @@ def site(request, make_cluster, tmp_path):
 
 def test_the_story_of_a_job(site):
     tell_story(*site)
+
+
+@pytest.mark.parametrize(
+    "given", ["", *(pytest.param(f"LC_CTYPE={name}", marks=pytest.mark.long) for name in ("C", "C.UTF-8"))]
+)
+def test_a_command_has_the_locale_of_its_user(make_cluster, tmp_path, given):
+    cluster = make_cluster(size=1).start()
+    with ExitStack() as stack:
+        login = runners.Login(tmp_path, stack, {"RAFTKV_ENDPOINTS": cluster.endpoints})
+        said = login.run(f"""
+            unset LANG LC_ALL LC_CTYPE PYTHONCOERCECLOCALE; export A=1 {given}
+            raftkv lock x -- sh -c 'echo "<$LC_CTYPE>"'
+            raftkv job submit --id a 'echo "<$LC_CTYPE>"' > /dev/null
+            raftkv job work --logs logs --state-dir state --resources gpu=0 --idle-timeout 0.1
+            cat logs/*/*
+        """).stdout
+    assert said.split() == [f"<{given.partition('=')[2]}>"] * 2

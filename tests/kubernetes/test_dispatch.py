@@ -134,7 +134,7 @@ print("filling", flush=True)
 data = []
 while not is_full(): data.append(b"x" * 2**22)
 time.sleep(999)"""
-    site.submit(f"test -e seen && exit; touch seen; python -c '{fills}'", "--attempts=1")
+    site.submit(f"test -e seen && exit; touch seen; python -c '{fills}'")
     site.ends(1, "evicted by the kubelet: The node was low on resource: memory")
     assert marks(site) == [True, False]
     assert "filling" in site.job("logs", "a", "--attempt=1")
@@ -145,11 +145,21 @@ def probe_that_always_fails(site):
     site.container["livenessProbe"] = {"exec": {"command": ["test", "!", "-e", "hung"]}, "periodSeconds": 1}
     site.container["livenessProbe"]["failureThreshold"] = 1
     site.dispatch()
-    site.submit("trap 'rm hung' EXIT; touch hung; sleep 999", "--attempts=1")
-    for runs in (4, 8, 10):  # The pauses between the runs grow to a minute.
+    site.submit("trap 'rm hung' EXIT; touch hung; sleep 999", "--attempts=2")
+    for runs in (4, 8, 11):  # The pauses between the runs grow to a minute.
         site.until(lambda runs=runs: len(marks(site)) >= runs, interval_s=5)
-    assert "10 times in a row" in site.ends(1, "Liveness probe failed", state="failed")["error"]
+    assert "11 times in a row" in site.ends(2, "Liveness probe failed", state="failed")["error"]
     site.until(lambda: "Liveness probe failed" in site.show()["error"])
+
+
+@event
+def probe_of_a_job_with_one_attempt(site):
+    site.container["livenessProbe"] = {"exec": {"command": ["test", "!", "-e", "hung"]}, "periodSeconds": 1}
+    site.container["livenessProbe"]["failureThreshold"] = 1
+    site.dispatch()
+    site.submit(f"touch hung; {UNSAVED}", "--attempts=1")
+    assert "one attempt" in site.ends(1, "Liveness probe failed", state="failed")["error"]
+    assert site.steps() == ["began"]
 
 
 @event
@@ -185,7 +195,7 @@ def deletion(site):
 @event
 def deletion_that_no_pass_sees(site):
     dispatcher = site.dispatch()
-    site.submit(UNSAVED, "--attempts=1")
+    site.submit(UNSAVED)
     site.until(site.steps)
     dispatcher.kill()
     site.kubectl("delete", "pods", "--all")

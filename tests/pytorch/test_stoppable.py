@@ -185,8 +185,7 @@ def test_only_a_finished_save_exits_with_75(monkeypatch, save, outcome):
 def test_only_a_complete_save_keeps_the_attempt(
     torchrun, shared_cluster, tmp_path, number, target, crash, is_standalone, code, state
 ):
-    requeues = ("--requeue-exit-code", "75") if target == "rank" else ()  # `job claim` gets no signal then.
-    claim = (*RAFTKV, "job", "claim", "--queue", tmp_path.name, *requeues, "--")
+    claim = (*RAFTKV, "job", "claim", "--queue", tmp_path.name, "--")
     shell = ("sh", "-c", 'trap : TERM USR1; "$@"; code=$?; echo "torchrun: $code;"; exit $code', "sh")
     with raftkv.Client(shared_cluster.endpoints) as kv:
         jobs = kv.jobs(tmp_path.name)

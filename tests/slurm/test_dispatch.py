@@ -117,7 +117,11 @@ def test_interruptions(slurm, shell, jobs, steps):
     table["exit-trap"] = (f"trap true EXIT; {train}", warning, "succeeded", SAVED, "SIGUSR1")
     for name, (command, *_) in table.items():
         place = "-p low -w n1" if name.startswith("preemption") else "-w n0"
-        jobs.submit(f"#SBATCH {place}\n{'srun' * name.endswith('srun')} {command}\ntrue", job_id=name, attempts=1)
+        # These trainers do not say that they have saved, so one attempt would forbid their second start.
+        attempts = 2 if name.startswith(("scancel", "requeue", "warning")) else 1
+        jobs.submit(
+            f"#SBATCH {place}\n{'srun' * name.endswith('srun')} {command}\ntrue", job_id=name, attempts=attempts
+        )
     shell(DISPATCH)
     wait_for_slurm(lambda: all(map(steps, table)), "the trainers")
     shell(f"sbatch -p urgent -w n1 -c {CPUS} --wrap true")
@@ -130,6 +134,7 @@ def test_interruptions(slurm, shell, jobs, steps):
     found = {job.id: (job.state, steps(job.id), notes(job)) for job in jobs.list()}
     wrong = [(name, row) for name, row in found.items() if row[:2] != table[name][2:4] or table[name][4] not in row[2]]
     assert not wrong, "\n".join(map(str, wrong))
+    assert {job.attempt for job in jobs.list()} == {1}
 
 
 def test_a_restart_during_an_outage_and_a_lost_node(slurm, shell, jobs, steps, healthy):

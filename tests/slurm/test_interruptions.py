@@ -49,6 +49,11 @@ class Row(NamedTuple):
     def id(self):
         return "-".join(map(str, self))
 
+    @property
+    def attempts(self):
+        """One is enough for a trainer that says that it has saved."""
+        return 1 if self.exit_code == 75 else 2
+
 
 # A trainer that saves at once can exit before its launch gets the signal.
 TRAINERS = ((12, 0), (12, 1), (0, 0), (12, 75), (0, 75))
@@ -77,14 +82,11 @@ def test_an_interrupted_job_saves_and_runs_again(slurm, shell, jobs, tmp_path, n
 
     (tmp_path / "train.py").write_text(TRAINER)
     for row in UNDER_CLAIM:
-        jobs.submit(command(row), job_id=row.id, attempts=1)
-    claims = [
-        shell(f"exec raftkv job claim {row.id} --queue train --ttl 600 --requeue-exit-code 75 -- {command(row)}")
-        for row in UNDER_CLAIM
-    ]
+        jobs.submit(command(row), job_id=row.id, attempts=row.attempts)
+    claims = [shell(f"exec raftkv job claim {row.id} --queue train --ttl 600 -- {command(row)}") for row in UNDER_CLAIM]
     wait_for_slurm(lambda: all(has(row, "started") for row in UNDER_CLAIM), "the trainers of `job claim`")
     for row in IN_SLURM:
-        jobs.submit(f"#SBATCH {EVENTS[row.event][0]}\n{command(row)}", job_id=row.id, attempts=1)
+        jobs.submit(f"#SBATCH {EVENTS[row.event][0]}\n{command(row)}", job_id=row.id, attempts=row.attempts)
     shell(DISPATCH)
     wait_for_slurm(lambda: all(has(row, "started") for row in TABLE), "the trainers")
     slurm("scontrol", "update", "PartitionName=all", "State=DOWN")  # no job starts again until all have stopped
@@ -109,3 +111,17 @@ def test_an_interrupted_job_saves_and_runs_again(slurm, shell, jobs, tmp_path, n
         slurm("scontrol", "update", f"PartitionName={partition}", "State=UP")
     wait_for_slurm(lambda: all(job.has_ended for job in jobs.list()), "the second runs")
     assert outcomes("resumed") == {row.id: ("succeeded", 1, True) for row in TABLE}
+
+
+def test_a_script_that_requeues_itself_goes_on_unless_it_may_start_only_once(slurm, shell, jobs, tmp_path):
+    script = """echo saved >> $RAFTKV_JOB_ID.slices
+        [ $(wc -l < $RAFTKV_JOB_ID.slices) -ge 7 ] || { scontrol requeue $SLURM_JOB_ID; sleep 60; }"""
+    jobs.submit(script, job_id="slices")
+    jobs.submit(script, job_id="once", attempts=1)
+    jobs.submit("false || scontrol requeue $SLURM_JOB_ID", job_id="crashes")
+    shell(DISPATCH)
+    ended = {name: jobs.wait(name, 600) for name in ("slices", "once", "crashes")}
+    starts = {name: [line["state"] for line in job.history].count("running") for name, job in ended.items()}
+    assert starts == {"slices": 7, "once": 1, "crashes": 13}
+    outcomes = [(job.state, job.attempt) for job in ended.values()]
+    assert outcomes == [("succeeded", 1), ("failed", 1), ("failed", 3)]

@@ -49,7 +49,7 @@ class Dispatcher:
         self._site, self._slurm = site, slurm
 
     def start(self):
-        self.process = self._site.start_runner(f"{DISPATCH} --all-jobs")
+        self.process = self._site.start_runner(DISPATCH)
 
     def preempt(self):
         self._slurm("sbatch", "-p", "urgent", "-w", "n1", "-c", str(CPUS), "-o", "/dev/null", "--wrap", "true")

@@ -75,6 +75,12 @@ sleep 1 &
 wait
 echo "done after ${SLURM_RESTART_COUNT:-0} restarts" > result
 """,
+    "background": """#!/bin/bash
+#SBATCH --output=background.log
+false
+echo started > result
+sleep 2 > /dev/null &
+""",
     "array-names": """#!/bin/bash
 #SBATCH --output=run-%A_%a.log --input=input
 cat > result; echo copied
@@ -101,7 +107,7 @@ def test_scripts_run_as_under_sbatch(slurm, shell, jobs, tmp_path):
         return process.log_text()
 
     (tmp_path / "header.sh").write_text(TEMPLATE)
-    shell(f"{DISPATCH} --all-jobs 2> dispatcher.out")
+    shell(f"{DISPATCH} 2> dispatcher.out")
     wait_for_slurm(lambda: jobs.workers(dispatchers=True), "the dispatcher")
     for name, script in SCRIPTS.items():
         for way, command in {

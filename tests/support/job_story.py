@@ -8,6 +8,18 @@ from tests.support.replay import PROJECT
 from tests.support.waiting import wait_until
 
 HOLDS = "trap 'echo stopped; exit 1' TERM; echo began; until test -e {}; do sleep 0.1 || :; done; echo finished"
+SHELL_RULE = {
+    "step": ("false; echo done", "failed"),
+    "pipeline": ("false | tee log", "failed"),
+    "own-options": ("#!/bin/sh -e\nfalse\necho done", "failed"),
+    "own-shell": ("#!/bin/sh\nfalse | cat\nfalse\necho done", "succeeded"),
+    "own-language": ("#!/usr/bin/env python\nprint(len([]))", "succeeded"),
+    "allowed": ("false || true; [[ -n bash ]] &> log", "succeeded"),
+    "monitor": ("sleep 99 & python -c 'import time; time.sleep(1)'", "succeeded"),
+    "asks-again": ("test -e asked || { touch asked; exit 75; }", "succeeded"),
+}
+"""The payloads of jobs with one attempt, and their outcomes."""
+SAVES = "trap 'exit 75' TERM; echo began; test -e saved && exit; touch saved; sleep 99 & wait"
 FETCH = """import sys, raftkv_cli.jobs.logs as logs, raftkv_cli.main
 def read_piece(*_): raise FileNotFoundError
 logs.read_piece = read_piece
@@ -57,6 +69,26 @@ echo "$RATE in $PWD"; test -e seen || { touch seen; sleep 1; echo "no data" >&2;
     assert raftkv("logs flaky --attempt 1").stdout == f"0.5 in {login.folder}\nno data\n"
     assert (show("flaky")["attempt"], "exit code 3" in str(show("flaky")["history"])) == (2, True)
 
+    # A job has succeeded only if it has done its work.
+    for job_id, (script, _) in SHELL_RULE.items():
+        submit(job_id, script, "--attempts 1")
+    submit("cut-off", "nohup python -c 'import time; time.sleep(99)' > log 2>&1 &\necho started")
+    for job_id, (_, state) in SHELL_RULE.items():
+        raftkv(f"wait {job_id}", int(state == "failed"))
+    assert "`wait $!`" in raftkv("wait cut-off", 1).stderr and show("cut-off")["attempt"] == 1
+
+    # One attempt starts once, unless it has saved.
+    for job_id, script, code in (("pays", "echo began; echo paid >> ledger; sleep 99", 1), ("saves", SAVES, 0)):
+        submit(job_id, script, "--attempts 1")
+        until(lambda job_id=job_id: "began" in login.run(f"raftkv job logs {job_id} || true").stdout, "the job's start")
+        runner.interrupt(show(job_id))
+        raftkv(f"wait {job_id}", code)
+    assert (login.folder / "ledger").read_text() == "paid\n" and "one attempt" in show("pays")["error"]
+
+    # No other account reads the output.
+    logs = [*login.folder.glob("runner/*-logs/**/*.log"), *login.folder.glob("runner/slurm-*.out")]
+    assert logs and {path.name for path in logs if path.stat().st_mode & 0o077} == set()
+
     # torchrun starts on a port of its own.
     submit("ranks", 'test "$PET_MASTER_PORT" -gt 0 && test "$PET_NPROC_PER_NODE" = 1')
     raftkv("wait ranks")
@@ -85,7 +117,7 @@ echo "$RATE in $PWD"; test -e seen || { touch seen; sleep 1; echo "no data" >&2;
     assert "did you mean" in raftkv("drain n00", 1).stderr
 
     # A stopped runner costs no attempt, and its absence shows.
-    submit("survivor", HOLDS.format("back"), "--attempts 1")
+    submit("survivor", HOLDS.format("back"))
     until(lambda: "began" in login.run("raftkv job logs survivor || true").stdout, "the job's start")
     runner.stop()
     raftkv("submit --here --id late true")
@@ -93,3 +125,4 @@ echo "$RATE in $PWD"; test -e seen || { touch seen; sleep 1; echo "no data" >&2;
     login.run("touch back")
     runner.start()
     login.run("raftkv job wait survivor; raftkv job wait late")
+    assert show("survivor")["attempt"] == 1

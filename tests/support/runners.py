@@ -97,11 +97,23 @@ class Runner:
         for process in self._processes:
             process.wait_exit(DEADLINE_S)
 
+    def interrupt(self, job):
+        """Stops a running job from outside, as an operator would."""
+        self.stop()
+        self.start()
+
     def drain(self, machine):
         self._login.run(f"raftkv job drain {machine} --wait")
 
     def reinstate(self, machine):
         self._login.run(f"raftkv job reinstate {machine}")
+
+
+class BatchJobs(Runner):
+    """A dispatcher of Slurm."""
+
+    def interrupt(self, job):
+        self._login.run(f"scancel {job['owners'][0].split('/')[-2]}")
 
 
 class Pods(Runner):
@@ -110,8 +122,11 @@ class Pods(Runner):
     drained = "unschedulable"
 
     def __init__(self, login, kubeconfig):
-        super().__init__(login, ["raftkv job dispatch kubernetes ../pod.yaml --all-jobs --interval 1"], ABSENCE)
+        super().__init__(login, ["raftkv job dispatch kubernetes ../pod.yaml --interval 1"], ABSENCE)
         self._kubectl = f"kubectl --kubeconfig {kubeconfig}"
+
+    def interrupt(self, job):
+        self._login.run(f"kubectl delete {job['link']}")
 
     def drain(self, machine):
         self._login.run(f"{self._kubectl} drain {machine} --delete-emptydir-data")
@@ -126,4 +141,4 @@ def workers(login):
 
 
 def dispatcher(login):
-    return Runner(login, ["raftkv job dispatch slurm header.sh --all-jobs --interval 0.2"], ABSENCE)
+    return BatchJobs(login, ["raftkv job dispatch slurm header.sh --interval 0.2"], ABSENCE)

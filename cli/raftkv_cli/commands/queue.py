@@ -10,7 +10,6 @@ from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.queue import Item
 from raftkv.client.sansio.outcome import CallOutcome
 from raftkv.errors import LockLost, RaftKVError
-from raftkv.jobs.model.verdict import verdict_of
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.holds.holding import (
@@ -30,7 +29,7 @@ from raftkv_cli.input import read_bytes
 from raftkv_cli.output import named_bytes, readable, write_line
 from raftkv_cli.spec import Action, Argument, Failed, Option, Verb, integer_at_least
 from raftkv_cli.stop_signals import StopSignals
-from raftkv_cli.supervision.exit_cause import Work, event_of_claim
+from raftkv_cli.supervision.exit_cause import Work
 from raftkv_cli.supervision.held_command import check_runnable, data_variables
 
 PRIORITY_MAX = 10**9
@@ -72,7 +71,7 @@ def claim(call: Call) -> int:
             }
             outcome = run_command(call, item, environment, signals, work=Work())
         try:
-            if verdict_of(event_of_claim(outcome)).kind == "complete":
+            if outcome.code == exit_codes.OK and not outcome.stopped_by:
                 item.ack()
             else:  # an item has one way back to its queue
                 item.nack()

@@ -7,14 +7,16 @@ import shutil
 import sys
 from dataclasses import asdict
 from functools import partial
+from typing import Mapping
 
 from raftkv.api.blocking.job_claim import JobClaim
 from raftkv.api.blocking.jobs import Jobs
 from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.sansio.outcome import CallOutcome
+from raftkv.common.exit_codes import SAVED
 from raftkv.errors import FencingTokenStale, JobNotFound, RaftKVError
 from raftkv.jobs import tooling
-from raftkv.jobs.model.verdict import verdict_of
+from raftkv.jobs.model.verdict import Event, Stop, verdict_of
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
@@ -31,7 +33,8 @@ from raftkv_cli.holds.holding import (
     ttl_option,
 )
 from raftkv_cli.holds.waiting import CONFLICT, WAIT, wait_to_acquire
-from raftkv_cli.jobs.job_command import is_completed, job_variables, read_result
+from raftkv_cli.jobs.job_command import Run as JobRun
+from raftkv_cli.jobs.job_command import is_completed, run_job
 from raftkv_cli.jobs.options import (
     ID,
     QUEUE,
@@ -57,12 +60,12 @@ from raftkv_cli.spec import (
     split_list,
 )
 from raftkv_cli.stop_signals import StopSignals
-from raftkv_cli.supervision.exit_cause import Outcome, Work, event_of_claim
+from raftkv_cli.supervision.exit_cause import Notes, Outcome, Work
 from raftkv_cli.supervision.held_command import check_runnable
 
 REQUEUE = Option(
     "--requeue-exit-code",
-    "exit code of COMMAND that queues the job again without counting the attempt (default: none)",
+    f"an exit code of COMMAND that means the same as {SAVED}: queue the job again without counting the attempt",
     "CODE",
     convert=integer_at_least(1, 255),
 )
@@ -128,18 +131,21 @@ def work(call: Call) -> int:
             call, name, partial(claim_of, call, jobs), lambda: f"waiting for a job in queue {readable(name)!r}"
         ) as held,
     ):
-        outcome, report = run_job(call, held, signals)
+        run = run_job(call, held, partial(start_command, call, held, signals))
+        outcome, report = run.outcome, run.result
         if not outcome.stopped_by:
             tooling.expect_worker_back(jobs, held.id, held.token)
-        verdict = verdict_of(event_of_claim(outcome, call.options.get(REQUEUE.name)))
+        verdict = verdict_of(event_of_claim(run, call.options.get(REQUEUE.name)), held.job)
         try:
             if verdict.kind == "complete":
                 held.complete(report)
             elif verdict.kind == "give back":
-                held.nack()
+                tooling.report(held, verdict)
                 say_why_given_back(call, held.id, outcome)
             else:
-                held.fail(verdict.why + (f": {report}" if report else ""))
+                tooling.report(held, verdict, report and f": {report}")
+                if verdict.kind == "fail finally":  # The exit code does not explain that.
+                    write_message(call.verb, f"job {held.id} has failed: {verdict.why}")
         except FencingTokenStale as error:
             if is_completed(jobs, held):
                 return exit_codes.OK
@@ -151,7 +157,16 @@ def work(call: Call) -> int:
                 raise
             raise lost_in_outage(f"job {held.id}", outcome, error) from None
         say_if_stopped_by_loss(call, "the claim", outcome)
-        return outcome.code
+        return outcome.code or (exit_codes.FAILED if verdict.kind == "fail finally" else exit_codes.OK)
+
+
+def event_of_claim(run: JobRun, requeue_code: int | None = None) -> Event:
+    """Only a signal to this process is a stop, and it comes from outside.
+
+    The exit code does not show that signal: a command that runs `kill 0` exits with 143, too.
+    """
+    event = run.event(Stop.OUTSIDE, "the worker stops") if run.outcome.stopped_by else run.event(None)
+    return event._replace(has_saved=True) if requeue_code in {run.outcome.code, *run.orphan_codes} - {SAVED} else event
 
 
 def say_why_given_back(call: Call, job_id: str, outcome: Outcome) -> None:
@@ -168,12 +183,11 @@ def reporting_jobs(call: Call) -> Jobs:
     return jobs
 
 
-def run_job(call: Call, held: JobClaim, signals: StopSignals) -> tuple[Outcome, str]:
-    """Runs COMMAND, and returns its outcome and what it has written to its result file."""
-    with job_variables(call, held) as environment:
-        kind = Work(is_assigned="ID" in call.arguments, requeue_code=call.options.get(REQUEUE.name))
-        outcome = run_command(call, held, environment, signals, work=kind, on_stop=lambda: tooling.announce_stop(held))
-        return outcome, read_result(environment)
+def start_command(
+    call: Call, held: JobClaim, signals: StopSignals, variables: Mapping[str, str], notes: Notes
+) -> Outcome:
+    kind = Work("ID" in call.arguments, call.options.get(REQUEUE.name), notes, watches_background=True)
+    return run_command(call, held, variables, signals, work=kind, on_stop=lambda: tooling.announce_stop(held))
 
 
 def id_and_token(call: Call) -> tuple[str, int]:
@@ -266,11 +280,12 @@ CLAIM = Action(
     description=(
         "COMMAND has RAFTKV_JOB (the payload, unless it has more than 100,000 bytes), RAFTKV_JOB_FILE (the path of a "
         "file with the payload), RAFTKV_JOB_ID, RAFTKV_JOB_QUEUE, RAFTKV_JOB_TOKEN, RAFTKV_JOB_ATTEMPT and "
-        "RAFTKV_JOB_RANK in its environment. If it exits with 0, the job is completed; otherwise the attempt has "
-        "failed. What it writes to the file RAFTKV_JOB_RESULT_FILE is kept as the job's result, or with its error. If "
-        "this process gets SIGTERM, SIGINT, SIGHUP or SIGQUIT, the job is queued again whatever the exit code, once "
-        "all that COMMAND started has exited, and the attempt does not count. SIGUSR1 and SIGUSR2 are passed on, and "
-        "have that effect only if they kill COMMAND.\n\n"
+        "RAFTKV_JOB_RANK in its environment. If it exits with 0, the job is completed, and with 75 it is queued again; "
+        "otherwise the attempt has failed. What it writes to the file RAFTKV_JOB_RESULT_FILE is kept as the job's "
+        "result, or with its error. If this process gets SIGTERM, SIGINT, SIGHUP or SIGQUIT, the job is queued again "
+        "whatever the exit code, once all that COMMAND started has exited, and the attempt does not count. A job with "
+        "one attempt fails instead, unless it has saved. SIGUSR1 and SIGUSR2 are passed on, and have that effect only "
+        "if they kill COMMAND.\n\n"
         "Without COMMAND, it prints ID TOKEN PAYLOAD. Then run heartbeat at least once per --ttl, and finally "
         "complete or fail. Or let another process take the claim over with ID and --token. That continues the attempt "
         "with a new token and --ttl, so it succeeds only once.\n\n"
@@ -279,7 +294,10 @@ CLAIM = Action(
         "whatever --wait says."
     ),
     examples=(
-        ("raftkv job claim -- sh -c '. \"$RAFTKV_JOB_FILE\"'", "runs the next job, a line for the shell"),
+        (
+            "raftkv job claim -- bash -eo pipefail -c '. \"$RAFTKV_JOB_FILE\"'",
+            "runs the next job, a line for the shell",
+        ),
         ("raftkv job claim model-7 -- python train.py", "runs this job, as in a pod or a batch script"),
     ),
     takes_command=True,

@@ -13,7 +13,8 @@ from typing import Any, Callable, Mapping, Sequence
 from raftkv import JobSummary
 from raftkv.api.blocking.jobs import Jobs
 from raftkv.errors import RaftKVError
-from raftkv_cli.output import is_terminal, write_message
+from raftkv_cli.jobs import shell_lines
+from raftkv_cli.output import is_terminal, shortened, write_message
 from raftkv_cli.spec import Failed
 
 BAR_WIDTH = 24
@@ -28,16 +29,40 @@ IDLE_S = 5.0
 def commands_in(text: str) -> list[str]:
     """The lines of a sweep's file, without blanks around them, and without empty lines and comments.
 
-    Raises Failed for a line that a shell would continue in the next one.
+    Raises Failed for an `#SBATCH` line, and for a line that a shell would continue in the next one.
     """
     commands = []
     for number, line in enumerate(map(str.strip, text.split("\n")), 1):
+        if line.startswith("#SBATCH"):
+            raise Failed(f"line {number} would be skipped as a comment: remove it, and use --sbatch OPTION")
         if not line or line.startswith("#"):
             continue
         if (len(line) - len(line.rstrip("\\"))) % 2:
             raise Failed(f"line {number} ends with a backslash, but each line is a job: write the command in one line")
         commands.append(line)
     return commands
+
+
+def refuse_script(lines: Sequence[str]) -> None:
+    """Raises Failed for a line that only changes its shell, or is part of a loop. The other lines would lack it."""
+    doubtful, has_work = "", False
+    for line in lines:
+        commands = shell_lines.commands_of(line) if shell_lines.MAY_BE_NO_JOB.match(line) else []
+        if commands and commands[0][:1] in shell_lines.BLOCK_WORDS:
+            raise Failed(
+                f"{shortened(line)!r} is part of a loop or condition, but each line is a job: let the script print "
+                "its commands with echo, and pipe that into submit"
+            )
+        if not (commands and all(map(shell_lines.may_be_setting, commands))):
+            has_work = True
+        else:
+            doubtful = doubtful or line
+            has_work |= any(map(shell_lines.is_setting, commands))
+        if doubtful and has_work:
+            raise Failed(
+                f"{shortened(doubtful)!r} only changes its own shell, because each line is a job: use --env or "
+                "--directory, or begin each command with that line and &&"
+            )
 
 
 def refuse_table(path: str, lines: Sequence[str]) -> None:

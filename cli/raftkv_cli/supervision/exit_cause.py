@@ -6,10 +6,9 @@ signal. The cause is UNDECIDED while that signal may still arrive. Nothing is re
 
 import signal
 from enum import Enum, auto
-from typing import Callable, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from raftkv.common.exit_codes import SAVED
-from raftkv.jobs.model.verdict import Event, Stop
 from raftkv_cli import exit_codes
 from raftkv_cli.stop_signals import STOPPING, WARNING
 
@@ -32,19 +31,31 @@ class Cause(Enum):
     OWN_EXIT = auto()
 
 
+class Notes:
+    """What is found out about the command of a job, beside its `Outcome`."""
+
+    def __init__(self) -> None:
+        self.orphan_codes: list[int] = []
+        """The exit code of each process that has outlived its parent."""
+        self.warning = 0
+        """The holder's latest SIGUSR1 or SIGUSR2, even if the command has survived it."""
+        self.cut_off = ""
+        """The work that the command has left in the background (background.py)."""
+
+
 class Work(NamedTuple):
     """A job or an item of a queue. Unlike with a lock, an interruption must be told from a success and a failure."""
 
     is_assigned: bool = False
     """It was claimed by its id, as a pod or a batch script does, and not by a loop that takes the next one."""
     requeue_code: int | None = None
-    """The exit code with which the command asks to be run again."""
-    on_orphan_exit: Callable[[int], None] = lambda _: None
-    """Gets the exit code of each process of assigned work that has outlived its parent."""
+    """An exit code beside SAVED with which the command asks to be run again."""
+    notes: Notes | None = None
+    """Only a job has them."""
+    watches_background: bool = False
+    """Whether work that the command leaves in the background is stopped, and noted as `Notes.cut_off`."""
     is_batch_script: bool = False
     """If the command catches SIGUSR1 or SIGUSR2, it alone gets the signal, as from Slurm's `--signal=B:`."""
-    on_warning: Callable[[int], None] = lambda _: None
-    """Gets the holder's latest SIGUSR1 or SIGUSR2 after the command's exit, even if the command has survived it."""
     result: str = ""
     """The path that a merge writes. The merge has failed if one of its leftovers is stopped while it writes there."""
 
@@ -132,16 +143,3 @@ def outcome_of(cause: Cause, facts: Facts, *, awaits_leftovers: bool) -> Outcome
     if facts.is_lost:
         return StoppedByLoss(exit_codes.FAILED, stopped_by)
     return Outcome(exit_codes.FAILED if facts.is_limit_exceeded else facts.code, stopped_by)
-
-
-def failure_of(code: int) -> str:
-    return "" if code == exit_codes.OK else f"exit code {code}"
-
-
-def event_of_claim(outcome: Outcome, requeue_code: int | None = None) -> Event:
-    """The event of `job claim` and `queue claim`. Only a signal to this process is a stop, and it comes from outside.
-
-    The exit code does not show that signal: a command that runs `kill 0` exits with 143, too.
-    """
-    stop = Stop.OUTSIDE if outcome.stopped_by else None
-    return Event(failure_of(outcome.code), stop, has_saved=outcome.code == requeue_code)

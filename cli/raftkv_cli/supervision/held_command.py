@@ -30,18 +30,20 @@ from raftkv_cli.signals import handled
 from raftkv_cli.spec import Failed
 from raftkv_cli.stop_signals import STOPPING, WARNING, should_count
 from raftkv_cli.supervision.adoption import adopt_orphans
+from raftkv_cli.supervision.background import BackgroundWatch
 from raftkv_cli.supervision.exit_cause import (
     SIGNAL_SPREAD_SECONDS,
     Cause,
     Facts,
     KilledByWarning,
+    Notes,
     Outcome,
     Work,
     cause_of,
     outcome_of,
     patience_seconds,
 )
-from raftkv_cli.supervision.leftovers import WAIT, Leftovers, Rules, Sent
+from raftkv_cli.supervision.leftovers import END, KEEP, WAIT, Leftovers, Rules, Sent
 from raftkv_cli.supervision.listener import ChildrenListener, Listener
 from raftkv_cli.supervision.stop_report import listed
 from raftkv_cli.supervision.supervisor import (
@@ -157,6 +159,10 @@ class HeldCommand:
         self.lost = lost
         self.started_at = time.monotonic()
         self.exited_at = NEVER
+        self.notes = (work and work.notes) or Notes()
+        # A user who has asked to keep the leftovers, or to wait for them, loses no work.
+        is_watched = work is not None and work.watches_background and rules.leftovers not in (KEEP, WAIT)
+        self.background = BackgroundWatch(child.pid) if is_watched else None
 
     def run(self, valid_for: Callable[[], float]) -> Outcome:
         """Waits for the command's exit, then until its cause is known, and then for the leftovers."""
@@ -165,10 +171,14 @@ class HeldCommand:
                 self.child, self.supervisor, self.terminal, valid_for, self.lost, self.target.received
             )
             self.exited_at = time.monotonic()
+            if self.background:
+                self.background.stop_sampling()
             self.target.count_missed(missed)
             was_killed_by_warning = -code in WARNING
             if was_killed_by_warning and self.target.has_warned_only_script:  # bash catches it for a trap on EXIT, too.
                 self.supervisor.send_to_group(-code)
+            if self.background and code == exit_codes.OK:
+                self._find_cut_off_work(self.background)
             self._wait_for_cause(code)
             # The listener would count as a leftover. Its exit can also reveal a signal, so the cause is decided again.
             self.target.listener.stop()
@@ -182,8 +192,7 @@ class HeldCommand:
             os.killpg(os.getpgrp(), to_pass_on)
         if facts.is_overdue:
             say_overdue(self.rules, "was stopped")
-        if self.work and facts.warning_signal:
-            self.work.on_warning(facts.warning_signal)
+        self.notes.warning = facts.warning_signal
         outcome = outcome_of(cause, facts, awaits_leftovers=self.rules.choice_after(code) == WAIT)
         return KilledByWarning(*outcome) if was_killed_by_warning else outcome
 
@@ -204,9 +213,9 @@ class HeldCommand:
         reaper = None
         # Slurm without cgroups kills only the descendants of a batch script. A program whose shell has died of SIGTERM
         # must remain one, or it would run on beside the next attempt.
-        if os.getpid() == 1 or (self.work and self.work.is_assigned and adopt_orphans()):
+        if os.getpid() == 1 or (self.work and self.work.notes and adopt_orphans()):
             spared = {group, self.terminal.listener.pid, self.target.listener.pid, self.target.children_listener.pid}
-            on_exit = (self.work or Work()).on_orphan_exit
+            on_exit = self.notes.orphan_codes.append
             reaper = threading.Thread(target=reap_orphans, args=(spared, ended, on_exit), daemon=True)
             reaper.start()
         for task in tasks:
@@ -219,6 +228,15 @@ class HeldCommand:
             self.target.children_listener.stop()
             if reaper is not None:
                 reaper.join()
+
+    def _find_cut_off_work(self, background: BackgroundWatch) -> None:
+        listeners = (self.terminal.listener.pid, self.target.listener.pid)
+        while not background.is_decided([each for each in self.supervisor.find() if each.pid not in listeners]):
+            if self.lost.wait(CHECK_SECONDS) or self.target.received:
+                break
+        self.notes.cut_off = background.cut_off
+        if background.cut_off:
+            self.rules = self.rules._replace(leftovers=END)
 
     def _wait_for_cause(self, code: int) -> Cause:
         while (cause := cause_of(facts := self._facts(code))) is Cause.UNDECIDED:

@@ -66,7 +66,6 @@ spec:
       containers:
         - name: dispatcher
           image: raftkv
-          # Add --all-jobs for jobs with --here, --directory or --env.
           args: [job, dispatch, kubernetes, pod.yaml, --queue, train, --logs, /logs]
           workingDir: /template
           env:

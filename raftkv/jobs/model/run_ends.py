@@ -1,4 +1,4 @@
-"""How the earlier runs of a job have ended, according to its history. A dispatcher bounds free repetition with this.
+"""How the earlier runs of a job have ended, according to its history. The bounds on free returns count these.
 
 A launch reports what it has seen. What only its executor knows, the dispatcher adds afterwards.
 """
@@ -19,7 +19,7 @@ from raftkv.jobs.model.job import (
     shortened,
 )
 
-UNSAVED_IN_SLURM_MAX: Final = 2
+UNSAVED_MAX: Final = 2
 UNSAVED_IN_PODS_MAX: Final = 9
 """Pods get more free returns, because a node that is short of memory also evicts pods that have not caused that."""
 REMOVED: Final = "removed"
@@ -36,14 +36,14 @@ def _runs(job: Job) -> list[tuple[Entry, Entry]]:
     return [(start, end) for start, end in since_retry if start["state"] == RUNNING]
 
 
-def as_unsaved(job: Job) -> Job:
-    """The job with UNSAVED in the newest entry of its history."""
-    return replaced(job, history=[*job.history[:-1], {**job.history[-1], UNSAVED: True}])
+def marked(job: Job, mark: str) -> Job:
+    """The job with UNSAVED or QUICK in the newest entry of its history."""
+    return replaced(job, history=[*job.history[:-1], {**job.history[-1], mark: True}])
 
 
-def unsaved_in_a_row(job: Job) -> int:
-    """How many of the latest runs are marked as UNSAVED."""
-    return len([*takewhile(lambda run: run[1].get(UNSAVED), _runs(job))])
+def marked_in_a_row(job: Job, mark: str) -> int:
+    """How many of the latest runs have this mark."""
+    return len([*takewhile(lambda run: run[1].get(mark), _runs(job))])
 
 
 def was_last_run_killed(job: Job) -> bool:
@@ -85,7 +85,7 @@ def with_cause(job: Job, worker_suffix: str, cause: str, blame: Blame = "unknown
     job = replaced(job, history=history, error=f"{cause}: {job.error}" if is_last_error else job.error)
     if not (was_given_back and all(later["state"] in (QUEUED, SUBMITTED) for later in history[index:])):
         return job
-    if blame == "perhaps the job" and (count := unsaved_in_a_row(job)) > UNSAVED_IN_PODS_MAX:
+    if blame == "perhaps the job" and (count := marked_in_a_row(job, UNSAVED)) > UNSAVED_IN_PODS_MAX:
         cause = f"stopped {count} times in a row: {cause}"
     elif blame != "the job":
         return job

@@ -18,7 +18,7 @@ from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import page, read
 from raftkv.client.results import KeyValue
 from raftkv.jobs.model.job import Job
-from raftkv.jobs.model.resources import GPU_MODEL, RUNS_COMMANDS, user_resources
+from raftkv.jobs.model.resources import FOR_SLURM, GPU_MODEL, RUNS_COMMANDS, has_all, user_resources
 from raftkv.jobs.storage.keys import DispatcherKeys
 
 SLURM: Final = "slurm"
@@ -34,7 +34,7 @@ class DispatcherRecord(NamedTuple):
     """The digest that begins the ids of its launches."""
     host: str = ""
     takes_all: bool = False
-    """Whether it has --all-jobs."""
+    """This is false with --no-all-jobs."""
     gpu_models: Sequence[str] = ()
     cluster: str = ""
     """The name of Slurm's cluster."""
@@ -69,8 +69,11 @@ class DispatcherRecord(NamedTuple):
                 return f"it takes numbers for {', '.join(AMOUNTS)}, and not {name}={amount}"
         if model is not None and self.executor != SLURM:
             return f"it takes no {GPU_MODEL}, so choose the nodes in its template"
-        if not self.takes_all and (model is not None or RUNS_COMMANDS.keys() & job.resources.keys()):
-            return f"without --all-jobs, it leaves --here, --directory, --env and {GPU_MODEL} to `raftkv job work`"
+        is_for_slurm = has_all(job.resources, FOR_SLURM)
+        if is_for_slurm and self.executor != SLURM:
+            return "only `raftkv job dispatch slurm` has --sbatch and #SBATCH lines"
+        if not (self.takes_all or is_for_slurm) and (model is not None or has_all(job.resources, RUNS_COMMANDS)):
+            return f"with --no-all-jobs, it leaves --here, --directory, --env and {GPU_MODEL} to `raftkv job work`"
         if model is not None and not wanted.get("gpu"):
             return f"{GPU_MODEL} needs a number of GPUs, so add gpu=1"
         if model is not None and str(model).lower() not in map(str.lower, self.gpu_models):

@@ -15,7 +15,7 @@ from raftkv.client.sansio.txn import Get
 from raftkv.common.units import Revision
 from raftkv.errors import FencingTokenStale, InvalidRequest, NotAcquired
 from raftkv.jobs.model.job import QUEUED, RUNNING, Job, machine_of
-from raftkv.jobs.model.resources import has_all, user_resources
+from raftkv.jobs.model.resources import FOR_SLURM, has_all, user_resources
 from raftkv.jobs.placement.pool_of_queue import pool_of_queue
 from raftkv.jobs.storage.dependencies import recheck_dependencies
 from raftkv.jobs.storage.table import JobTable
@@ -138,5 +138,5 @@ def _check_resources(job: Job, resources: Mapping[str, Any]) -> None:
     if not has_all(resources, wanted := user_resources(job.resources)):
         listed = ",".join(f"{name}={amount}" for name, amount in wanted.items())
         raise InvalidRequest(f"job {job.id!r} needs {listed}: declare what this worker has as its resources")
-    if not has_all(resources, job.resources):
+    if not has_all({**resources, **FOR_SLURM}, job.resources):
         raise InvalidRequest(f"job {job.id!r} has a command, directory or environment that needs `raftkv job work`")

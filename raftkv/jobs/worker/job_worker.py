@@ -49,7 +49,7 @@ class JobWorker:
 
     async def claim(self, timeout: float | None) -> AsyncJobClaim:
         """Implements AsyncJobs.claim."""
-        return await self._shared_lease.claim(self.table.prefix, timeout, self._next, AsyncJobClaim._withdraw)
+        return await self._shared_lease.claim(self.table.prefix, timeout, self._next, AsyncJobClaim._withdraw_unstarted)
 
     async def claim_by_id(self, job_id: str, token: Revision | None, timeout: float | None) -> AsyncJobClaim:
         """Implements AsyncJobs.claim with a `job_id`."""
@@ -63,7 +63,7 @@ class JobWorker:
             return AsyncJobClaim(self.reporter, await call.take_over(idle.lease, token))
 
         try:
-            return await self._shared_lease.claim(self.table.prefix, timeout, find, AsyncJobClaim._withdraw)
+            return await self._shared_lease.claim(self.table.prefix, timeout, find, AsyncJobClaim._withdraw_unstarted)
         except BaseException as error:
             await call.withdraw_after(error)
             raise

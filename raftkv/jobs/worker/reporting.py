@@ -41,7 +41,7 @@ from raftkv.jobs.model.job import (
     replaced,
     shortened,
 )
-from raftkv.jobs.model.run_ends import as_unsaved
+from raftkv.jobs.model.run_ends import marked
 from raftkv.jobs.storage import usage
 from raftkv.jobs.storage.keys import MEASURED_TABLES
 from raftkv.jobs.storage.table import Attempt, Change, JobTable, is_claim
@@ -50,7 +50,7 @@ from raftkv.jobs.worker.claim_state import ClaimState, Report
 from raftkv.jobs.worker.handover import confirm_end, revoke_if_detached
 from raftkv.jobs.worker.read_ahead import is_plain
 from raftkv.jobs.worker.registry import WorkerTable
-from raftkv.jobs.worker.result_text import TOO_LARGE, display_text, result_text
+from raftkv.jobs.worker.result_text import TOO_LARGE, not_stored, result_text
 from raftkv.jobs.worker.starting import JobStarter
 
 BRIEF_BYTES_MAX: Final = 100
@@ -111,8 +111,10 @@ class Reporter:
             try:
                 job = await end()
             except InvalidRequest as error:  # also ValueTooLarge: the cluster can have a lower limit
-                if is_converted:  # only the write shows whether the values of an array fit beside the payload
-                    shown = display_text(job_id, result, TOO_LARGE)
+                # Only the write shows whether a value fits beside the payload. A handler may return one that nobody
+                # reads, whereas a text that is passed to `complete` is meant to be stored.
+                if is_converted or frees_slot:
+                    shown = not_stored(job_id, TOO_LARGE)
                     return await self.send(
                         job_id, token, self.success(job_id, token, shown, Known(None, known.batcher))
                     )
@@ -137,7 +139,7 @@ class Reporter:
         error: object,
         retry: bool,
         known: Known = _UNKNOWN,
-        is_unsaved: bool = False,
+        mark: str = "",
     ) -> Report:
         text = as_text(error) or "failed"
 
@@ -146,12 +148,12 @@ class Reporter:
                 return attempt.job.failed(who, text)
             # A worker that stops closes its connections, so the job's other workers often fail before it has exited.
             return (
-                attempt.job.given_back(who)
+                attempt.job.interrupted(who)
                 if attempt.is_stopping
                 else attempt.job.given_up(who, text, [machine_of(who)])
             )
 
-        return self._end(job_id, token, failed, known, is_failure=retry, is_unsaved=is_unsaved)
+        return self._end(job_id, token, failed, known, is_failure=retry, mark=mark)
 
     def give_back(
         self,
@@ -160,12 +162,12 @@ class Reporter:
         delay: float,
         known: Known = _UNKNOWN,
         why: str = "",
-        is_unsaved: bool = False,
+        mark: str = "",
     ) -> Report:
         def given_back(attempt: Attempt, who: str) -> Job:
             return attempt.job.given_back(who, delay, why)
 
-        return self._end(job_id, token, given_back, known, is_unsaved=is_unsaved)
+        return self._end(job_id, token, given_back, known, mark=mark)
 
     async def _write_progress(
         self, job_id: str, token: Revision, progress: str, link: str, timeout: float | None
@@ -211,12 +213,12 @@ class Reporter:
         frees_slot: bool = False,
         *,
         is_failure: bool = False,
-        is_unsaved: bool = False,
+        mark: str = "",
     ) -> Report:
         """Build the report that releases a claim.
 
         `change` computes the new job from the attempt and the worker's name. `is_failure` says that the report
-        counts for the failures in a row of this worker's machine. `is_unsaved` marks the end as UNSAVED.
+        counts for the failures in a row of this worker's machine. `mark` is that of a `Verdict`.
         """
         unanswered: list[Job] = []
         # All tries use the same end time, so that neither the history nor the usage counts an outage as work.
@@ -245,8 +247,8 @@ class Reporter:
                     open_claims.pop((job_id, token), None)
                     raise
                 changed = change(_with_unsent_text(attempt, own), attempt.claim.value.decode(errors="replace"))
-                if is_unsaved:
-                    changed = as_unsaved(changed)
+                if mark:
+                    changed = marked(changed, mark)
                 if changed.state != RUNNING:
                     backdate(changed, ended_at)
                 if batcher is not None and changed.state != SUCCEEDED:

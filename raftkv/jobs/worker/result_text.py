@@ -2,12 +2,14 @@
 
 The display text of an array leaves values out, so arrays become JSON lists. They are recognized by `tolist`, without
 importing NumPy or PyTorch. A result that JSON cannot hold does not fail its job: the work is done, and many handlers
-return a value that nobody reads. The worker stores its display text, and warns.
+return a value that nobody reads. A fixed text is stored in its place, so that nobody takes a part for the whole.
 """
 
 import json
 import os
 from contextlib import suppress
+from dataclasses import fields, is_dataclass
+from enum import Enum
 from math import prod
 from typing import Any, Final
 
@@ -18,6 +20,7 @@ from raftkv.jobs.model.job import DOCUMENT_BYTES_MAX
 VALUES_MAX: Final = DOCUMENT_BYTES_MAX // len("0, ")
 """No job has room for more values of arrays."""
 TOO_LARGE: Final = "it is too large"
+NOT_STORED: Final = "raftkv: the result was not stored, because it is too large or cannot be converted to JSON"
 
 
 def result_text(job_id: str, result: object) -> tuple[str, bool]:
@@ -34,18 +37,13 @@ def result_text(job_id: str, result: object) -> tuple[str, bool]:
             return as_text(result), False
         return json.dumps(plain, ensure_ascii=False), True
     except Exception as error:  # the value's own methods can raise anything
-        return display_text(job_id, result, as_text(error)), False
+        return not_stored(job_id, as_text(error)), False
 
 
-def display_text(job_id: str, result: object, cause: str) -> str:
-    """Warn that a result cannot be stored as JSON, and return the text that is stored instead."""
-    warn(
-        "the result of job %s cannot be stored as JSON (%s), so its str() is stored, which may leave values out: "
-        "return a JSON value, or the name of a file",
-        job_id,
-        cause,
-    )
-    return as_text(result)
+def not_stored(job_id: str, cause: str) -> str:
+    """Warn that a result cannot be stored whole, and return the text that is stored instead."""
+    warn("the result of job %s is not stored (%s): return a small JSON value, or the name of a file", job_id, cause)
+    return NOT_STORED
 
 
 class _Conversion:
@@ -57,15 +55,17 @@ class _Conversion:
         from decimal import Decimal
         from uuid import UUID
 
-        self._times, self._texts = (date, time), (Decimal, UUID)
+        self._times, self._texts = (date, time), (Decimal, Enum, UUID)
         self._values_left = VALUES_MAX
 
     def plain(self, value: Any) -> object:
         """The value in the types of JSON. Raises TypeError, ValueError and RecursionError."""
         if value is None or isinstance(value, (str, int, float)):
             return value
-        if isinstance(value, (list, tuple)):
+        if isinstance(value, (list, tuple, set, frozenset)):
             return [self.plain(each) for each in value]
+        if is_dataclass(type(value)):
+            return {each.name: self.plain(getattr(value, each.name)) for each in fields(value)}
         if isinstance(value, dict):
             # `json.dumps` refuses a tuple as a key with a clearer error than a dict refuses a list.
             items = {key if type(key) is tuple else self.plain(key): self.plain(each) for key, each in value.items()}

@@ -99,7 +99,7 @@ def _on_returned(claim: AsyncJobClaim, result: object) -> None:
     ):
         if inspect.iscoroutine(result):
             result.close()
-        claim._own.become(CUT_SHORT)
+        claim._skip()
         raise _WrongHandler(
             f"the handler has returned a {type(result).__name__} instead of a result, so job {claim.id} was given back:"
             " await it in an `async def` handler of the asyncio client, or use a plain function"
@@ -126,7 +126,9 @@ def _on_raised(claim: AsyncJobClaim, error: BaseException, call: WorkCall) -> No
     """
     if call.is_signalled and claim._own.is_unreported and claim._ending(_as_failure(error)) is Ending.FAILED:
         claim._own.become(CUT_SHORT)
-        warn("job %s is given back, because its handler has failed after a signal: %s", claim.id, as_text(error))
+        warn(
+            "job %s counts as interrupted, because its handler has failed after a signal: %s", claim.id, as_text(error)
+        )
 
 
 def _log(claim: AsyncJobClaim, error: BaseException, was_stopped: bool) -> None:
@@ -409,7 +411,7 @@ class _Threads(Generic[C]):
             if self._claim is None:
                 run(self._worker.fill(self, self._timeout))
             elif not self._start_handler((blocking := self._claim(self._timeout))._async, blocking):
-                run(blocking._async._withdraw())
+                run(blocking._async._withdraw_unstarted())
             return True
         except RaftKVError as error:
             with changed:
@@ -630,7 +632,7 @@ class _Tasks:
             else:
                 claim = await self._claim(self._timeout)
                 if self._call.is_stopped:
-                    await claim._withdraw()
+                    await claim._withdraw_unstarted()
                 else:
                     self._start_handler(claim)
         except RaftKVError as error:
@@ -678,7 +680,7 @@ class _Tasks:
         import asyncio
 
         if self._call.is_stopped:  # the call was stopped while the job was being claimed
-            claim._own.become(CUT_SHORT)
+            claim._skip()
             return
         mark = object()
         task = self._running[claim] = asyncio.create_task(self._handle(claim, mark))

@@ -15,7 +15,7 @@ __all__ = ["thing", "training"]
 pytestmark = [pytest.mark.integration, needs_linux("/proc")]
 
 LOOP = "echo $$ > pid; until [ -e saved ]; do sleep 0.05; done"
-GIVEN_BACK = ("queued", 0)
+GIVEN_BACK, ATTEMPT_USED = ("queued", 0), ("queued", 1)
 
 
 def long(*values):
@@ -28,7 +28,7 @@ def is_listening(worker):
 
 @pytest.fixture
 def job(thing):
-    return thing("job")
+    return thing("job", attempts=2)
 
 
 @pytest.fixture
@@ -172,19 +172,19 @@ def test_a_warning_that_kills_the_shell_leaves_time_to_save(claim, training, sta
     assert "got SIGUSR1" in worker.log_text()
 
 
-@pytest.mark.parametrize(("code", "after"), [(0, ("succeeded", 1)), long(1, ("failed", 1)), long(75, GIVEN_BACK)])
+@pytest.mark.parametrize(("code", "after"), [(0, ("succeeded", 1)), long(1, ATTEMPT_USED), long(75, GIVEN_BACK)])
 def test_a_command_that_goes_on_after_sigusr1_keeps_its_exit_code(claim, training, state, code, after):
-    worker = claim(f"trap 'echo SIGUSR1 >> told' USR1; {LOOP}; exit {code}", "--requeue-exit-code", "75")
+    worker = claim(f"trap 'echo SIGUSR1 >> told' USR1; {LOOP}; exit {code}")
     worker.send(SIGUSR1)
     wait_until(lambda: training.signals, "the checkpoint")
     training.let_end()
     assert (worker.wait_exit(30), state()) == (code, after)
 
 
-@pytest.mark.parametrize(("options", "after"), [(["--requeue-exit-code", "75"], GIVEN_BACK), long([], ("failed", 1))])
-def test_an_exit_code_requeues_only_if_it_is_named_and_ends_the_leftovers(job, start, training, state, options, after):
-    worker = start(*job.words, *options, *training.script("sleep 600 & echo $! > pid; exit 75"))
-    assert (worker.wait_exit(60), state(), training.runs) == (75, after, False)
+@pytest.mark.parametrize(("code", "after"), [(75, GIVEN_BACK), long(99, GIVEN_BACK), long(98, ATTEMPT_USED)])
+def test_75_and_a_named_exit_code_requeue_and_end_the_leftovers(job, start, training, state, code, after):
+    worker = start(*job.words, "--requeue-exit-code", "99", *training.script(f"sleep 600 & echo $! > pid; exit {code}"))
+    assert (worker.wait_exit(60), state(), training.runs) == (code, after, False)
 
 
 @pytest.mark.parametrize("words", [long("75"), long("0 -- true"), long("256 -- true")])

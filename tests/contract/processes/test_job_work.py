@@ -166,7 +166,7 @@ def test_a_killed_worker_leaves_no_process_and_its_successor_frees_the_job(site)
 
 
 def test_a_run_of_a_recurring_job_can_have_sigterm_sent_only_to_its_command(site):
-    line = "sleep 600 & trap 'kill -9 $!; wait $!; echo $? > code; exit' TERM; echo $$ > pid; wait"
+    line = "set +e; sleep 600 & trap 'kill -9 $!; wait $!; echo $? > code; exit' TERM; echo $$ > pid; wait"
     site.submit(line, every=1, sigterm="command")
     worker = site.worker(grace=60)
     site.pid("pid")

@@ -14,7 +14,7 @@ from raftkv.jobs.model.job import Job
 from raftkv_cli.connection.command_endpoints import CommandEndpoints
 from raftkv_cli.jobs.dispatch import slurm, squeue
 from raftkv_cli.jobs.dispatch.directives import given_line
-from raftkv_cli.jobs.dispatch.executor import Avoided, ExecutorError, Site, digest
+from raftkv_cli.jobs.dispatch.executor import Avoided, ExecutorError, Site, Unusable, digest
 from raftkv_cli.jobs.dispatch.slurm import Slurm
 from tests.support.moves import endpoints_of, move
 
@@ -304,9 +304,15 @@ def test_a_run_limit_that_is_too_long_gets_all_the_time_of_its_partition(
     assert ("does not allow the 1200 minutes" in fake_slurm.last_input) == (time != "1205")
 
 
-def test_a_trap_in_the_template_gets_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
-    executor(f"{TEMPLATE}trap 'rm -r $SCRATCH' EXIT\n")
-    assert "trap never runs" in capsys.readouterr().out
+@pytest.mark.parametrize("line", ["trap 'cp a b' EXIT", "  trap  save USR1", 'if x; then trap "rm -r $S" EXIT; fi'])
+def test_a_trap_in_the_template_is_refused(line):
+    with pytest.raises(Unusable, match="trap would never run"):
+        executor(f"{TEMPLATE}{line}\n")
+
+
+@pytest.mark.parametrize("line", ["trap '' HUP", "trap - EXIT", "# trap x EXIT", "echo no trap here", "./bootstrap x"])
+def test_a_template_may_ignore_a_signal(line):
+    assert executor(f"{TEMPLATE}{line}\n").version
 
 
 def test_a_time_for_which_a_batch_job_would_wait_for_ever_is_shortened(fake_slurm: FakeSlurm) -> None:

@@ -2,6 +2,7 @@
 
 import logging
 import os
+import shutil
 import signal
 import subprocess
 
@@ -52,7 +53,14 @@ def test_a_control_group_limits_cores_and_memory():
 
 @pytest.mark.parametrize("line", ["true", "[ -e x ] && y", '"/my tools/train"', "{ a; b; }"])
 def test_text_is_for_the_shell(line):
-    assert launch.command_of(line) == ["/bin/sh", "-c", line]
+    assert launch.command_of(line) == [shutil.which("bash"), "--norc", "-eo", "pipefail", "-c", line]
+
+
+@pytest.mark.parametrize(
+    ("first", "words"), [("#!/bin/sh", ["/bin/sh"]), ("#! /usr/bin/env -S python -u", ["/usr/bin/env", "-S python -u"])]
+)
+def test_a_script_of_any_length_is_for_the_program_that_it_names(first, words):
+    assert launch.command_of(f"{first}\n{'#' * 200_000}", "script") == [*words, "script"]
 
 
 @pytest.mark.parametrize("payload", ["", " ", "7", "null", "[]", '{"lr": 1}', '["a", null]', "a\0", "a" * 200_000])

@@ -6,11 +6,13 @@ import signal
 import pytest
 
 from raftkv.common.exit_codes import SAVE_DONE, SAVE_SKIPPED
-from raftkv.jobs.model.job import Job
-from raftkv.jobs.model.run_ends import as_unsaved, unsaved_in_a_row, with_cause
+from raftkv.jobs.model.job import UNSAVED, Job
+from raftkv.jobs.model.run_ends import marked, marked_in_a_row, with_cause
 from raftkv.jobs.model.verdict import verdict_of
-from raftkv_cli.jobs.dispatch.surroundings import Run, event_of
-from raftkv_cli.supervision.exit_cause import KilledByWarning, Outcome, event_of_claim
+from raftkv_cli.jobs.claim import event_of_claim
+from raftkv_cli.jobs.dispatch.surroundings import event_of
+from raftkv_cli.jobs.job_command import Run
+from raftkv_cli.supervision.exit_cause import KilledByWarning, Outcome
 from tests.support.replay import PROJECT
 
 TERM, USR1 = signal.SIGTERM, signal.SIGUSR1
@@ -18,7 +20,9 @@ ONCE = "#!/bin/bash\n#SBATCH --no-requeue\ntrue"
 
 
 def verdict(run, job=None, *, is_in_slurm=True):
-    return verdict_of(event_of(run, job or Job("a", "true"), is_in_slurm=is_in_slurm))
+    """With `is_in_slurm=None`, it is that of `job claim`."""
+    job = job or Job("a", "true")
+    return verdict_of(event_of_claim(run) if is_in_slurm is None else event_of(run, job, is_in_slurm=is_in_slurm), job)
 
 
 def life_of(runs, job=None, *, is_in_slurm=True):
@@ -28,14 +32,14 @@ def life_of(runs, job=None, *, is_in_slurm=True):
         if job.has_ended:
             break
         job, starts = (job.moved("queued", "-") if job.state == "submitted" else job).begun(["n0"], "n0"), starts + 1
-        kind, why, is_unsaved = verdict(run, job, is_in_slurm=is_in_slurm)
+        kind, why, mark = verdict(run, job, is_in_slurm=is_in_slurm)
         job = {
             "complete": lambda job, why: job.succeeded("n0", ""),
             "give back": lambda job, why: job.given_back("n0", why=why),
             "fail": lambda job, why: job.given_up("n0", why),
             "fail finally": lambda job, why: job.failed("n0", why),
         }[kind](job, why)
-        job = as_unsaved(job) if is_unsaved else job
+        job = marked(job, mark) if mark else job
     return job, starts
 
 
@@ -74,6 +78,10 @@ def test_the_verdict_of_a_launch(run, in_slurm, in_pod):
         (Run(Outcome(75, TERM), "out of time"), 200),
         (Run(Outcome(75, USR1)), 200),
         (Run(Outcome(75, TERM), "requeued by Slurm"), 200),
+        (Run(Outcome(143, TERM), "requeued by Slurm"), 200),
+        (Run(Outcome(0), "requeued by Slurm", seconds=3), 13),
+        (Run(Outcome(75), seconds=3), 13),
+        (Run(Outcome(75, TERM), "out of time", seconds=3), 200),
         (Run(Outcome(143, TERM), "preempted"), 200),
         (Run(Outcome(75, TERM), "preempted", marks=SAVE_SKIPPED), 200),
         (Run(Outcome(0), "cancelled in Slurm"), 5),
@@ -87,27 +95,37 @@ def test_only_a_save_or_a_preemption_repeats_without_end(run, starts):
     assert life_of([run] * 200)[1] == starts
 
 
-def test_a_training_that_saves_goes_on_through_200_stops_with_one_attempt():
+@pytest.mark.parametrize("attempts", [1, 2])
+def test_a_training_that_saves_goes_on_through_200_stops(attempts):
     saved, unsaved = Run(Outcome(75, TERM), "out of time"), Run(Outcome(143, TERM), "cancelled in Slurm")
-    stops = [Run(Outcome(143, TERM), "preempted", [75]), unsaved, unsaved, saved] * 50
-    job, starts = life_of([*stops, Run(Outcome(0))], Job("a", "true", state="queued", attempts_max=1))
+    others = [unsaved] * 2 if attempts > 1 else [Run(Outcome(75), seconds=1)] * 2
+    stops = [Run(Outcome(143, TERM), "preempted", [75]), *others, saved] * 50
+    job, starts = life_of([*stops, Run(Outcome(0))], Job("a", "true", state="queued", attempts_max=attempts))
     assert (job.state, job.attempt, starts) == ("succeeded", 1, 201)
+
+
+@pytest.mark.parametrize("is_in_slurm", [True, False, None], ids=["slurm", "pod", "claim"])
+@pytest.mark.parametrize("why", ["", "preempted", "out of time", "cancelled in Slurm", "requeued by Slurm"])
+@pytest.mark.parametrize(("code", "marks"), [(0, b""), (143, b""), (75, SAVE_SKIPPED)])
+def test_one_attempt_starts_once_without_a_save(is_in_slurm, why, code, marks):
+    runs = [Run(Outcome(code, TERM), why, marks=marks)] * 2
+    job, starts = life_of(runs, Job("a", "true", state="queued", attempts_max=1), is_in_slurm=is_in_slurm)
+    assert (job.state, starts) == ("failed", 1)
 
 
 def test_the_history_says_why_an_interruption_counts_and_a_retry_starts_anew():
     cancels = [Run(Outcome(0), "cancelled in Slurm")] * 9
-    job, starts = life_of(cancels, Job("a", "true", state="queued", attempts_max=1))
-    assert starts == 3 and re.match(
-        "cancelled in Slurm, .* not reported a save .* 3 times in a row", job.history[-1]["note"]
-    )
-    assert life_of(cancels, job.retried("ann"))[1] == 3
+    job, starts = life_of(cancels, Job("a", "true", state="queued", attempts_max=2))
+    assert starts == 4
+    assert re.match("cancelled in Slurm, .* not reported a save .* 4 times in a row", job.history[-1]["note"])
+    assert life_of(cancels, job.retried("ann"))[1] == 4
 
 
 @pytest.mark.parametrize(("blame", "count"), [("outside", 0), ("unknown", 9)])
 def test_only_an_outside_cause_that_the_dispatcher_adds_ends_the_row_of_a_pod(blame, count):
     job = life_of([Run(Outcome(143, TERM))] * 8, is_in_slurm=False)[0].moved("queued", "-").begun(["n0:x"], "n0:x")
-    job = with_cause(as_unsaved(job.given_back("n0:x", why="stopped")), ":x", "evicted", blame)
-    assert unsaved_in_a_row(job) == count
+    job = with_cause(marked(job.given_back("n0:x", why="stopped"), UNSAVED), ":x", "evicted", blame)
+    assert marked_in_a_row(job, UNSAVED) == count
 
 
 @pytest.mark.parametrize(
@@ -127,27 +145,35 @@ def test_no_requeue_forbids_a_start_after_an_interruption(payload, run, starts):
 NEVER = "-"
 EXAMPLES = {
     "exits with 0": Run(Outcome(0)),
+    "exits with 0, but leaves its work in the background": Run(Outcome(0), cut_off="python"),
     "exits with 75": Run(Outcome(75)),
+    "exits with 75 within two minutes of its start": Run(Outcome(75), seconds=119),
+    "is requeued within two minutes of its start": Run(Outcome(143, TERM), "requeued by Slurm", seconds=119),
+    "is requeued, as by its own `scontrol requeue`": Run(Outcome(143, TERM), "requeued by Slurm", seconds=120),
     "exits with another code": Run(Outcome(1)),
     "is stopped by a signal to its runner or launch": Run(Outcome(143, TERM)),
     "is stopped, and saves": Run(Outcome(75, TERM)),
     "is preempted, or its pod is drained or deleted": Run(Outcome(143, TERM), "preempted"),
     "reaches the executor's time limit": Run(Outcome(143, TERM), "out of time"),
-    "gets `scancel`, or is requeued": Run(Outcome(143, TERM), "cancelled in Slurm"),
+    "gets `scancel`": Run(Outcome(143, TERM), "cancelled in Slurm"),
 }
 
 
 @pytest.mark.parametrize("event", EXAMPLES)
 def test_the_table_of_the_reference(event):
     (row,) = re.findall(rf"^\| {re.escape(event)} \|(.*)\|$", (PROJECT / "docs/reference/jobs.md").read_text(), re.M)
-    _, by_claim, in_slurm, in_pod = (cell.strip().partition(",")[0] for cell in row.split("|"))
-    run = EXAMPLES[event]
-    words = {"complete": "succeeds", "give back": "free", "fail": "attempt"}
-    assert by_claim in (NEVER, words[verdict_of(event_of_claim(run.outcome)).kind])
-    for cell, is_in_slurm in ((in_slurm, True), (in_pod, False)):
-        job, starts = life_of([run] * 20, Job("a", "true", state="queued", attempts_max=1), is_in_slurm=is_in_slurm)
-        found = {1: "attempt", 20: "free"}.get(starts, f"{starts - 1} free")
-        assert cell in (NEVER, "succeeds" if job.state == "succeeded" else found)
+    _, *cells = (cell.strip().partition(",")[0] for cell in row.split("|"))
+    for cell, is_in_slurm in zip(cells, (None, True, False), strict=True):
+        job, starts = life_of([EXAMPLES[event]] * 20, with_two_attempts(), is_in_slurm=is_in_slurm)
+        assert cell in (NEVER, "succeeds" if job.state == "succeeded" else in_words(starts))
+
+
+def with_two_attempts():
+    return Job("a", "true", state="queued", attempts_max=2)
+
+
+def in_words(starts):
+    return {1: "fails", 2: "attempt", 20: "free"}.get(starts, f"{starts - 2} free")
 
 
 @pytest.mark.parametrize("code", [75, 143], ids=["saved", "unsaved"])
@@ -160,12 +186,13 @@ def test_the_table_of_the_reference(event):
     ],
 )
 def test_the_rows_that_the_dispatcher_decides_for_a_pod(event, blame, code):
-    job, starts = Job("a", "true", state="queued", attempts_max=1), 0
+    job, starts = with_two_attempts(), 0
     while starts < 20 and not job.has_ended:
         job, starts = life_of([Run(Outcome(code, TERM))], job, is_in_slurm=False)[0], starts + 1
         job.history[-2]["who"] = f"n0:{starts}"
         job = with_cause(job, f":{starts}", "the cause", blame, "dispatcher")
         assert with_cause(job, f":{starts}", "the cause", blame, "another dispatcher") is job
-    found = {1: "attempt", 20: "free"}.get(starts, f"{starts - 1} free")
-    assert re.search(rf"^\| {event} \|.* {found} \|$", (PROJECT / "docs/reference/jobs.md").read_text(), re.M)
+    assert re.search(
+        rf"^\| {event} \|.* {in_words(starts)} \|$", (PROJECT / "docs/reference/jobs.md").read_text(), re.M
+    )
     assert not job.has_ended or "the cause" in job.error

@@ -118,7 +118,7 @@ async def test_a_claim_that_arrives_after_its_withdrawal_fails(memory_cluster, k
 async def test_a_cancel_scope_does_not_keep_the_job(memory_cluster, kv, is_finished, state):
     """Such a scope cancels every wait, also those at the end of the block."""
     jobs, begun = kv.jobs("x", ttl=300), asyncio.Event()
-    await jobs.submit("x", job_id="a", attempts=1)
+    await jobs.submit("x", job_id="a", attempts=2)
 
     async def work():
         async with jobs.claim(0):

@@ -26,9 +26,10 @@ DISPATCH = Action(
     ),
     (
         QUEUE,
+        Option("--all-jobs", "launch all jobs (the default)"),
         Option(
-            "--all-jobs",
-            "also launch jobs with --here, --directory, --env or a gpu_model (default: leave them to `job work`)",
+            "--no-all-jobs",
+            "for a queue that workers serve too: leave jobs with --here, --directory, --env or a gpu_model to them",
         ),
         Option("--logs", "directory for the output of jobs; Slurm's nodes must share it (default raftkv-logs)", "DIR"),
         ttl_option("")._replace(help="TTL of the claims; jobs survive an outage of half of it (default 4h)"),
@@ -50,7 +51,7 @@ DISPATCH = Action(
         "The dispatcher stores only its registration, so it can be killed, run twice, and started during an outage."
     ),
     examples=(
-        ("raftkv job dispatch slurm header.sh --queue train --all-jobs", "on a login node"),
+        ("raftkv job dispatch slurm header.sh --queue train", "on a login node"),
         ("raftkv job dispatch kubernetes pod.yaml --queue train", "wherever kubectl reaches the cluster"),
     ),
 )

@@ -139,6 +139,11 @@ def forbids_requeue(payload: Sequence[Directive]) -> bool:
     return [each.name for each in payload if each.name in ("requeue", "no-requeue")][-1:] == ["no-requeue"]
 
 
+def is_batch_script(payload: str) -> bool:
+    """Whether a payload was written for sbatch, which demands the first line. --sbatch adds only other lines."""
+    return payload.startswith("#!")
+
+
 def step_signal(directives: Sequence[Directive]) -> int:
     """The signal of a --signal without `B:`, if `stoppable` handles it. Otherwise 0."""
     flags, _, name = value_of(directives, "signal").upper().partition("@")[0].rpartition(":")

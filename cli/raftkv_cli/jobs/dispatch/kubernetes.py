@@ -28,6 +28,7 @@ from raftkv_cli.jobs.dispatch.executor import (
 from raftkv_cli.jobs.dispatch.kubectl import Json, kubectl, request
 from raftkv_cli.jobs.dispatch.pod_events import PodEvents
 from raftkv_cli.jobs.dispatch.rule import Launch
+from raftkv_cli.jobs.dispatch.script_checks import why_only_for_slurm
 
 LABEL: Final = "raftkv/dispatcher"
 ANNOTATION: Final = "raftkv/job"
@@ -181,6 +182,8 @@ class Kubernetes:
     def demand(self, job: Job) -> Demand:
         if not self._container.get("command"):
             check_script(job.payload)
+            if problem := why_only_for_slurm(job):
+                raise Unusable(problem)
         return Demand()
 
     def launches(self, scope: str, holders: Mapping[str, str]) -> list[Launch]:

@@ -23,6 +23,11 @@ LAST_S: Final = 5.0
 """How long a slow disk may delay the report of the outcome."""
 
 
+def open_private(path: str, flags: int) -> int:
+    """An `opener` that closes a new file to other accounts, because a job's output can have secrets."""
+    return os.open(path, flags, 0o600)
+
+
 class OutputCopy:
     def __init__(self, path: str, descriptors: tuple[int, ...] = (1, 2)) -> None:
         """Starts to copy. With an empty `path`, only `tail` is kept. Raises OSError if the output is no file."""
@@ -100,7 +105,8 @@ class OutputCopy:
         try:
             if is_new:
                 os.makedirs(os.path.dirname(self.path), exist_ok=True)
-            with open(self.path, "xb" if is_new else "ab") as log:  # Other hosts of NFS see a write after the close.
+            # Other hosts of NFS see a write after the close.
+            with open(self.path, "xb" if is_new else "ab", opener=open_private) as log:
                 log.write(data)
         except OSError as error:
             self._has_failed = True

@@ -31,6 +31,7 @@ from raftkv_cli.jobs.dispatch import pod_status
 from raftkv_cli.jobs.dispatch.executor import COMMAND_S_MAX, ExecutorError
 from raftkv_cli.jobs.dispatch.kubectl import BadRequest, Json, Proxy
 from raftkv_cli.jobs.dispatch.kubernetes import LABEL, Kubernetes, launch_id_for, mark_of
+from raftkv_cli.jobs.dispatch.output_copy import open_private
 from raftkv_cli.jobs.dispatch.pod_log_file import PodLogFile
 from raftkv_cli.jobs.dispatch.rule import launch_id_of
 from raftkv_cli.jobs.work.causes import last_lines
@@ -203,7 +204,7 @@ class PodLogs:
         """Appends the new output. Returns whether the kubelet still had the log."""
         unfinished, _ = self._places_of(copy.name)
         os.makedirs(os.path.dirname(unfinished), exist_ok=True)
-        with open(unfinished, "a+b", buffering=0) as file:
+        with open(unfinished, "a+b", buffering=0, opener=open_private) as file:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             log = PodLogFile(file)
             options = {"container": container, "timestamps": "true", "follow": str(follows).lower()}

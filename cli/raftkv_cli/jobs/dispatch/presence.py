@@ -47,7 +47,7 @@ class Presence:
         say: Callable[[str], None],
         read: Read | None = None,
     ) -> None:
-        """`about` returns the record and the nodes. `settings` is a digest of the template and of --all-jobs.
+        """`about` returns the record and the nodes. `settings` is a digest of the template and of --no-all-jobs.
 
         `logs` is the only folder from which files are sent, or "". `read` replaces the plain reading of such a file.
         """

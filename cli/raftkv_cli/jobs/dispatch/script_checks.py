@@ -1,14 +1,16 @@
-"""What `raftkv job submit` can tell about a job's `#SBATCH` lines, before a dispatcher has seen the job."""
+"""What can be told about a job's `#SBATCH` lines without Slurm. Each function returns a problem in words, or ""."""
 
 import os
+import re
 import shlex
 from contextlib import suppress
-from typing import Final, Iterator, Sequence
+from typing import Final, Sequence
 
 from raftkv.common.limits import KIB
 from raftkv.jobs.model.job import Job
 from raftkv.jobs.model.resources import user_resources
 from raftkv.jobs.placement.dispatchers import SLURM, DispatcherRecord, cannot_run
+from raftkv_cli.jobs import shell_lines
 from raftkv_cli.jobs.dispatch import directives
 from raftkv_cli.jobs.dispatch.directives import Directive
 from raftkv_cli.jobs.dispatch.executor import Unusable, check_script
@@ -19,7 +21,7 @@ SHELLS: Final = ("bash", "sh", "zsh", "source", ".", "exec", "srun")
 
 
 def why_refused(job: Job, dispatchers: Sequence[DispatcherRecord]) -> str:
-    """Why all these dispatchers would refuse the job's own `#SBATCH` lines, or ""."""
+    """Why all these dispatchers would refuse the job's own `#SBATCH` lines."""
     refusal = ""
     for one in dispatchers:
         if one.executor != SLURM:
@@ -34,35 +36,69 @@ def why_refused(job: Job, dispatchers: Sequence[DispatcherRecord]) -> str:
     return refusal
 
 
-def ignored_parts(job: Job) -> Iterator[str]:
-    """What the user has said, but what will have no effect in Slurm."""
+def why_stopped_early(job: Job) -> str:
+    with suppress(Unusable):
+        time = directives.value_of(directives.parse(job.payload)[0], "time")
+        if 60 * directives.minutes_of(time) < job.run_limit:
+            return f"its own --time={time} is shorter than its --run-limit, so Slurm stops it first"
+    return ""
+
+
+def why_only_for_slurm(job: Job) -> str:
+    """Which `#SBATCH` line of the payload a worker or a pod would ignore."""
+    if "#SBATCH" not in job.payload:
+        return ""
+    advice = "submit the job to a queue of `raftkv job dispatch slurm`, or remove such lines and use --resources"
     try:
-        own, commands = directives.parse(job.payload)
+        ignored = _not_repeated(directives.parse(job.payload)[0], [], job)
+    except Unusable as error:
+        return f"{error}; only Slurm reads #SBATCH lines"
+    return f"only Slurm would obey `{ignored[0]}`: {advice}" if ignored else ""
+
+
+def why_misplaced(job: Job) -> str:
+    """Which `#SBATCH` line of the payload even Slurm would ignore."""
+    with suppress(Unusable):
+        commands = directives.parse(job.payload)[1] if "\n#SBATCH" in job.payload else ""
+        # A script that writes another batch script has such lines in a here-document or a string.
+        if (late := re.search(r"^#SBATCH.*", commands, re.MULTILINE)) and not re.search(r"<<|\bsbatch\b", commands):
+            return f"sbatch would ignore `{late[0]}`, because it follows the first command: move it up, or remove it"
+    return ""
+
+
+def why_submission_only(job: Job) -> str:
+    if not shell_lines.only_calls_sbatch(job.payload):
+        return ""
+    return (
+        "the job would only submit another batch job, and succeed before that has run: submit the script itself, "
+        "with `- < FILE`, or add --wait to sbatch"
+    )
+
+
+def why_script_is_misread(job: Job) -> str:
+    """Which `#SBATCH` lines Slurm would ignore in the script that the job's first command runs."""
+    try:
+        own, rest = directives.parse(job.payload)
     except Unusable:
-        return
-    time = directives.value_of(own, "time")
-    if 60 * directives.minutes_of(time) < job.run_limit:
-        yield f"its own --time={time} is shorter than its --run-limit, so Slurm stops it first"
-    words = _first_words(commands)
-    if words[:1] == ["sbatch"]:
-        yield "the job only submits another batch job, and succeeds at once: submit the script itself, with `- < FILE`"
-    elif script := next((word for word in words if word not in SHELLS), ""):
-        has = {_key(each) for each in own} | job.resources.keys()
-        problem = f"{script} runs as a command, so Slurm ignores its #SBATCH lines"
-        try:
-            found = _directives_in(os.path.join(os.path.expanduser(job.directory), script))
-        except Unusable as error:
-            yield f"{problem}, and {error}"
-            return
-        if ignored := [each for each in found if _key(each) not in has and each.name not in directives.COSMETIC]:
-            options = shlex.join(word for each in ignored for word in ("--sbatch", _as_option(each)))
-            yield f"{problem}: submit it with `- < {shlex.quote(script)}`, or if it needs arguments, add {options}"
+        return ""
+    first = next((words for words in shell_lines.commands_of(rest) if not shell_lines.is_setting(words)), [])
+    if not (script := next((word for word in first if word not in SHELLS), "")):
+        return ""
+    problem = f"{script} would run as a command, so Slurm would ignore its #SBATCH lines"
+    try:
+        found = _directives_in(os.path.join(os.path.expanduser(job.directory), script))
+    except Unusable as error:
+        return f"{problem}, and {error}"
+    if not (ignored := _not_repeated(found, own, job)):
+        return ""
+    options = shlex.join(word for each in ignored for word in ("--sbatch", _as_option(each)))
+    return f"{problem}: submit it with `- < {shlex.quote(script)}`, or if it needs arguments, add {options}"
 
 
-def _first_words(commands: str) -> list[str]:
-    with suppress(ValueError):
-        return shlex.split(commands.partition("\n")[0][:HEAD_BYTES])
-    return []
+def _not_repeated(found: Sequence[Directive], obeyed: Sequence[Directive], job: Job) -> list[Directive]:
+    """Those of `found` that matter to the work, and that neither `obeyed` nor the job's resources replace."""
+    has = {_key(each) for each in obeyed} | job.resources.keys()
+    return [each for each in found if _key(each) not in has and each.name not in directives.COSMETIC]
 
 
 def _key(directive: Directive) -> str:

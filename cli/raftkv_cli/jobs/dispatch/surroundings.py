@@ -5,68 +5,55 @@ import os
 import shutil
 import signal
 import socket
+import stat
 import threading
 import time
 from contextlib import suppress
-from typing import Final, NamedTuple, Sequence
+from typing import Final
 
-from raftkv.common.exit_codes import SAVE_DONE, SAVE_SKIPPED, SAVED
 from raftkv.jobs.model.job import Job
 from raftkv.jobs.model.resources import RUNS_COMMANDS, has_all
-from raftkv.jobs.model.run_ends import UNSAVED_IN_PODS_MAX, UNSAVED_IN_SLURM_MAX, unsaved_in_a_row
+from raftkv.jobs.model.run_ends import UNSAVED_IN_PODS_MAX
 from raftkv.jobs.model.verdict import Event, Stop
 from raftkv.jobs.placement.dispatchers import link_to_pod
 from raftkv_cli.jobs.dispatch import directives, squeue
 from raftkv_cli.jobs.dispatch.executor import ExecutorError
 from raftkv_cli.jobs.dispatch.kubernetes import launch_id_for
+from raftkv_cli.jobs.job_command import Run
 from raftkv_cli.jobs.work.launch import torch_variables
 from raftkv_cli.output import write_message
 from raftkv_cli.stop_signals import StopSignals
-from raftkv_cli.supervision.exit_cause import KilledByWarning, Outcome, failure_of
+from raftkv_cli.supervision.exit_cause import KilledByWarning
 
 ASK_AGAIN_S: Final = 5.0
 FIRST_READ_S: Final = 900.0
 """The batch job may have waited for days, so a controller that is busy or restarts must not cost its allocation."""
-_STOP_OF: Final = {squeue.LOST_NODE: Stop.FATAL, squeue.OUT_OF_TIME: Stop.TIME_LIMIT, squeue.PREEMPTED: Stop.OUTSIDE}
-
-
-class Run(NamedTuple):
-    """What a launch has seen of its command."""
-
-    outcome: Outcome
-    interruption: str = ""
-    """Why the executor has stopped the launch, or ""."""
-    orphan_codes: Sequence[int] = ()
-    """A signal kills a shell at once, while its program still saves. These are the exit codes of such programs."""
-    warning: int = 0
-    """The latest SIGUSR1 or SIGUSR2 that the launch has got, or else the warning that its steps get, or 0."""
-    marks: bytes = b""
-    """What `stoppable` has written to the file of SAVE_FILE_VARIABLE."""
+REQUEUED: Final = "requeued by Slurm"
+_STOP_OF: Final = {
+    squeue.LOST_NODE: Stop.FATAL,
+    squeue.OUT_OF_TIME: Stop.TIME_LIMIT,
+    squeue.PREEMPTED: Stop.OUTSIDE,
+    REQUEUED: Stop.REQUEUED,
+}
 
 
 def event_of(run: Run, job: Job, *, is_in_slurm: bool) -> Event:
     """Names what has happened to the command of a launch. There is no I/O here."""
-    code = run.outcome.code
-    is_skipped = SAVE_SKIPPED in run.marks
     # A script may survive the warning and exit with 0, although the warning has stopped its program.
     number = run.outcome.stopped_by or (run.warning if run.marks else 0)
-    if not (run.interruption or number or (is_skipped and code == SAVED)):
-        return Event(failure_of(code), has_saved=code == SAVED)
-    has_saved = not is_skipped and (SAVED in (code, *run.orphan_codes) or SAVE_DONE in run.marks)
-    why = run.interruption or (f"stopped by {signal.Signals(number).name}" if number else failure_of(code))
-    stop = _STOP_OF.get(run.interruption, Stop.UNEXPLAINED)
-    if number and not run.interruption and _is_warning(run, is_in_slurm):
-        stop = Stop.TIME_LIMIT
-        why = why if has_saved else f"{squeue.OUT_OF_TIME}: {why} as the warning"
-    return Event(
-        failure_of(code),
-        stop,
-        why + " (an error has skipped its save)" * is_skipped,
-        has_saved,
-        unsaved_in_a_row(job),
-        UNSAVED_IN_SLURM_MAX if is_in_slurm else UNSAVED_IN_PODS_MAX,
-        runs_once=is_in_slurm and directives.forbids_requeue(directives.parse(job.payload)[0]),
-    )
+    if run.interruption:
+        event = run.event(_STOP_OF.get(run.interruption, Stop.UNEXPLAINED), run.interruption)
+    elif number:
+        event = run.event(Stop.UNEXPLAINED, why := f"stopped by {signal.Signals(number).name}")
+        if _is_warning(run, is_in_slurm):
+            event = run.event(
+                Stop.TIME_LIMIT, why if event.has_saved else f"{squeue.OUT_OF_TIME}: {why} as the warning"
+            )
+    else:
+        event = run.event(None)
+    if is_in_slurm:
+        return event._replace(forbids_requeue=directives.forbids_requeue(directives.parse(job.payload)[0]))
+    return event._replace(unsaved_max=UNSAVED_IN_PODS_MAX)
 
 
 def _is_warning(run: Run, is_in_slurm: bool) -> bool:
@@ -126,10 +113,14 @@ class OwnBatchJob:
         raise ExecutorError(f"squeue does not list batch job {self._batch_id}")
 
     def enter(self, job: Job) -> dict[str, str]:
-        variables = {}
+        own, variables = directives.parse(job.payload)[0], {}
+        # Slurm opens its files to all accounts. A job that names them may be meant to be read there.
+        for descriptor, option in ((1, "output"), (2, "error")):
+            if not (directives.value_of(own, "output") or directives.value_of(own, option)):
+                _close_to_others(descriptor)
         if job.directory:
             # As under sbatch, a script's own --chdir counts. Many scripts begin with `cd $SLURM_SUBMIT_DIR`.
-            has_own = directives.value_of(directives.parse(job.payload)[0], "chdir")
+            has_own = directives.value_of(own, "chdir")
             variables = {"SLURM_SUBMIT_DIR": os.path.expanduser(job.directory)} | _enter(
                 "" if has_own else job.directory
             )
@@ -160,7 +151,13 @@ class OwnBatchJob:
             return batch.cause
         if squeue.is_any_down(os.environ.get("SLURM_JOB_NODELIST", self.node)):
             return squeue.LOST_NODE
-        return "cancelled in Slurm" if batch.run == self._run else "requeued by Slurm"
+        return "cancelled in Slurm" if batch.run == self._run else REQUEUED
+
+
+def _close_to_others(descriptor: int) -> None:
+    with suppress(OSError):  # The file system may have no modes.
+        if stat.S_ISREG(mode := os.fstat(descriptor).st_mode):
+            os.fchmod(descriptor, mode & stat.S_IRWXU)
 
 
 def _variables_of(job: Job) -> dict[str, str]:

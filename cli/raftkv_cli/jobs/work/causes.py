@@ -39,6 +39,8 @@ def cause_of(ending: Ending) -> str:
         return f"out of GPU memory ({how})"
     if ending.code in SHELL_EXIT_CODES:
         return f"{how} ({SHELL_EXIT_CODES[ending.code]})"
+    if name == "SIGPIPE":
+        return f"{how} (a program has written to a closed pipe, as before `| head`; `|| true` allows that)"
     return f"{how} (as after {name})" if name and ending.code > 0 else how
 
 

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final, Mapping
 from urllib.parse import quote, unquote
@@ -22,10 +23,17 @@ SYSTEMD_VARIABLES: Final = ("CREDENTIALS_DIRECTORY", "NOTIFY_SOCKET", "STATE_DIR
 """Variables that systemd sets for the worker's own service. Jobs do not inherit them."""
 
 
-def command_of(payload: str) -> list[str]:
-    """Converts a job's payload to a command. Text is run by the shell, and a JSON list is the argument vector.
+def interpreter_of(payload: str) -> list[str]:
+    """The program that runs a text under every runner. No file is executed, because its folder may forbid that."""
+    named = payload.partition("\n")[0][2:].strip().split(maxsplit=1) if payload.startswith("#!") else []
+    # The job's own PATH may lack bash. Below sshd, bash would read ~/.bashrc.
+    return named or [shutil.which("bash") or "bash", "--norc", "-eo", "pipefail"]
 
-    Raises ValueError for any other payload.
+
+def command_of(payload: str, script: str = "") -> list[str]:
+    """Converts a job's payload to a command. Text is a script, and a JSON list is the argument vector.
+
+    `script` is the file to which the caller writes a payload with a #! line. Raises ValueError for any other payload.
     """
     try:
         value = json.loads(payload)
@@ -34,7 +42,7 @@ def command_of(payload: str) -> list[str]:
     if isinstance(value, list) and value and all(type(word) in (str, int, float) for word in value):
         words = [str(word) for word in value]
     elif isinstance(value, (str, bool)) and payload.strip():  # `true` is JSON, but also a command
-        words = ["/bin/sh", "-c", payload]
+        words = [*interpreter_of(payload), *([script] if payload.startswith("#!") else ["-c", payload])]
     else:
         raise ValueError("the payload is not a command: submit a line for the shell, or a list of words")
     if any("\0" in word or len(os.fsencode(word)) > ENVIRONMENT_BYTES_MAX for word in words):

@@ -5,7 +5,7 @@ import stat
 from contextlib import suppress
 from typing import Iterable, Sequence
 
-from raftkv.common.processes import Process
+from raftkv.common.processes import Process, pipe_at
 
 
 def readers_of(writers: Iterable[Process], among: Sequence[Process]) -> list[Process]:
@@ -29,11 +29,3 @@ def input_pipes(pid: int) -> set[str]:
                 if (pipe := pipe_at(path)) and os.lstat(path).st_mode & stat.S_IRUSR:
                     found.add(pipe)
     return found
-
-
-def pipe_at(path: str) -> str | None:
-    """Returns the name of the pipe behind a descriptor. It does not follow the link, because a disk can hang."""
-    with suppress(OSError):
-        if (target := os.readlink(path)).startswith("pipe:"):
-            return target
-    return None

@@ -67,6 +67,8 @@ class Record:
         self.mark = mark
         self._path = directory / f"{mark}.job"
         self.result_path = directory / f"{mark}.result"
+        self.save_path = directory / f"{mark}.save"
+        self.script_path = directory / f"{mark}.script"
 
     def create(self, held: Held) -> int:
         """Creates and locks the file. Returns the descriptor that holds the lock. Raises OSError."""
@@ -105,11 +107,18 @@ class Record:
 
     def result(self) -> str:
         """Returns the content of the job's result file, reading at most one byte more than RESULT_BYTES_MAX."""
-        with suppress(OSError), open(os.open(self.result_path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
-            return (file.read(RESULT_BYTES_MAX + 1) or b"").decode(errors="replace").strip()
-        return ""
+        return _read(self.result_path).decode(errors="replace").strip()
+
+    def save_marks(self) -> bytes:
+        return _read(self.save_path)
 
     def remove(self) -> None:
-        for path in (self.result_path, self._path):
+        for path in (self.result_path, self.save_path, self.script_path, self._path):
             with suppress(OSError):
                 path.unlink()
+
+
+def _read(path: Path) -> bytes:
+    with suppress(OSError), open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+        return file.read(RESULT_BYTES_MAX + 1) or b""
+    return b""

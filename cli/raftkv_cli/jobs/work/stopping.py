@@ -13,11 +13,10 @@ These default rules are frozen, because each change breaks some job. Other jobs 
 import os
 import signal
 import time
-from contextlib import suppress
 from enum import Enum, auto
 from typing import Final, Mapping, NamedTuple, Sequence
 
-from raftkv.common.processes import Process, read_processes
+from raftkv.common.processes import Process, is_shell, read_file, read_processes
 from raftkv_cli.jobs.work.pipes import readers_of
 from raftkv_cli.supervision.supervisor import (
     NEVER,
@@ -31,7 +30,6 @@ from raftkv_cli.supervision.supervisor import (
     send_each,
 )
 
-SHELLS: Final = frozenset(["sh", "ash", "bash", "busybox", "csh", "dash", "fish", "ksh", "mksh", "tcsh", "zsh"])
 WORKER_COMMANDS: Final = (b"\0from multiprocessing.", b"; from multiprocessing.forkserver ", b"/torch_shm_manager\0")
 """Parts of the command lines of the processes that multiprocessing and torch start for a DataLoader."""
 LAUNCHER_WAITS: Final = (b"do_wait", b"pipe_read")
@@ -345,16 +343,3 @@ def is_polling(pid: int) -> bool:
 def is_held_below(pid: int, ancestor: int) -> bool:
     """Whether the process belongs to the COMMAND of a verb such as `raftkv lock`, and the ancestor does not."""
     return len(marks_of(pid)) > len(marks_of(ancestor)) > 0
-
-
-def is_shell(pid: int) -> bool:
-    with suppress(OSError):  # it has exited, or belongs to another user
-        return os.path.basename(os.readlink(f"/proc/{pid}/exe")).removesuffix(" (deleted)") in SHELLS
-    return False
-
-
-def read_file(pid: int, name: str) -> bytes:
-    """Returns a file of the process in /proc, or nothing if it has exited or belongs to another user."""
-    with suppress(OSError), open(f"/proc/{pid}/{name}", "rb") as file:
-        return file.read()
-    return b""

@@ -4,6 +4,7 @@ import asyncio
 import logging
 import os
 import queue
+import shutil
 import signal
 import socket
 import threading
@@ -53,6 +54,8 @@ def work(call: Call, queues: list[str], given: Mapping[str, object]) -> None:
         raise UsageError("--queue is empty")
     if not call.text("--logs"):
         raise UsageError("work needs --logs DIR, the directory for the output of jobs")
+    if not shutil.which("bash"):  # Otherwise this machine would use up the attempts of all jobs.
+        raise Failed("work runs the jobs with bash, which is not on the PATH: install it")
     name = call.text(call.at_most_one("--name", "--worker")) or socket.gethostname()
     worker = f"{name}:{os.getpid()}"
     if not name.isprintable() or len(name.encode()) > NAME_BYTES_MAX - 10:

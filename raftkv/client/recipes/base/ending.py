@@ -13,8 +13,9 @@ The first row that applies counts. A claim that the program has ended itself, as
 | has returned, but its `stoppable` block was stopped | STOPPED | is given back | is given back |
 | has returned | DONE | succeeds | is acknowledged |
 
-To be given back is to be queued again without using an attempt. After an interruption, the claim's block does not wait
-through an outage, because the program has to exit. `sys.exit(0)` counts as a return.
+To be given back is to be queued again without using an attempt. A job with one attempt fails instead, unless it has
+saved (jobs/model/verdict.py). After an interruption, the claim's block does not wait through an outage, because the
+program has to exit. `sys.exit(0)` counts as a return.
 
 Only a claim that the cluster still has can be given back, as after an outage of the whole cluster. Work that lets its
 lease really expire has used its attempt, so it cannot repeat forever.

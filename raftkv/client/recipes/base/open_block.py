@@ -30,7 +30,7 @@ def is_stop(error: BaseException | None) -> bool:
 
 
 def note_save(mark: bytes) -> None:
-    """Tell a launch of `job dispatch` what has become of the save. The file is only on the first node of a job."""
+    """Tell the runner of a job's command what has become of the save. The file is only on the first node of a job."""
     with suppress(KeyError, OSError), open(os.environ[SAVE_FILE_VARIABLE], "ab") as file:
         file.write(mark)
 

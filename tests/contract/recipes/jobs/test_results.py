@@ -2,6 +2,7 @@
 
 import json
 from array import array
+from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from pathlib import Path
@@ -10,6 +11,13 @@ from uuid import UUID
 import pytest
 
 DAY = date(2030, 1, 2)
+NOT_STORED = "raftkv: the result was not stored, because it is too large or cannot be converted to JSON"
+
+
+@dataclass
+class Scores:
+    loss: float
+    seen: set
 
 
 class Array:
@@ -66,10 +74,21 @@ async def test_a_single_value_stays_its_text_without_quotes(stored, result, capl
 @pytest.mark.parametrize(("count", "payload_bytes"), [(200_000, 1), (20_000, 1_000_000), (10**6, 1)])
 async def test_a_job_whose_array_does_not_fit_stays_a_success(stored, count, payload_bytes, caplog):
     result = Array(count)
-    assert await stored(result, "x" * payload_bytes) == repr(result)
+    assert await stored(result, "x" * payload_bytes) == NOT_STORED
     assert count < 10**6 or not result.was_copied
     (warning,) = caplog.messages
     assert "job a " in warning and "too large" in warning
+
+
+@pytest.mark.parametrize("result", ["x" * 2**20, {"text": "x" * 2**20}], ids=["text", "dict"])
+async def test_a_returned_value_that_does_not_fit_leaves_no_part(jobs, result):
+    async def handler(claim):
+        return result
+
+    await jobs.submit("x", job_id="a")
+    await jobs.work(handler, timeout=0)
+    job = await jobs.show("a")
+    assert (job.state, job.result) == ("succeeded", NOT_STORED)
 
 
 async def test_a_label_stays_the_text_by_which_stored_jobs_are_found(jobs):
@@ -81,6 +100,7 @@ async def test_a_label_stays_the_text_by_which_stored_jobs_are_found(jobs):
     ("result", "expected"),
     [
         (array("i", [1, 2]), [1, 2]),
+        (Scores(0.5, {1}), {"loss": 0.5, "seen": [1]}),
         ({"best": Array(), "vector": Array(1536)}, {"best": 7, "vector": [0.125] * 1536}),
         ([(Path("/m"), datetime(2030, 1, 2, tzinfo=UTC)), None], [["/m", "2030-01-02T00:00:00+00:00"], None]),
         ({DAY: Decimal("0.10"), Array(): True}, {"2030-01-02": "0.10", "7": True}),
@@ -98,7 +118,7 @@ CIRCLE.append(CIRCLE)
 @pytest.mark.parametrize(
     ("result", "cause"),
     [
-        ({"seen": {1}}, "set"),
+        ({"model": object()}, "object"),
         ({(1, 2): 3}, "tuple"),
         (Series(1), "Series"),
         ([Sparse(1)], "no storage"),
@@ -106,7 +126,7 @@ CIRCLE.append(CIRCLE)
         (CIRCLE, "recursion"),
     ],
 )
-async def test_any_other_result_stays_its_text_with_a_warning(stored, result, cause, caplog):
-    assert await stored(result) == str(result)
+async def test_any_other_result_leaves_no_part(stored, result, cause, caplog):
+    assert await stored(result) == NOT_STORED
     (warning,) = caplog.messages
     assert "job a " in warning and cause in warning

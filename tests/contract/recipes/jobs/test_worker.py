@@ -94,7 +94,7 @@ def test_a_signal_ends_it_in_an_orderly_way(work, jobs):
 
 def test_a_failure_after_a_signal_gives_the_job_back(work, jobs, caplog):
     """A signal for the process group also ends the children of the handler."""
-    jobs.submit("x", job_id="a", attempts=1)
+    jobs.submit("x", job_id="a", attempts=2)
 
     def handler(claim):
         signal.raise_signal(signal.SIGTERM)

@@ -453,7 +453,7 @@ def test_a_fault_at_each_request_of_a_machine(monkeypatch, fault):
 @in_virtual_time
 async def test_a_stopped_machine_costs_no_attempt_although_its_peer_fails_first(site):
     await with_machines(site, "a", "b")
-    await site.jobs.submit_all([job("x", gpu=8, workers=2, attempts=1)])
+    await site.jobs.submit_all([job("x", gpu=8, workers=2, attempts=2)])
     await site.until(lambda: len(site.running) == 2)
     stopped, peer = (run.started for run in site.running)
     await stopped.announce_stop()
@@ -462,7 +462,8 @@ async def test_a_stopped_machine_costs_no_attempt_although_its_peer_fails_first(
     back = await peer.claim.fail("connection closed by peer")
     assert (back.state, back.attempt, back.failed_on) == ("queued", 0, [])
     await site.until(lambda: len(site.runs) == 4)
-    assert (await site.runs[-1].started.claim.fail("a real failure")).state == "failed"
+    failed = await site.runs[-1].started.claim.fail("a real failure")
+    assert (failed.attempt, failed.error) == (1, "a real failure")
 
 
 @in_virtual_time

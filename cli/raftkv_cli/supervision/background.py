@@ -1,0 +1,167 @@
+"""Finds out whether a job's command has exited while its work still ran in the background. This needs /proc.
+
+`nohup python train.py &` leaves its work behind, whereas `nvidia-smi -l 1 & python train.py` leaves only a helper. A
+leftover counts as work in two cases:
+
+- No program has run to its end beside it, so there is nothing that it could have helped.
+- It goes on computing after the command's exit, as the slower one of two trainings does.
+
+The daemon of a tool is never work. It has a session of its own, and no sign that a shell has started it with &.
+"""
+
+import os
+import signal
+import threading
+from enum import IntEnum
+from typing import Final, Iterator, NamedTuple, Sequence
+
+from raftkv.common.processes import Process, children_of, cpu_seconds_of, is_shell, pipe_at, read_processes
+from raftkv_cli.supervision.stop_report import does_no_work, listed
+from raftkv_cli.supervision.supervisor import NEVER, lease_clock
+
+SMALL_TOOLS: Final = frozenset(
+    ["cat", "date", "free", "grep", "head", "ls", "nvidia-smi", "pgrep", "ps", "sleep", "tail", "tee", "top", "watch"]
+)
+"""A script runs these to pause or to report after it has started its work, and a monitor consists of them."""
+SAMPLE_SECONDS_MIN: Final = 0.005
+SAMPLE_SECONDS_MAX: Final = 0.2
+SAMPLE_SHARE: Final = 0.02
+"""The time between two samples is this share of the time since the start, so that short jobs are seen too."""
+SEEN_MAX: Final = 256
+QUIET_SECONDS: Final = 1.0
+"""A leftover is idle if it has used less than BUSY_CORES for this long."""
+BUSY_CORES: Final = 0.15
+BUSY_SECONDS: Final = 5.0
+"""A helper can compute for this long, because it is still starting or is shutting down."""
+
+
+class Weight(IntEnum):
+    SHELL = 0
+    SMALL_TOOL = 1
+    PROGRAM = 2
+
+
+class Seen(NamedTuple):
+    """A process that a shell of the command has run."""
+
+    at: float
+    """When it was last seen, as a time of `lease_clock`."""
+    weight: Weight
+    path: tuple[int, ...]
+    """The pids of its shells, and its own."""
+
+
+class BackgroundWatch:
+    """Samples what the command with this pid runs. After the command's success, call `is_decided` until it is true."""
+
+    def __init__(self, pid: int) -> None:
+        self.cut_off = ""
+        """The leftovers that are work, in words."""
+        self._pid = pid
+        self._session = next((each.session for each in read_processes([pid])), 0)
+        # A shell makes its background processes ignore SIGQUIT. That shows nothing if the command inherits the same.
+        self._is_quit_ignored = signal.getsignal(signal.SIGQUIT) is signal.SIG_IGN
+        self._seen: dict[int, Seen] = {}
+        self._exited = threading.Event()
+        self._exited_at = NEVER
+        self._measured_at = NEVER
+        self._cpu_seconds: dict[int, float] = {}
+        threading.Thread(target=self._keep_sampling, daemon=True).start()
+
+    def stop_sampling(self) -> None:
+        self._exited.set()
+
+    def is_decided(self, leftovers: Sequence[Process]) -> bool:
+        """Whether `cut_off` is final. `leftovers` has parents before their children.
+
+        One scan is not enough: a process that was forked just before the exit has not started its program yet.
+        """
+        now = lease_clock()
+        trees = [tree for tree in _trees(leftovers) if tree[0].session == self._session or self._is_marked(tree)]
+        work = [tree for tree in trees if not self._has_helped(tree)]
+        if self._exited_at == NEVER:
+            self._exited_at = now
+            self._busy_among(trees, now)
+        elif now >= self._measured_at + QUIET_SECONDS:
+            busy = self._busy_among(trees, now)
+            if work or not busy or now >= self._exited_at + BUSY_SECONDS:
+                self._note(work or busy)
+                return True
+        self._note(work)  # Work that exits by itself now may have failed, and nobody has checked that.
+        return not leftovers
+
+    def _note(self, work: Sequence[Sequence[Process]]) -> None:
+        if work:
+            self.cut_off = listed([f"{each.name} (pid {each.pid})" for each in (max(t, key=_weight) for t in work)])
+
+    def _keep_sampling(self) -> None:
+        began_at, pause = lease_clock(), SAMPLE_SECONDS_MIN
+        while not self._exited.wait(pause):
+            now = lease_clock()  # It is read first, so that no process seems to have run later than it has.
+            for path, weight in _run_by((self._pid,)):
+                self._seen.pop(path[-1], None)
+                self._seen[path[-1]] = Seen(now, weight, path)
+            while len(self._seen) > SEEN_MAX:
+                del self._seen[next(iter(self._seen))]
+            pause = min(max(SAMPLE_SHARE * (now - began_at), SAMPLE_SECONDS_MIN), SAMPLE_SECONDS_MAX)
+
+    def _is_marked(self, tree: Sequence[Process]) -> bool:
+        """Whether a shell has certainly started these processes with &. The last one of `(a; b) &` has no such sign."""
+        first = tree[0]
+        if first.catches(
+            signal.SIGQUIT
+        ):  # A handler, such as that of `timeout` or `srun`, hides what the shell has set.
+            return first.session == self._session
+        # bash also ignores SIGQUIT for itself, as in `>(...)`.
+        is_substitution = is_shell(first.pid) and _reads_pipe(first)
+        return first.ignores(signal.SIGQUIT) and not (self._is_quit_ignored or is_substitution)
+
+    def _has_helped(self, tree: Sequence[Process]) -> bool:
+        """Whether something at least as weighty has run to its end beside these processes."""
+        first, weight, is_marked = tree[0], max(map(_weight, tree)), self._is_marked(tree)
+        if _reads_pipe(first) and not is_marked:
+            return True
+        started_at = (first.started_ticks + 1) / os.sysconf("SC_CLK_TCK")
+        # A tool may have started it after the last sample. So may a monitor's loop, which leaves its `sleep` behind.
+        if not is_marked or (_weight(first) is Weight.SMALL_TOOL and first.pid not in self._seen):
+            started_at -= 2 * SAMPLE_SECONDS_MAX
+        beside = [seen for seen in self._seen.copy().values() if seen.at >= started_at and seen.weight >= weight]
+        return any(first.pid not in seen.path and not any(read_processes(seen.path)) for seen in beside)
+
+    def _busy_among(self, trees: Sequence[Sequence[Process]], now: float) -> list[Sequence[Process]]:
+        """Returns the trees that have computed since the last call."""
+        before, seconds_min = self._cpu_seconds, BUSY_CORES * (now - self._measured_at)
+        self._cpu_seconds = used = {each.pid: cpu_seconds_of(each.pid) for tree in trees for each in tree}
+        self._measured_at = now
+        return [tree for tree in trees if sum(used[one.pid] - before.get(one.pid, 0) for one in tree) >= seconds_min]
+
+
+def _reads_pipe(process: Process) -> bool:
+    return pipe_at(f"/proc/{process.pid}/fd/0") is not None
+
+
+def _weight(process: Process) -> Weight:
+    if is_shell(process.pid):
+        return Weight.SHELL
+    return Weight.SMALL_TOOL if process.name in SMALL_TOOLS else Weight.PROGRAM
+
+
+def _run_by(path: tuple[int, ...]) -> Iterator[tuple[tuple[int, ...], Weight]]:
+    """Yields the last process of `path` if that is no shell, and otherwise all that it runs."""
+    for process in read_processes(path[-1:]):
+        if (weight := _weight(process)) is Weight.SHELL:
+            for child in children_of(process.pid):
+                yield from _run_by((*path, child))
+        elif not does_no_work(process):  # A shell that is exiting cannot be recognized.
+            yield path, weight
+
+
+def _trees(processes: Sequence[Process]) -> list[list[Process]]:
+    """Groups each orphan with its descendants."""
+    trees: dict[int, list[Process]] = {}
+    root_of: dict[int, int] = {}
+    for each in processes:
+        if not does_no_work(each):
+            root_of[each.pid] = root_of.get(each.parent, each.pid)
+            trees.setdefault(root_of[each.pid], []).append(each)
+    return [*trees.values()]
