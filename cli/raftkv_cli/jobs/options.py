@@ -113,7 +113,9 @@ def duration(text: str) -> float:
         seconds = in_seconds(text)
     except ValueError:
         seconds = 0.0
-    if not 0 < seconds < 10**9:
+    if seconds >= 10**9:
+        raise ValueError("is longer than 31 years: for no limit, leave the option out")
+    if not seconds > 0:
         raise ValueError("is not a duration such as 90, 10m, 2h or 7d")
     return seconds
 

@@ -27,6 +27,7 @@ from raftkv.client.recipes.base.names import nonce
 from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import read
 from raftkv.client.results import KeyValue
+from raftkv.client.sansio.requests import LEASE_TTL_S_MAX
 from raftkv.client.sansio.txn import Get, ModRevision, Put, missing
 from raftkv.errors import LeaseExists, LeaseNotFound, RaftKVError
 from raftkv.jobs.storage.keys import KEEP_TABLE
@@ -68,6 +69,8 @@ async def grant_for(
     """
     value = (nonce() + nonce()).encode()
     lease_id = lease_id_of(key, value)
+    # A sum of valid durations can exceed the longest TTL, and so can a duration that version 0.10.0 has stored.
+    seconds = min(seconds, LEASE_TTL_S_MAX)
     with suppress(LeaseExists):  # etcd raises this for a retry if the answer to the first try was lost
         await reserve.grant(kv, seconds, lease_id, ends_work=ends_work, holds=holds)
     return OwnLease(lease_id, Put(key, value, lease=lease_id))
@@ -107,7 +110,7 @@ async def remaining_s(kv: ClientOperations, lease: int) -> float | None:
 
 def rounded_keep_s(keep_s: float) -> float:
     """Round a time up to the next step of KEEP_STEPS, because a cluster allows only a limited number of leases."""
-    keep_s = max(keep_s, KEEP_S_MIN)
+    keep_s = min(max(keep_s, KEEP_S_MIN), LEASE_TTL_S_MAX)
     step_s = 2.0 ** math.floor(math.log2(keep_s)) / KEEP_STEPS
     return math.ceil(keep_s / step_s) * step_s
 
