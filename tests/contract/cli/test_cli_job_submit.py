@@ -74,21 +74,40 @@ def test_a_name_that_two_people_have_used_changes_only_the_jobs_of_one(as_user, 
     assert states() == {"speech": "cancelled", "vision": "cancelled"}
 
 
-def test_the_sweep_of_one_colleague_is_changed_by_its_name(as_user, recording_cluster):
+def test_the_sweep_of_a_colleague_is_changed_only_by_its_label(as_user, recording_cluster):
     as_user("ann", "submit", "--sweep", "lr", stdin=b"speech\n")
     assert mentions(as_user("bob", "submit", "--sweep", "lr", stdin=b"speech\n").stderr, "'lr'", "ann")
     code, _, said = as_user("bob", "submit", "--sweep", "lr", "--here", stdin=b"speech\n")
     assert code == 1 and mentions(said, "invalid_request", "ann")
-    for who, action, states, facts in [
-        ("bob", "cancel", ["cancelled"], ["'lr'", "ann", "raftkv job retry --sweep lr"]),
-        ("bob", "retry", ["queued"], []),
-        ("ann", "cancel", ["cancelled"], []),
-        ("bob", "remove", [], ["'lr'", "ann"]),
+    for action, before, after in [
+        ("cancel", "queued", ["cancelled"]),
+        ("retry", "cancelled", ["queued"]),
+        ("unblock", "queued", ["queued"]),
+        ("cancel", "queued", ["cancelled"]),
+        ("remove", "cancelled", []),
     ]:
-        code, _, said = as_user(who, action, "--sweep", "lr")
-        assert (code, [job.state for job in recording_cluster.kv.jobs("jobs").list()]) == (0, states)
-        assert mentions(said, *facts) if facts else said == ""
-        assert action == "cancel" or "retry" not in said
+        code, _, said = as_user("bob", action, "--sweep", "lr")
+        assert (code, [job.state for job in recording_cluster.kv.jobs("jobs").list()]) == (1, [before])
+        assert mentions(said, "'lr'", "ann", "--label sweep=lr")
+        as_user("bob", action, "--label", "sweep=lr")
+        assert [job.state for job in recording_cluster.kv.jobs("jobs").list()] == after
+
+
+def test_a_repeated_remove_leaves_the_jobs_of_a_colleague(as_user, recording_cluster):
+    jobs = recording_cluster.kv.jobs("jobs")
+    for name in ("ann", "bob"):
+        as_user(name, "submit", "--sweep", "lr", "--tenant", f"team-{name}", stdin=name.encode())
+    jobs.change_all("cancel", labels={"sweep": "lr"})
+    assert [as_user("ann", "remove", "--sweep", "lr").code for _ in range(2)] == [0, 1]
+    assert [job.payload for job in jobs.list()] == ["bob"]
+    assert as_user("ann", "remove", "--sweep", "lr", "--owner", "team-bob").code == 0
+    assert jobs.list() == []
+
+
+def test_a_sweep_from_python_is_changed_by_its_name(as_user, recording_cluster):
+    recording_cluster.kv.jobs("jobs").submit("x", job_id="a", labels={"sweep": "lr"})
+    for action in ("cancel", "remove"):
+        assert as_user("ann", action, "--sweep", "lr") == (0, b"a\n", "")
 
 
 def test_the_id_of_a_colleague_and_the_options_of_sbatch_are_named(as_user, recording_cluster):

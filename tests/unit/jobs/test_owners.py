@@ -7,7 +7,7 @@ import pytest
 from raftkv import NewJob
 from raftkv.client.results import KeyValue
 from raftkv.errors import InvalidRequest
-from raftkv.jobs.model.job import DOCUMENT_BYTES_MAX, HISTORY_MAX, SHORT_HISTORY, unpack_job
+from raftkv.jobs.model.job import DOCUMENT_BYTES_MAX, HISTORY_MAX, NO_WORKER, SHORT_HISTORY, Job, run_of, unpack_job
 from tests.unit.jobs.user_queues import jobs_of
 
 
@@ -66,3 +66,12 @@ async def test_the_names_are_checked_and_belong_to_the_arguments(jobs, option):
     assert await jobs.submit("x", job_id="a", **{option: "one"}) == job
     with pytest.raises(InvalidRequest, match="other arguments"):
         await jobs.submit("x", job_id="a", **{option: "two"})
+
+
+def test_a_long_history_and_a_run_keep_the_local_account():
+    job = Job("a", "x", every=60.0).submitted("host:1")
+    job.history[0]["account"] = "ann"
+    for _ in range(HISTORY_MAX):
+        job = job.cancelled("host:2").retried("host:2")
+    assert len(job.history) == HISTORY_MAX
+    assert job.history[0]["account"] == run_of(job, NO_WORKER).history[0]["account"] == "ann"
