@@ -13,18 +13,19 @@ would take twice as long.
 
 import os
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Final, Iterable, Iterator, NamedTuple, Sequence
 
 from raftkv.client.recipes.base.adapter import is_blocking, runtime_of
 from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.base.operations import ClientOperations
-from raftkv.client.results import TxnResult
+from raftkv.client.results import KeyValue, TxnResult
 from raftkv.client.sansio.outcome import mark_partial
 from raftkv.client.sansio.txn import Compare, Operation, Put, Value, exists, missing, nested
 from raftkv.common.limits import DEFAULT_LIMITS, KIB
 from raftkv.errors import (
     InvalidRequest,
+    JobNotFound,
     PermissionDenied,
     RaftKVError,
     RequestTooLarge,
@@ -48,7 +49,7 @@ from raftkv.jobs.model.label_entries import is_label_entry, labels_of
 from raftkv.jobs.model.options import NewJob, Payload, plain_job, text_if_plain
 from raftkv.jobs.older_clients.marks import marked
 from raftkv.jobs.queries.summary import no_job_has
-from raftkv.jobs.storage import label_waits
+from raftkv.jobs.storage import expired, label_waits
 from raftkv.jobs.storage.dependencies import (
     check_chain,
     read_dependencies,
@@ -58,7 +59,7 @@ from raftkv.jobs.storage.dependencies import (
 from raftkv.jobs.storage.entries import entry_changes
 from raftkv.jobs.storage.keys import COUNTER_KEY
 from raftkv.jobs.storage.kinds import QueuedKinds
-from raftkv.jobs.storage.search import hints_for_any, search
+from raftkv.jobs.storage.search import hints_for, hints_for_any, search
 from raftkv.jobs.storage.table import Change, JobTable, batches
 
 ROOT_ROLE: Final = "root"
@@ -227,19 +228,34 @@ class Submitter:
             return {}
         states: dict[str, dict[str, str]] = {entry: {} for entry in labels}
 
-        def add(job: Job | None) -> None:
-            for entry, wanted in labels.items():
-                if job is not None and not job.is_recurring and not is_excluded(job, None, wanted):
+        oldest = {entry: expired.Oldest() for entry in labels}
+
+        def has_labels(entry: str, job: Job) -> bool:
+            return not job.is_recurring and not is_excluded(job, None, labels[entry])
+
+        def add(job: Job | None, document: KeyValue | None = None) -> None:
+            for entry in labels:
+                if job is not None and has_labels(entry, job):
                     states[entry][job.id] = job.state
+                    if document is not None:
+                        oldest[entry].add(job, document)
 
         async for documents in search(table, hints_for_any(labels.values())):
             for document in documents:
-                add(table.job_of(document))
+                add(table.job_of(document), document)
+        recorded = {
+            entry: await expired.counted(table, hints_for(labels[entry]), partial(has_labels, entry), oldest[entry])
+            for entry in {each for job in jobs for each in job.needs if each in labels}
+        }
         awaited: dict[int, dict[str, list[str]]] = {}
         for place, job in enumerate(jobs):
             for entry in filter(is_label_entry, job.waits_for):
                 if not states[entry]:
                     raise no_job_has(labels[entry])
+                if entry in job.needs:
+                    _refuse_expired(
+                        [one for one in recorded[entry] if one.id not in states[entry] and one.id != job.id]
+                    )
                 ids = [other for other, state in states[entry].items() if state != SUCCEEDED and other != job.id]
                 awaited.setdefault(place, {})[entry] = ids
             add(job)
@@ -413,6 +429,16 @@ class Submitter:
         if not call.is_plain:
             call.stored.update((job.id, job) for job in await recheck_dependencies(self._table, written))
             await self._kinds.on_submitted(written)
+
+
+def _refuse_expired(needed: Sequence[Job]) -> None:
+    """Raise JobNotFound if a job would need these jobs, which have expired without success."""
+    if needed:
+        others = f" (and {len(needed) - 1} more)" * (len(needed) > 1)
+        raise JobNotFound(
+            f"job {needed[0].id!r}{others} has the needed labels, but is {needed[0].state} and no longer kept: "
+            "submit it again with the same id, or `remove` it to do without it"
+        )
 
 
 def _jobs_of(batch: Iterable[_Group]) -> list[Job]:

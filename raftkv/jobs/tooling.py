@@ -3,7 +3,7 @@
 The functions that send requests block, and take the queue or the claim of a blocking client.
 """
 
-from typing import Any, AsyncIterator, Callable, Coroutine, Iterator, Mapping, Protocol, Sequence
+from typing import Any, Callable, Coroutine, Iterator, Mapping, Protocol, Sequence
 
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.adapter import iterate, run
@@ -83,13 +83,7 @@ def change_where(
     owner: str | None = None,
 ) -> Sequence[str]:
     """Like `change_all`, but skip the jobs for which `is_chosen` is false. Raises RaftKVError."""
-
-    async def chosen() -> AsyncIterator[Job]:
-        async for job in jobs._async.scan(state=state, labels=labels, owner=owner):
-            if is_chosen(job):
-                yield job
-
-    return run(jobs._async._change_chosen(action, chosen))
+    return run(jobs._async._change_chosen(action, is_chosen, state, labels, owner))
 
 
 def expect_worker_back(jobs: BlockingJobs, job_id: str, token: Revision) -> None:

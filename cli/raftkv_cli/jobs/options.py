@@ -140,11 +140,16 @@ def bytes_of(text: str) -> bytes:
     return text.encode("utf-8", "surrogateescape")
 
 
+def command_line(call: Call, *words: str) -> str:
+    """A `raftkv job` command for the call's queue, in backquotes for a message."""
+    queue = ["--queue", call.text("--queue")] if "--queue" in call.options else []
+    return f"`{shlex.join(['raftkv', 'job', *words, *queue])}`"
+
+
 def run_again(call: Call, *which: str) -> str:
     """A hint for messages, with the `raftkv job retry` command line. `which` is an id, or an option and its value."""
-    queue = ["--queue", call.text("--queue")] if "--queue" in call.options else []
     what = "it" if len(which) == 1 else "those without success"
-    return f"`{shlex.join(['raftkv', 'job', 'retry', *which, *queue])}` runs {what} again"
+    return f"{command_line(call, 'retry', *which)} runs {what} again"
 
 
 def show_state(call: Call, job: Job) -> None:

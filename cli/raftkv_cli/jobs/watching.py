@@ -9,7 +9,7 @@ from typing import Final, Iterator
 
 from raftkv.api.blocking.jobs import Jobs
 from raftkv.errors import JobState, NotAcquired, RaftKVError
-from raftkv.jobs.model.job import QUEUED, RUNNING, SUBMITTED
+from raftkv.jobs.model.job import CANCELLED, FAILED, QUEUED, RUNNING, SUBMITTED, TIMED_OUT
 from raftkv.jobs.queries.summary import JobSummary
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
@@ -23,6 +23,7 @@ from raftkv_cli.jobs.options import (
     SWEEP,
     bytes_of,
     check_succeeded,
+    command_line,
     jobs_of,
     labels,
     pairs,
@@ -117,9 +118,17 @@ def wait_all(call: Call, chosen: dict[str, str]) -> None:
         why.append(f"{summary.blocked} cannot start, because a job that they need has ended without success")
     if summary.unknown:
         why.append(f"{summary.unknown} were removed during an outage, so their end is not known")
-    if summary.failed or summary.timed_out or summary.cancelled:
-        is_sweep = LABEL.name not in call.options
-        why.append(run_again(call, *(("--sweep", chosen["sweep"]) if is_sweep else ("--label", pairs(chosen)))))
+    which = ("--label", pairs(chosen)) if LABEL.name in call.options else ("--sweep", chosen["sweep"])
+    if summary.failed + summary.timed_out + summary.cancelled > summary.removed:
+        why.append(run_again(call, *which))
+    if summary.removed:
+        again = "the sweep again" if "sweep" in chosen else "them again with the same ids"
+        states = [state for state in (FAILED, TIMED_OUT, CANCELLED) if getattr(summary, state)]
+        removals = " and ".join(command_line(call, "remove", *which, "--state", state) for state in states)
+        why.append(
+            f"{summary.removed} of them {'is' if summary.removed == 1 else 'are'} no longer kept and cannot be "
+            f"retried: submit {again}, or stop counting them with {removals}"
+        )
     raise Failed("; ".join(why))
 
 
@@ -129,8 +138,10 @@ WAIT_FOR_JOBS = Action(
     (ID._replace(required=False),),
     (QUEUE, SWEEP, LABEL, WAIT, CONFLICT),
     "On a terminal, it says on stderr why the job has not started. "
-    "With --sweep or --label, it waits for all such jobs, and shows the progress. Exit code 1: a job has not "
-    "succeeded. Exit code 3: there is no such job. Exit code 4: a job has not finished within --wait.",
+    "With --sweep or --label, it waits for all such jobs, and shows the progress. A job without success still "
+    "counts after --keep-failed or --keep has removed it, until you submit it again or remove it. "
+    "Exit code 1: a job has not succeeded. "
+    "Exit code 3: there is no such job. Exit code 4: a job has not finished within --wait.",
     examples=(
         ("raftkv job wait run-7 --wait 2h && ./start.sh", "only if the job succeeds within two hours"),
         ("raftkv job wait --sweep lr", "exit code 0 if all have succeeded"),

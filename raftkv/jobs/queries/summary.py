@@ -1,6 +1,7 @@
 """Counts jobs by state, and waits until all jobs with some labels have finished.
 
 The wait reads the jobs once and then follows their changes, so it knows how a job has finished even after its removal.
+Of the jobs that had expired before, it counts those without success (storage/expired.py).
 Once one of them has dependencies, it also tracks which jobs of the whole queue wait for others and which have finished
 without success. From that it can tell, without reading them again, when the remaining jobs are blocked.
 """
@@ -27,7 +28,7 @@ from raftkv.jobs.model.job import (
     is_excluded,
 )
 from raftkv.jobs.model.label_entries import is_label_entry
-from raftkv.jobs.storage import label_waits
+from raftkv.jobs.storage import expired, label_waits
 from raftkv.jobs.storage.keys import DOCUMENT_TABLE
 from raftkv.jobs.storage.label_waits import LabelWait
 from raftkv.jobs.storage.search import hints_for, search
@@ -54,6 +55,8 @@ class JobSummary:
         cancelled: Jobs that were cancelled.
         blocked: Jobs that cannot start, because a job that they need has finished without success.
         unknown: Jobs that were removed before `wait_all` could see how they had finished, as during an outage.
+        removed: How many of the failed, timed-out and cancelled jobs no longer exist, as after `keep_failed`. They
+            cannot be retried, but submitting them again with the same ids runs them.
     """
 
     submitted: int = 0
@@ -65,6 +68,7 @@ class JobSummary:
     cancelled: int = 0
     blocked: int = 0
     unknown: int = 0
+    removed: int = 0
 
     @property
     def total(self) -> int:
@@ -93,12 +97,18 @@ class _Waiting(NamedTuple):
 class Progress:
     """Tracks the states of the jobs that `is_chosen` selects in a queue."""
 
-    def __init__(self, table: JobTable, is_chosen: Callable[[Job], bool], hints: Hints) -> None:
+    def __init__(
+        self, table: JobTable, is_chosen: Callable[[Job], bool], hints: Hints, *, counts_expired: bool = False
+    ) -> None:
         """`hints` match the document of every chosen job, so that most other documents need not be read."""
         self._table = table
         self._documents = table.prefix + DOCUMENT_TABLE
         self._is_chosen = is_chosen
         self._hints = hints
+        self._counts_expired = counts_expired
+        self._oldest = expired.Oldest()
+        self._removed: set[str] = set()
+        """The chosen jobs that have finished without success, and no longer exist."""
         self._needs_others = False
         """Whether a chosen job has waited for dependencies. Until then, the other jobs cannot block one."""
         self._knows_others = not hints
@@ -118,7 +128,8 @@ class Progress:
         """Whether a job may have become blocked since the last check."""
 
     def summary(self, blocked: int = 0) -> JobSummary:
-        return JobSummary(**{**self._counts, SUBMITTED: self._counts[SUBMITTED] - blocked, "blocked": blocked})
+        counts = {**self._counts, SUBMITTED: self._counts[SUBMITTED] - blocked}
+        return JobSummary(**counts, blocked=blocked, removed=len(self._removed))
 
     async def read(self) -> Revision:
         """Read the jobs, and return the revision. Raises Compacted."""
@@ -128,8 +139,17 @@ class Progress:
             gone -= {self._note(document) for document in documents}
         for job_id in gone:
             self._note_removal(job_id)
+        if self._counts_expired:
+            await self._read_expired(revision)
         await self._read_others(revision)
         return revision
+
+    async def _read_expired(self, revision: Revision) -> None:
+        """Count the chosen jobs that have expired without success. Raises Compacted."""
+        for job in await expired.counted(self._table, self._hints, self._is_chosen, self._oldest, revision):
+            if self._chosen.get(job.id, UNKNOWN) == UNKNOWN:
+                self._set_state(job.id, job.state)
+                self._removed.add(job.id)
 
     async def _read_others(self, revision: Revision) -> None:
         """Read the rest of the queue, if it has begun to matter. Raises Compacted."""
@@ -198,6 +218,8 @@ class Progress:
             self._has_changed = True
         if self._is_chosen(job):
             self._set_state(job_id, job.state)
+            self._removed.discard(job_id)
+            self._oldest.add(job, document)
             self._needs_others |= job_id in self._waiting
         else:
             self._note_gone(job_id)  # a chosen job may have been removed, and its id reused by this one
@@ -211,6 +233,8 @@ class Progress:
         """Handle a job that is gone. If it was chosen and its outcome was not seen, count it as unknown."""
         if job_id in self._chosen and self._chosen[job_id] not in ENDED:
             self._set_state(job_id, UNKNOWN)
+        elif self._chosen.get(job_id) in RETRYABLE:
+            self._removed.add(job_id)
 
     def _set_state(self, job_id: str, state: str) -> None:
         if job_id in self._chosen:
@@ -300,8 +324,10 @@ class Progress:
 
 
 def _progress_of(table: JobTable, labels: Mapping[str, str], owner: str | None = None) -> Progress:
-    hints = hints_for(labels, owner)
-    return Progress(table, lambda job: not job.is_recurring and not is_excluded(job, None, labels, owner), hints)
+    def is_chosen(job: Job) -> bool:
+        return not job.is_recurring and not is_excluded(job, None, labels, owner)
+
+    return Progress(table, is_chosen, hints_for(labels, owner), counts_expired=bool(labels))
 
 
 async def summarize(table: JobTable, labels: Mapping[str, str], owner: str | None) -> JobSummary:

@@ -33,7 +33,7 @@ from raftkv.jobs.model.job import (
 )
 from raftkv.jobs.model.label_entries import is_label_entry
 from raftkv.jobs.model.resources import DEMAND
-from raftkv.jobs.storage import label_waits
+from raftkv.jobs.storage import expired, label_waits
 from raftkv.jobs.storage.keys import (
     ANY_END,
     CRON_ENTRY,
@@ -88,6 +88,8 @@ def entries(job: Job) -> dict[bytes, tuple[bytes, float]]:
         sweep, seconds = sweep_name(job), counted_s(job)
         found[counted_prefix(b"", sweep) + name] = EXPIRES if seconds else b"", seconds
         found[UNCHECKED_TABLE + sweep + b"/" + name] = str(job.max_failures).encode(), 0
+    if record := expired.record_of(job):
+        found[expired.record_name(job.id)] = record, 0
     if job.starts:
         found[DELAYED_TABLE + delay_name(job)] = INDEXED, 0
     if job.cron and job.follows_cron:
@@ -119,6 +121,12 @@ def entry_changes(prefix: bytes, old: Job | None, new: Job | None, leases: Mappi
             operations.append(Put(prefix + key, value, lease=leases[seconds] if seconds else 0))
     if old is None and new and new.max_failures:  # the failure of an expired job with this id may still count
         operations.append(Delete(counted_prefix(prefix, sweep_name(new)) + new.id.encode()))
+    # An existing job overrides the record of an earlier job with its id. That record must not count again afterwards.
+    leaving = old if new is None else new if new.labels and new.kept_s else None
+    if leaving and leaving.labels:
+        name = expired.record_name(leaving.id)
+        if name not in before and name not in after:
+            operations.append(Delete(prefix + name))
     return operations
 
 

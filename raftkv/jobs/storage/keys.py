@@ -18,6 +18,7 @@ No other file spells the name of a table or of a key. entries.py says which of t
 | `is/STATE/ORDER/ID`, `is/indexed` | the job is submitted, has failed, has timed out or was cancelled: see entries.py and older_clients/indexes.py |
 | `is/needing/`, `is/scanned` | the queued jobs by the resources that they need: see entries.py, needs_index.py and kinds.py |
 | `raftkv.awaited/`, `raftkv.followed/`, `raftkv.failed/`, `raftkv.sweeps/` | the jobs that a job waits for by label (label_waits.py), the failed jobs of a sweep (sweep_failures.py), and what the upkeep has to check for both |
+| `raftkv.expired/ID`, `raftkv.pruned` | the job has labels, has finished without success, and expires; and when such records were last pruned: see expired.py |
 | `n` | the last order number that was given to a job |
 | `paused` | the queue is paused, so no job starts |
 | `bell`, `tended`, `k/`, `v/`, `f/`, `a/` | see idle_workers.py, upkeep/settling.py, leases.py and worker/registry.py |
@@ -73,6 +74,7 @@ NEEDS_TABLE: Final = b"is/needing/"
 AWAITED_TABLE: Final = b"raftkv.awaited/"
 FOLLOWED_TABLE: Final = b"raftkv.followed/"
 SWEEP_FAILURE_TABLE: Final = b"raftkv.failed/"
+EXPIRED_TABLE: Final = b"raftkv.expired/"
 SWEEP_TABLE: Final = b"raftkv.sweeps/"
 UNCHECKED_TABLE: Final = b"raftkv.sweeps/failed/"
 LABEL_WAIT_TABLE: Final = b"raftkv.sweeps/waiting/"
@@ -87,6 +89,7 @@ DISPATCHER_TABLE: Final = b"raftkv.dispatchers/"
 
 COUNTER_KEY: Final = b"n"
 LAST_UPKEEP_KEY: Final = b"tended"
+LAST_PRUNING_KEY: Final = b"raftkv.pruned"
 STATE_CHECKPOINT_KEY: Final = b"is/indexed"
 NEEDS_CHECKPOINT_KEY: Final = b"is/scanned"
 CRON_TIMER_KEY: Final = b"raftkv.cron/timer"

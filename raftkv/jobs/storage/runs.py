@@ -10,7 +10,7 @@ from typing import NamedTuple, Sequence
 from raftkv.client.recipes.base.paging import pages, read
 from raftkv.client.sansio.txn import Compare, Delete, Get, ModRevision, Operation, Put
 from raftkv.errors import JobState
-from raftkv.jobs.model.job import NO_WORKER, Job, as_id
+from raftkv.jobs.model.job import Job, as_id, recurring_id
 from raftkv.jobs.storage.keys import AT_WORK_TABLE
 from raftkv.jobs.storage.table import Change, JobTable
 
@@ -59,12 +59,6 @@ async def read_runs(table: JobTable, job_id: str, last: int) -> Runs:
     stopping = sorted(at_work.difference(run.id for run in unfinished))
     none_retried = ModRevision(key) == (retried.kvs[0].mod_revision if retried.kvs else 0)
     return Runs(last, unfinished, stopping, none_retried, [Delete(key)] if retried.kvs else [])
-
-
-def recurring_id(job: Job) -> str:
-    """The id of the recurring job that a run was made of, or "" if the job is no run."""
-    job_id, _, number = job.id.rpartition(".")
-    return job_id if number.isdigit() and job.history and job.history[0].get("who") == NO_WORKER else ""
 
 
 async def retry_change(table: JobTable, job: Job, retried: Job) -> Change:

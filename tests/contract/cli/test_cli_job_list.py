@@ -105,3 +105,18 @@ def test_jobs_are_listed_from_the_newest_and_since_a_time(cli, recording_cluster
     assert ids("--since 2999-01-31T23:30") == ids("--active --since 2999-01-31T23:30Z") == ""
     for line in ("--since yesterday", "--since 2026-13-01", "--summary --since 1h", "--active --newest-first"):
         assert cli("job", "list", *line.split()).code == 2
+
+
+def test_a_wait_says_what_to_do_about_a_failure_that_is_no_longer_kept(cli, recording_cluster):
+    cli("job", "submit", "--sweep", "lr", "--attempts", "1", "--keep-failed", "1h", stdin=b"true\nfalse\n")
+    kv = recording_cluster.kv
+    with kv.jobs("jobs") as jobs:
+        jobs.claim(0).complete()
+        failed = jobs.claim(0).fail("no")
+    assert mentions(cli("job", "wait", "--sweep", "lr").stderr, "raftkv job retry --sweep lr")
+    kv.lease_revoke(kv.get_kv(f"jobs/j/{failed.id}").lease)
+    code, _, said = cli("job", "wait", "--sweep", "lr")
+    assert code == 1 and "job retry" not in said
+    assert mentions(said, "submit the sweep again", "raftkv job remove --sweep lr --state failed")
+    assert cli("job", "remove", "--sweep", "lr", "--state", "failed").stdout.decode() == f"{failed.id}\n"
+    assert cli("job", "wait", "--sweep", "lr").code == 0
