@@ -313,14 +313,14 @@ LIST = Action(
             convert=past_time,
         ),
         Option("--newest-first", "begin with the job that was submitted last"),
-        Option("--after", "the page after the job with this id, which must still exist; '' for the first page", "ID"),
+        Option("--after", "the page after the job with this id, which must still exist", "ID"),
         Option("--limit", "print only the first NUMBER jobs", "NUMBER", convert=integer_at_least(1)),
         Option("--summary", "print only how many jobs are in each state"),
     ),
     description="Without --active, it lists the jobs of one queue, by default the oldest first. On a terminal, it "
     "adds how long each job has run and its result, where they fit. --label, --sweep, "
     "--owner and --state succeeded have no index: the cluster searches the jobs until --limit or --since ends that. "
-    "With --after, the jobs come in the order in which they were stored. So pages that begin with --after '' skip no "
+    "With --limit or --after, the jobs come in the order in which they were stored. So pages skip no "
     "job while others submit, or after an import. With --state, a job that enters the state meanwhile can be missing.",
     examples=(
         ("raftkv job list --active", "what runs, since when and where, and why the others wait"),

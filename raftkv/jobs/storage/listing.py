@@ -40,7 +40,7 @@ from raftkv.jobs.storage.keys import (
 )
 from raftkv.jobs.storage.reading import DOCUMENTS_READ
 from raftkv.jobs.storage.search import hints_for, search
-from raftkv.jobs.storage.selection import Selection, order_of, placed, submitted_at
+from raftkv.jobs.storage.selection import Cursor, Selection, order_of, placed, submitted_at
 from raftkv.jobs.storage.table import JobTable
 from raftkv.wire.commands import Command, prefix_range_end
 from raftkv.wire.hints import may_match
@@ -79,6 +79,8 @@ class Listing:
 
     async def select(self, wanted: Selection, limit: int) -> list[Job]:
         """The first `limit` jobs of a selection (0 means all). Each of them can be continued after."""
+        if limit and wanted.cursor is None:
+            wanted = wanted._replace(cursor=Cursor(wanted.newest_first))
         if wanted.newest_first:
             found = await self._last(wanted, limit)
         elif wanted.since != -inf:
@@ -363,9 +365,7 @@ class Listing:
     async def _first_created(self, wanted: Selection, limit: int) -> list[Job] | None:
         """Find the first jobs by the create revisions of their documents. Returns None if reading all jobs is cheaper.
 
-        The jobs of a batch share a create revision, so only revisions that were read completely count. Concurrent
-        submissions can be stored in a different order than their order numbers. So a list that is sorted by number
-        continues the search until OVERLAP_JOBS further jobs all have later numbers.
+        The jobs of a batch share a create revision, so only revisions that were read completely count.
         """
         table = self._table
         (counted,) = await read(table.kv, Range(prefix=self._documents, count_only=True))
@@ -379,10 +379,7 @@ class Listing:
             last = documents.kvs[-1].create_revision if documents.more else None
             complete = [kv for kv in documents.kvs if kv.create_revision != last]
             found = self._with_earliest(found, complete, wanted, limit)
-            if last is None:
-                return found
-            further = documents.kvs[-OVERLAP_JOBS:]
-            if len(found) == limit and (wanted.cursor or all(order_of(kv) > found[-1].order for kv in further)):
+            if last is None or len(found) == limit:
                 return found
             if not complete and (page_jobs == PAGE_JOBS or len(documents.kvs) < page_jobs):
                 break  # this revision has more jobs than one answer can hold
@@ -396,7 +393,7 @@ class Listing:
         """
         hints = [*hints_for(wanted.labels, wanted.owner), [(wanted.state or "").encode()]]
         candidates = [kv for kv in documents if may_match(kv.value, hints) and not wanted.is_covered(kv)]
-        candidates.sort(key=lambda kv: (kv.create_revision if wanted.cursor else 0, order_of(kv)))
+        candidates.sort(key=lambda kv: (kv.create_revision, order_of(kv)))
         jobs = filter(wanted.matches, filter(None, map(self._job_of, candidates)))
         # A job that was removed and submitted again between two pages appears twice, so deduplicate by id.
         return wanted.first_of({job.id: job for job in (*found, *islice(jobs, limit))}.values(), limit)

@@ -1,11 +1,11 @@
 """Which jobs a list has, in which order, and where its next page begins.
 
 A submitter reserves order numbers before it stores its jobs, so a job can appear behind a reader that has passed its
-number. Further pages therefore follow the order in which the jobs were stored: by create revision, then by number.
+number. Pages therefore follow the order in which the jobs were stored: by create revision, then by number.
 A list of a state with an index follows the numbers, because jobs enter a state at any place anyway.
 
-A list without `after` is sorted by number, as programs expect. So its last job alone does not tell which jobs it has
-left out. A Cursor that does is noted for each listed job.
+A list with neither `limit` nor `after` is no page, and is sorted by number, as programs expect. So one of its jobs
+alone does not tell which jobs came before it. A Cursor that does is noted for each listed job.
 """
 
 import re
@@ -31,7 +31,8 @@ _ORDER: Final = re.compile(rb', "order": (\d{1,20}), "owners": \[')
 class Cursor(NamedTuple):
     """The jobs that earlier pages have covered: those up to the place `passed`, and those of the first page.
 
-    The first page had the jobs up to the place `first_page_end` whose numbers go up to `first_page_order`.
+    The latter matters only if the first page was the beginning of a list that is sorted by number.
+    It had the jobs up to the place `first_page_end` whose numbers go up to `first_page_order`.
     """
 
     newest_first: bool
@@ -160,7 +161,7 @@ def placed(job: Job | None, document: KeyValue) -> Job | None:
 
 
 def before_all_jobs() -> Job:
-    """The `after` for a first page in the order of storing. Only such a page can be continued after a bare id."""
+    """The `after` that stands for an empty cursor: the list is in the order of storing, even without a limit."""
     job = Job("", "")
     _add_note(job, 0).cursor = Cursor(newest_first=False)
     return job

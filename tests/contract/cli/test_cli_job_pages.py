@@ -20,7 +20,7 @@ def test_pages_in_both_directions(cli, recording_cluster):
 
 
 @pytest.mark.slow
-def test_a_limit_keeps_the_order_of_submission_when_jobs_were_stored_in_another(cli, recording_cluster):
+def test_the_first_page_has_the_order_of_the_others_when_jobs_were_imported(cli, recording_cluster):
     def ids(*options):
         return "".join(job["id"] for job in cli("job", "list", *options, "-o", "json").document)
 
@@ -31,11 +31,13 @@ def test_a_limit_keeps_the_order_of_submission_when_jobs_were_stored_in_another(
     cli("del", "jobs/", "--prefix")
     for line in lines:
         assert cli("import", stdin=line).code == 0
-    assert (ids(), ids("--limit", "2"), ids("--limit", "9")) == ("ebdac", "eb", "ebdac")
-    listed = ""
-    while page := ids("--limit", "2", "--after", listed[-1:]):
-        listed += page
-    assert sorted(listed) == list("abcde")
+    assert ids() == "ebdac"
+    for options, expected in (((), "abcde"), (("--newest-first",), "edcba")):
+        listed = ids("--limit", "2", *options)
+        assert listed == ids("--limit", "2", "--after", "", *options)
+        while page := ids("--limit", "2", "--after", listed[-1], *options):
+            listed += page
+        assert listed == expected
 
 
 def test_a_page_needs_a_stored_job_and_a_plain_list(cli, recording_cluster):
