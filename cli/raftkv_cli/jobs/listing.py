@@ -4,32 +4,36 @@ from collections import defaultdict
 from contextlib import suppress
 from dataclasses import asdict
 from datetime import datetime
-from itertools import takewhile
+from heapq import merge
+from itertools import islice, takewhile
 from time import time
-from typing import Any, Sequence
+from typing import Any, Iterable, Sequence
 
 from raftkv.api.blocking.jobs import Jobs
 from raftkv.client.recipes.base.adapter import blocking, run
 from raftkv.common.durations import plain_number
 from raftkv.errors import PermissionDenied, RaftKVError
 from raftkv.jobs import tooling
-from raftkv.jobs.model.job import QUEUED, RUNNING, SUBMITTED, Job, State, machine_of, without_header
+from raftkv.jobs.model.job import QUEUED, RUNNING, SUBMITTED, Job, State, machine_of, quoted_queues, without_header
 from raftkv.jobs.model.resources import user_resources
 from raftkv.jobs.model.run_time import run_seconds
 from raftkv.jobs.queries.explain import ITS_TURN, advice_on_silent, why_not_queued
-from raftkv.jobs.queries.machine_search import machines_by_queue
+from raftkv.jobs.queries.machine_search import queues_with_jobs
 from raftkv.jobs.queries.measured_use import uses_of, why_unmeasured
+from raftkv.jobs.storage.selection import submitted_at
 from raftkv_cli.call import Call
 from raftkv_cli.jobs import sweep
 from raftkv_cli.jobs.options import (
     FILTERS,
     ID,
+    LISTED_QUEUES,
     QUEUE,
     filters,
+    is_queue,
     jobs_of,
     labels,
     pairs,
-    queue_of,
+    queues_of,
     run_again,
     submitted_by,
 )
@@ -45,11 +49,11 @@ from raftkv_cli.output import (
     write_message,
     write_table,
 )
-from raftkv_cli.spec import Action, Option, UsageError, age, integer_at_least
+from raftkv_cli.spec import Action, Failed, Option, UsageError, age, integer_at_least
 
 ACTIVE_STATES: tuple[State, ...] = (RUNNING, QUEUED, SUBMITTED)
 ACTIVE_HEADINGS = ("queue", "id", "state", "owner", "time", "machine", "resources", "why", "command")
-TERMINAL_HEADINGS = ("id", "state", "attempt", "time", "worker", "progress", "result", "payload", "owner")
+TERMINAL_HEADINGS = ("queue", "id", "state", "attempt", "time", "worker", "progress", "result", "payload", "owner")
 ALWAYS = ("id", "state", "attempt", "payload")
 NEEDED_WIDTH_MAX = 20
 """A long cell, such as a command, is cut to this many characters before the time or the result is left out."""
@@ -59,44 +63,102 @@ REASONS_SHOWN_MAX = 3
 
 
 def list_(call: Call) -> None:
+    call.at_most_one("--queue", "--all-queues")
     if call.at_most_one("--active", "--summary") == "--active":
         call.at_most_one("--active", "--newest-first")
         call.at_most_one("--active", "--after")
         list_active(call)
-        return
-    if call.flag("--summary"):
+    elif call.flag("--summary"):
         for option in ("--state", "--limit", "--since", "--newest-first", "--after"):
             call.at_most_one("--summary", option)
-        summary = jobs_of(call).summary(labels=labels(call), owner=call.options.get("--owner"))
-        line = sweep.with_bar(summary) if terminal_width() else sweep.summary_line(summary)
-        call.show(sweep.summary_document(summary), line)
-        return
-    jobs = jobs_of(call)
-    found = jobs.list(
-        **filters(call),
-        limit=call.number("--limit"),
-        since=submitted_since(call),
-        newest_first=call.flag("--newest-first"),
-        after=tooling.page_start(jobs, call.text("--after")) if "--after" in call.options else None,
-    )
+        list_summaries(call)
+    else:
+        list_jobs(call)
+
+
+def listed_queues(call: Call) -> Sequence[bytes]:
+    """The queues that the options name. Raises Failed if --all-queues cannot find all, and UsageError."""
+    if call.flag("--all-queues"):
+        try:
+            return all_queues(call)
+        except PermissionDenied:
+            raise Failed("this login cannot search for queues: name them with --queue A,B") from None
+    queues = queues_of(call)
+    if len(queues) > 1:
+        for queue in queues:
+            if not is_queue(call, queue):
+                write_message("job", f"warning: there is no queue {readable(queue)!r} that you may read")
+    return queues
+
+
+def all_queues(call: Call) -> list[bytes]:
+    return [prefix[:-1] for prefix in run(queues_with_jobs(blocking(call.client)))]
+
+
+def shows_queues(call: Call, queues: Sequence[bytes]) -> bool:
+    """Whether the output names the queues. With --all-queues, its form does not depend on how many there are."""
+    return len(queues) > 1 or call.flag("--all-queues")
+
+
+def list_summaries(call: Call) -> None:
+    queues, chosen, owner = listed_queues(call), labels(call), call.options.get("--owner")
+    summaries = [(readable(queue), call.client.jobs(queue).summary(labels=chosen, owner=owner)) for queue in queues]
+    line_of = sweep.with_bar if terminal_width() else sweep.summary_line
+    if shows_queues(call, queues):
+        documents = [{"queue": queue} | sweep.summary_document(summary) for queue, summary in summaries]
+        call.show(documents, table=(("queue", "jobs"), [(queue, line_of(summary)) for queue, summary in summaries]))
+    else:
+        _, summary = summaries[0]
+        call.show(sweep.summary_document(summary), line_of(summary))
+
+
+def list_jobs(call: Call) -> None:
+    queues = listed_queues(call)
+    has_queues = shows_queues(call, queues)
+    if has_queues and "--after" in call.options:
+        raise UsageError("--after continues the list of one queue: name only that one with --queue")
+    limit, is_newest_first, since = call.number("--limit"), call.flag("--newest-first"), submitted_since(call)
+    lists = []
+    for queue in queues:
+        jobs = call.client.jobs(queue)
+        after = tooling.page_start(jobs, call.text("--after")) if "--after" in call.options else None
+        listed = jobs.list(**filters(call), limit=limit, since=since, newest_first=is_newest_first, after=after)
+        lists.append([(queue, job) for job in listed])
+    # The queues share no order numbers. A merge by time keeps the order within each of them.
+    found = [*islice(merge(*lists, key=lambda one: submitted_at(one[1]), reverse=is_newest_first), limit or None)]
     if not found and "--owner" in call.options and not call.user_name:
         write_message(
             call.verb,
             "without a login, --owner matches the --tenant that a job was submitted with; it matches the submitter's "
             "local account only with --active",
         )
-    headings = ("id", "state", "attempt", "worker", "progress", "payload")
-    documents = (asdict(job) | {"owner": job.owner} for job in found)
-    if call.output != "json" and terminal_width():
-        write_for_people(found, is_sweep="sweep" in (labels(call) or ()))
-        say_what_holds_up(jobs, found)
-    elif any(job.owner for job in found):  # the last column, so that scripts find the others where they were
-        call.show(documents, table=((*headings, "owner"), ((*table_row(job), job.owner) for job in found)))
-    else:
-        call.show(documents, table=(headings, map(table_row, found)))
+    names = [readable(queue) for queue, _ in found] if has_queues else None
+    if call.output == "json" or not terminal_width():
+        write_for_programs(call, [job for _, job in found], names)
+        return
+    write_for_people([job for _, job in found], names, is_sweep="sweep" in (labels(call) or ()))
+    for queue in dict.fromkeys(queue for queue, _ in found):
+        where = f"queue {readable(queue)!r}: " * has_queues
+        say_what_holds_up(call.client.jobs(queue), [job for own, job in found if own == queue], where)
+    if not found and not call.options.keys() & {"--queue", "--all-queues", "--after"}:
+        searched = quoted_queues([*map(readable, queues)])
+        write_message("job", f"no such job in {searched}; --all-queues also searches the other queues")
 
 
-def write_for_people(jobs: Sequence[Job], *, is_sweep: bool) -> None:
+def write_for_programs(call: Call, jobs: Sequence[Job], queues: Sequence[str] | None) -> None:
+    """Writes the list as JSON, or for a pipe. `queues` has the queue of each job, if that is to be shown."""
+    headings: tuple[str, ...] = ("id", "state", "attempt", "worker", "progress", "payload")
+    documents = (asdict(job) | {"owner": job.owner} for job in jobs)
+    rows: Iterable[tuple[str, ...]] = map(table_row, jobs)
+    if any(job.owner for job in jobs):  # the last column, so that scripts find the others where they were
+        headings, rows = (*headings, "owner"), ((*table_row(job), job.owner) for job in jobs)
+    if queues is not None:
+        documents = (document | {"queue": queue} for queue, document in zip(queues, documents, strict=True))
+        headings, rows = ("queue", *headings), ((queue, *row) for queue, row in zip(queues, rows, strict=True))
+    call.show(documents, table=(headings, rows))
+
+
+def write_for_people(jobs: Sequence[Job], queues: Sequence[str] | None, *, is_sweep: bool) -> None:
     """Writes the list on a terminal: with each job's time and result, and without the columns that no job fills.
 
     The commands of a sweep would be cut where they differ, so their common part is written once, above the table.
@@ -111,19 +173,19 @@ def write_for_people(jobs: Sequence[Job], *, is_sweep: bool) -> None:
         common, payloads = asyncio.run(differences(payloads))
         if common:
             write_line(f"each payload is: {common}")
-    for job, payload in zip(jobs, payloads, strict=True):
+    for queue, job, payload in zip(queues or [""] * len(jobs), jobs, payloads, strict=True):
         job_id, state, attempt, worker, progress, _ = table_row(job)
         if job.logs and job.link.startswith("/") and job.state != SUBMITTED:
             progress = job.progress  # The long path of Slurm's output is not needed, because `job logs` prints that.
         took = "" if (seconds := run_seconds(job, now)) is None else elapsed(seconds)
         result = (job.result or (job.error if job.has_ended else ""))[: 2 * CELL_CHARACTERS_MAX].strip()
-        rows.append((job_id, state, attempt, took, worker, progress, result, payload, job.owner))
+        rows.append((queue, job_id, state, attempt, took, worker, progress, result, payload, job.owner))
     kept = [place for place, name in enumerate(TERMINAL_HEADINGS) if name in ALWAYS or any(row[place] for row in rows)]
     headings, *cells = ([row[place] for place in kept] for row in (TERMINAL_HEADINGS, *rows))
     write_table(headings, cells, optional=("time", "result"), needed_width_max=NEEDED_WIDTH_MAX)
 
 
-def say_what_holds_up(jobs: Jobs, listed: Sequence[Job]) -> None:
+def say_what_holds_up(jobs: Jobs, listed: Sequence[Job], where: str) -> None:
     """Names the obstacles below the table, whose states look the same after a runner or a dependency has failed."""
     active = [job for state in (RUNNING, SUBMITTED, QUEUED) for job in listed if job.state == state]
     by_reason: dict[str, list[str]] = defaultdict(list)
@@ -132,7 +194,7 @@ def say_what_holds_up(jobs: Jobs, listed: Sequence[Job]) -> None:
             if not why.endswith(ITS_TURN):
                 by_reason[why].append(job_id)
     for why, (first, *others) in [*by_reason.items()][:REASONS_SHOWN_MAX]:
-        write_message("job", f"{first}{' and others' if others else ''}: {why}")
+        write_message("job", f"{where}{first}{' and others' if others else ''}: {why}")
     if len(by_reason) > REASONS_SHOWN_MAX:
         write_message("job", "`raftkv job list --active` has the reasons of all jobs")
 
@@ -193,12 +255,12 @@ def list_active(call: Call) -> None:
 
 
 def active_queues(call: Call) -> Sequence[bytes]:
-    """The queue of --queue, or else all that the user may read."""
-    if "--queue" not in call.options:
+    """The queues of --queue, or else all that the user may read."""
+    if not call.options.keys() & {"--queue", "--all-queues"}:
         with suppress(PermissionDenied):
-            return [prefix[:-1] for prefix in run(machines_by_queue(blocking(call.client)))]
+            return all_queues(call)
         write_message("job", "this login cannot search for queues, so only the default one is listed")
-    return [queue_of(call)]
+    return listed_queues(call)
 
 
 def shown_owner(job: Job) -> str:
@@ -303,8 +365,9 @@ LIST = Action(
     list_,
     "list jobs; with --active, what runs and waits in all queues",
     options=(
-        Option("--active", "the jobs that have not finished, in all queues that you may read unless --queue names one"),
-        QUEUE,
+        Option("--active", "the jobs that have not finished, in all queues that you may read unless --queue is given"),
+        LISTED_QUEUES,
+        Option("--all-queues", "list the jobs of all queues that you may read"),
         *FILTERS,
         Option(
             "--since",
@@ -317,7 +380,8 @@ LIST = Action(
         Option("--limit", "print only the first NUMBER jobs", "NUMBER", convert=integer_at_least(1)),
         Option("--summary", "print only how many jobs are in each state"),
     ),
-    description="Without --active, it lists the jobs of one queue, by default the oldest first. On a terminal, it "
+    description="Without --active, it lists the oldest jobs first by default. With several queues, it also "
+    "prints the queue of each job, and --limit applies to all of them together. On a terminal, it "
     "adds how long each job has run and its result, where they fit. --label, --sweep, "
     "--owner and --state succeeded have no index: the cluster searches the jobs until --limit or --since ends that. "
     "With --limit or --after, the jobs come in the order in which they were stored. So pages skip no "
@@ -325,6 +389,7 @@ LIST = Action(
     examples=(
         ("raftkv job list --active", "what runs, since when and where, and why the others wait"),
         ("raftkv job list --sweep lr --state failed", "the jobs of a sweep that have failed"),
+        ("raftkv job list --all-queues --state failed", "the failed jobs of all queues"),
         ("raftkv job list --newest-first --limit 20 --owner ann --since 7d", "her latest jobs of the last week"),
     ),
 )

@@ -1,13 +1,11 @@
 """`raftkv job workers`, `drain`, `reinstate` and `declare-gone`: the machines of a queue."""
 
-import os
 import sys
 from contextlib import suppress
 from typing import Any, Final, Iterable, Mapping, NamedTuple, Sequence
 
 from raftkv.api.blocking.jobs import Jobs
 from raftkv.client.recipes.base.adapter import blocking, run
-from raftkv.client.recipes.base.idle_workers import WAKE_UP_KEY
 from raftkv.client.recipes.base.names import prefix_of
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.sansio.debug_log import warn
@@ -28,24 +26,17 @@ from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
 from raftkv_cli.exit_codes import Failed
 from raftkv_cli.holds.waiting import WAIT
-from raftkv_cli.jobs.options import QUEUE, WORKER, queue_of
+from raftkv_cli.jobs.options import QUEUE, WORKER, queue_of, queues_of
 from raftkv_cli.jobs.submit_checks import why_queue_is_doubtful
 from raftkv_cli.output import is_terminal, readable, write_message
-from raftkv_cli.spec import Action, Argument, Option, UsageError
+from raftkv_cli.spec import Action, Argument, Option
 
 MACHINES_NAMED_MAX: Final = 5
 
 
 def named_queues(call: Call) -> list[bytes]:
     """The key prefixes of the queues in `--queue A,B`, or an empty list without the option. Raises UsageError."""
-    if "--queue" not in call.options:
-        return []
-    names = [call.key("--queue")]
-    if b"," in names[0] and not is_queue(call, names[0]):  # the name of one queue can have a comma, too
-        names = [os.fsencode(part) for part in dict.fromkeys(call.parts("--queue"))]
-    if not names or not all(names):
-        raise UsageError("--queue has an empty name")
-    return [prefix_of(name) for name in names]
+    return [prefix_of(name) for name in queues_of(call)] if "--queue" in call.options else []
 
 
 def jobs_at(call: Call, prefix: bytes) -> Jobs:
@@ -58,12 +49,6 @@ def listed(prefixes: Iterable[bytes]) -> str:
 
 def in_words(prefixes: Iterable[bytes]) -> str:
     return quoted_queues([readable(prefix[:-1]) for prefix in prefixes])
-
-
-def is_queue(call: Call, name: bytes) -> bool:
-    with suppress(PermissionDenied):
-        return call.client.get(name + b"/" + WAKE_UP_KEY) is not None
-    return False
 
 
 def only_listing(machine: str, named: Sequence[bytes], queues: Mapping[bytes, QueueMachines]) -> set[bytes]:

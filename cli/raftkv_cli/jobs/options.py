@@ -3,16 +3,20 @@
 import getpass
 import os
 import shlex
+from contextlib import suppress
 from dataclasses import asdict
 from typing import Any, Mapping
 
 from raftkv.api.blocking.jobs import Jobs
 from raftkv.client.options import variable
+from raftkv.client.recipes.base.adapter import blocking, run
+from raftkv.client.recipes.base.names import prefix_of
 from raftkv.common.durations import plain_number
 from raftkv.errors import PermissionDenied
 from raftkv.jobs.model.job import NAME_BYTES_MAX, Job
 from raftkv_cli.call import Call
 from raftkv_cli.holds.holding import TTL_SECONDS
+from raftkv_cli.output import readable
 from raftkv_cli.spec import Action, Argument, Failed, OneOf, Option, UsageError, in_seconds, integer_at_least
 
 PRIORITY = integer_at_least(-(10**9), 10**9)
@@ -23,6 +27,7 @@ REPORTS = ("heartbeat", "complete", "fail", "nack")
 
 ID = Argument("ID", "id of the job")
 QUEUE = Option("--queue", "name of the job queue (RAFTKV_QUEUE, default jobs)", "NAME")
+LISTED_QUEUES = QUEUE._replace(help="names of the job queues to list (RAFTKV_QUEUE, default jobs)", metavar="NAME,...")
 WORKER = Option("--worker", "name of this process in the history of jobs (default host:pid)", "NAME")
 LABEL = Option("--label", "all jobs with these labels", "NAME=VALUE,...")
 SWEEP = Option("--sweep", "all jobs of this sweep, which have the label sweep=NAME", "NAME", if_repeated="refuse")
@@ -44,11 +49,37 @@ def queue_of(call: Call) -> bytes:
     return call.key("--queue", "" if "--queue" in call.options else default_queue(call))
 
 
-def with_queue_advice(action: Action) -> Action:
-    """The action, with advice for a user who has named no queue and is refused in the default one."""
+def queues_of(call: Call) -> list[bytes]:
+    """The names of the call's queues, which are separated by commas. Raises UsageError and RaftKVError."""
+    given = queue_of(call)
+    if b"," not in given or is_queue(call, given):  # a program can have given one queue a name with a comma
+        return [given]
+    names = [*dict.fromkeys(name.strip() for name in given.split(b","))]
+    if not all(names):
+        raise UsageError("--queue has an empty name: write A,B")
+    return names
 
-    def run(call: Call) -> int | None:
+
+def is_queue(call: Call, name: bytes) -> bool:
+    """Whether this queue exists, and the user may read it. Raises RaftKVError."""
+    from raftkv.jobs.queries.usage_report import is_known_queue
+
+    with suppress(PermissionDenied):
+        return run(is_known_queue(blocking(call.client), prefix_of(name)))
+    return False
+
+
+def with_queue_advice(action: Action) -> Action:
+    """The action, with advice for a user who is refused in the default queue, or has named several in place of one."""
+
+    def run_with_advice(call: Call) -> int | None:
         assert action.run is not None, "every action has a function"
+        if QUEUE in action.options and queues_of(call) != [queue_of(call)]:
+            source = "--queue" if "--queue" in call.options else "RAFTKV_QUEUE"
+            raise UsageError(
+                f"{call.arguments['ACTION']} takes one queue, but {source} has the list {readable(queue_of(call))!r}: "
+                "name one of them with --queue"
+            )
         try:
             return action.run(call)
         except PermissionDenied as error:
@@ -58,7 +89,9 @@ def with_queue_advice(action: Action) -> Action:
             error.args = (f"{error.message}; {advice}",)
             raise
 
-    return action._replace(run=run) if QUEUE in action.options else action
+    return (
+        action._replace(run=run_with_advice) if QUEUE in action.options or LISTED_QUEUES in action.options else action
+    )
 
 
 def jobs_of(call: Call) -> Jobs:

@@ -1,4 +1,4 @@
-"""Finds the queues that a machine works for, in order to drain it. Each queue knows only its own workers."""
+"""Finds the queues that have jobs, and those that a machine works for. Each queue knows only its own workers."""
 
 from contextlib import suppress
 from typing import NamedTuple
@@ -9,7 +9,7 @@ from raftkv.client.recipes.base.paging import page, pages, read
 from raftkv.client.recipes.queue_search import find_prefixes
 from raftkv.errors import PermissionDenied
 from raftkv.jobs.placement.dispatchers import read_dispatched_machines
-from raftkv.jobs.storage.keys import DISPATCHER_TABLE, DOCUMENT_TABLE, MACHINE_FAILURE_TABLE, WORKER_TABLE
+from raftkv.jobs.storage.keys import COUNTER_KEY, DISPATCHER_TABLE, DOCUMENT_TABLE, MACHINE_FAILURE_TABLE, WORKER_TABLE
 from raftkv.jobs.storage.table import JobTable
 from raftkv.jobs.worker.drain import read_drained
 from raftkv.jobs.worker.failing_machines import failures_in
@@ -58,6 +58,21 @@ async def machines_by_queue(kv: ClientOperations) -> dict[bytes, QueueMachines]:
     for prefix in await find_prefixes(kv, WAKE_UP_KEY, WORKER_TABLE, DISPATCHER_TABLE):
         with suppress(PermissionDenied):
             machines = await machines_of(kv, prefix)
-            if machines.known or (await read(kv, page(prefix + DOCUMENT_TABLE, limit=1, keys_only=True)))[0].kvs:
+            if machines.known or await _has_jobs(kv, prefix):
                 found[prefix] = machines
     return found
+
+
+async def queues_with_jobs(kv: ClientOperations) -> list[bytes]:
+    """The sorted prefixes of the queues that have a job and that the user may read. Raises as `find_prefixes` does."""
+    found = []
+    # A queue whose jobs have never been queued has a counter, but no wake-up key.
+    for prefix in await find_prefixes(kv, WAKE_UP_KEY, COUNTER_KEY):
+        with suppress(PermissionDenied):
+            if await _has_jobs(kv, prefix):
+                found.append(prefix)
+    return found
+
+
+async def _has_jobs(kv: ClientOperations, prefix: bytes) -> bool:
+    return bool((await read(kv, page(prefix + DOCUMENT_TABLE, limit=1, keys_only=True)))[0].kvs)

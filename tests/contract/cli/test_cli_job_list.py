@@ -120,3 +120,61 @@ def test_a_wait_says_what_to_do_about_a_failure_that_is_no_longer_kept(cli, reco
     assert mentions(said, "submit the sweep again", "raftkv job remove --sweep lr --state failed")
     assert cli("job", "remove", "--sweep", "lr", "--state", "failed").stdout.decode() == f"{failed.id}\n"
     assert cli("job", "wait", "--sweep", "lr").code == 0
+
+
+@pytest.fixture
+def three_queues(recording_cluster):
+    """Queue a has a failed job, b a queued one, and team/c one on hold. None has a worker."""
+    kv = recording_cluster.kv
+    kv.queue("items").put("not a job")
+    with kv.jobs("a") as jobs:
+        jobs.submit("x", job_id="broken")
+        jobs.claim(0).fail("no", retry=False)
+    kv.jobs("b").submit("x", job_id="next")
+    kv.jobs("team/c").submit("x", job_id="held", hold=True)
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("--queue a,b", ["a broken", "b next"]),
+        ("--queue a --queue b --state failed", ["a broken"]),
+        ("--queue b,a --newest-first --limit 1", ["b next"]),
+        ("--queue a,b --active", ["b next"]),
+        ("--all-queues", ["a broken", "b next", "team/c held"]),
+        ("--all-queues --state failed", ["a broken"]),
+        ("--all-queues --active", ["b next", "team/c held"]),
+    ],
+)
+def test_several_queues_are_listed(cli, three_queues, line, expected):
+    documents = cli("job", "list", *line.split(), "-o", "json").document
+    for listed in (documents, rows_of(cli("job", "list", *line.split()).stdout)):
+        assert [f"{one['queue']} {one['id']}" for one in listed] == expected
+
+
+def test_several_queues_have_a_summary_each(cli, three_queues):
+    summaries = cli("job", "list", "--queue", "a,b", "--summary", "-o", "json").document
+    assert [(one["queue"], one["failed"], one["queued"]) for one in summaries] == [("a", 1, 0), ("b", 0, 1)]
+    assert [row["queue"] for row in rows_of(cli("job", "list", "--all-queues", "--summary").stdout)][-1] == "team/c"
+    assert "queue" not in cli("job", "list", "--queue", "a", "--summary", "-o", "json").document
+
+
+def test_a_list_names_an_unknown_queue_and_has_pages_only_for_one(cli, three_queues):
+    assert mentions(cli("job", "list", "--queue", "a,tpyo").stderr, "tpyo")
+    for line in ("--queue a,b --after next", "--all-queues --after next", "--all-queues --queue a", "--queue a,"):
+        assert cli("job", "list", *line.split()).code == 2
+
+
+@pytest.mark.parametrize("line", ["submit x", "show next", "cancel --state queued", "pause", "workers", "watch"])
+def test_an_action_for_one_queue_refuses_a_list(cli, recording_cluster, monkeypatch, line):
+    code, _, said = cli("job", *line.split(), "--queue", "a,b")
+    assert code == 2 and mentions(said, "one queue", "a,b")
+    monkeypatch.setenv("RAFTKV_QUEUE", "a,b")
+    assert mentions(cli("job", *line.split()).stderr, "one queue", "RAFTKV_QUEUE")
+
+
+def test_an_existing_queue_can_have_a_comma_in_its_name(cli, recording_cluster):
+    recording_cluster.kv.jobs("a,b").submit("x", job_id="held", hold=True)
+    (listed,) = cli("job", "list", "--queue", "a,b", "-o", "json").document
+    assert listed["id"] == "held" and "queue" not in listed
+    assert cli("job", "cancel", "held", "--queue", "a,b").code == 0

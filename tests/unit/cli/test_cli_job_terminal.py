@@ -117,3 +117,22 @@ def test_the_lists_name_a_dependency_that_has_failed(listed, cli, recording_clus
     assert [why in line for line in listed(0, "--active")[1:]] == [True, False]
     listed(80)
     assert cli("job", "list").stderr == f"raftkv job: fold: {why}\n"
+
+
+def test_an_empty_list_names_its_queue_and_the_option_for_all(cli, listed):
+    assert listed(200, "--all-queues")[0].split()[:2] == ["QUEUE", "ID"]
+    said = cli("job", "list", "--state", "failed").stderr
+    assert "'jobs'" in said and "--all-queues" in said
+    assert cli("job", "list", "--state", "failed", "--all-queues").stderr == ""
+    listed(0)
+    assert cli("job", "list", "--state", "failed").stderr == ""
+
+
+def test_all_queues_prints_nothing_if_it_cannot_search(cli, listed, monkeypatch):
+    async def refuse(kv):
+        raise listing.PermissionDenied("no")
+
+    monkeypatch.setattr(listing, "queues_with_jobs", refuse)
+    for options in ((), ("--active",), ("--summary",)):
+        code, printed, said = cli("job", "list", "--all-queues", *options)
+        assert (code, printed, "--queue A,B" in said) == (1, b"", True)
