@@ -13,7 +13,7 @@ from typing import Any, Callable, Mapping, Sequence
 from raftkv import JobSummary
 from raftkv.api.blocking.jobs import Jobs
 from raftkv.errors import RaftKVError
-from raftkv_cli.jobs import shell_lines
+from raftkv_cli.jobs.scripts import shell_lines
 from raftkv_cli.output import is_terminal, shortened, write_message
 from raftkv_cli.spec import Failed
 

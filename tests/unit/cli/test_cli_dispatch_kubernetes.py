@@ -16,9 +16,10 @@ import pytest
 from raftkv.jobs.model.job import Job
 from raftkv_cli.jobs.dispatch import kubectl as kubectl_module
 from raftkv_cli.jobs.dispatch import kubernetes, pod_events
-from raftkv_cli.jobs.dispatch.executor import Avoided, ExecutorError, Unusable
+from raftkv_cli.jobs.dispatch.executor import Avoided, ExecutorError
 from raftkv_cli.jobs.dispatch.kubernetes import Json, Kubernetes, launch_id_for
 from raftkv_cli.jobs.dispatch.pod_status import cause_of, is_unreachable, state_of
+from raftkv_cli.jobs.scripts.unusable import Unusable
 
 SCOPE = "0123abcd"
 JOB = Job("fit", "true", order=7)

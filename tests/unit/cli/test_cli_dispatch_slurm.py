@@ -13,9 +13,10 @@ import pytest
 from raftkv.jobs.model.job import Job
 from raftkv_cli.connection.command_endpoints import CommandEndpoints
 from raftkv_cli.jobs.dispatch import slurm, squeue
-from raftkv_cli.jobs.dispatch.directives import given_line
-from raftkv_cli.jobs.dispatch.executor import Avoided, ExecutorError, Site, Unusable, digest
+from raftkv_cli.jobs.dispatch.executor import Avoided, ExecutorError, Site, digest
 from raftkv_cli.jobs.dispatch.slurm import Slurm
+from raftkv_cli.jobs.scripts.directives import given_line
+from raftkv_cli.jobs.scripts.unusable import Unusable
 from tests.support.moves import endpoints_of, move
 
 SCOPE = "0123abcd"

@@ -14,21 +14,12 @@ from raftkv.jobs.model.job import Job
 from raftkv.jobs.model.resources import user_resources
 from raftkv.jobs.placement.dispatchers import link_to_pod
 from raftkv_cli.jobs.dispatch import pod_status
-from raftkv_cli.jobs.dispatch.executor import (
-    Assignment,
-    Avoided,
-    Demand,
-    ExecutorError,
-    Site,
-    Unusable,
-    check_script,
-    claim_words,
-    digest,
-)
+from raftkv_cli.jobs.dispatch.executor import Assignment, Avoided, Demand, ExecutorError, Site, claim_words, digest
 from raftkv_cli.jobs.dispatch.kubectl import Json, kubectl, request
 from raftkv_cli.jobs.dispatch.pod_events import PodEvents
 from raftkv_cli.jobs.dispatch.rule import Launch
-from raftkv_cli.jobs.dispatch.script_checks import why_only_for_slurm
+from raftkv_cli.jobs.scripts.checks import why_only_for_slurm
+from raftkv_cli.jobs.scripts.unusable import Unusable, check_script
 
 LABEL: Final = "raftkv/dispatcher"
 ANNOTATION: Final = "raftkv/job"

@@ -16,10 +16,11 @@ from raftkv.jobs.model.resources import RUNS_COMMANDS, has_all
 from raftkv.jobs.model.run_ends import UNSAVED_IN_PODS_MAX
 from raftkv.jobs.model.verdict import Event, Stop
 from raftkv.jobs.placement.dispatchers import link_to_pod
-from raftkv_cli.jobs.dispatch import directives, squeue
+from raftkv_cli.jobs.dispatch import squeue
 from raftkv_cli.jobs.dispatch.executor import ExecutorError
 from raftkv_cli.jobs.dispatch.kubernetes import launch_id_for
 from raftkv_cli.jobs.job_command import Run
+from raftkv_cli.jobs.scripts import directives
 from raftkv_cli.jobs.work.launch import torch_variables
 from raftkv_cli.output import write_message
 from raftkv_cli.stop_signals import StopSignals

@@ -10,10 +10,9 @@ from raftkv.common.limits import KIB
 from raftkv.jobs.model.job import Job
 from raftkv.jobs.model.resources import user_resources
 from raftkv.jobs.placement.dispatchers import SLURM, DispatcherRecord, cannot_run
-from raftkv_cli.jobs import shell_lines
-from raftkv_cli.jobs.dispatch import directives
-from raftkv_cli.jobs.dispatch.directives import Directive
-from raftkv_cli.jobs.dispatch.executor import Unusable, check_script
+from raftkv_cli.jobs.scripts import directives, shell_lines
+from raftkv_cli.jobs.scripts.directives import Directive
+from raftkv_cli.jobs.scripts.unusable import Unusable, check_script
 
 HEAD_BYTES: Final = 64 * KIB
 SHELLS: Final = ("bash", "sh", "zsh", "source", ".", "exec", "srun")

@@ -11,7 +11,7 @@ import signal
 from typing import Any, Final, Iterator, Mapping, NamedTuple, Sequence
 
 from raftkv.jobs.model.resources import GPU_MODEL
-from raftkv_cli.jobs.dispatch.executor import Unusable
+from raftkv_cli.jobs.scripts.unusable import Unusable
 
 REFUSED: Final = {
     "array": "only one of its tasks could claim the job; submit a sweep instead",
