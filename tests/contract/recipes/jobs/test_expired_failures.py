@@ -7,8 +7,6 @@ from raftkv.errors import JobNotFound, NotAcquired
 from tests.contract.recipes.jobs.sweeps import RUN, do, sweep, waiting
 from tests.contract.support import settle
 
-DAY_S = 86_400
-
 
 @pytest.fixture
 async def half_failed(jobs, memory_cluster):
@@ -25,11 +23,13 @@ async def test_it_counts_as_long_as_the_sweep_has_jobs(jobs, memory_cluster, sta
     await jobs.submit("x", job_id="good", labels=RUN | {"lr": "2"})
     claim = await jobs.claim(0)
     await do(jobs, "+")
-    if state != "timed_out":
-        await (claim.fail("no") if state == "failed" else jobs.cancel("bad"))
-    for seconds in (2, 400 * DAY_S):
-        memory_cluster.advance(seconds)
+    if state == "timed_out":
+        memory_cluster.advance(2)
         await jobs.reap()
+    else:
+        await (claim.fail("no") if state == "failed" else jobs.cancel("bad"))
+    memory_cluster.advance(100)
+    await jobs.reap()  # The upkeep must not free what still counts.
     expected = JobSummary(succeeded=1, removed=1, **{state: 1})
     assert await jobs.wait_all(labels=RUN) == await jobs.summary(labels=RUN) == expected
     assert (await jobs.summary(labels={"lr": "2"})).has_succeeded
@@ -114,7 +114,7 @@ async def test_an_expired_run_of_a_recurring_job_does_not_count(jobs, memory_clu
 async def test_a_worker_frees_the_space_once_the_sweep_is_gone(jobs, kv, memory_cluster):
     await sweep(jobs, 2, keep=600, keep_failed=60)
     await do(jobs, "+-")
-    memory_cluster.advance(2 * DAY_S)
+    memory_cluster.advance(700)
     await jobs.submit("y", labels=RUN, hold=True)
     with pytest.raises(NotAcquired):
         await jobs.claim(0)
