@@ -13,6 +13,9 @@ pytestmark = pytest.mark.integration
 TRAIN = f"{sys.executable} -S -c 'import time; time.sleep(60)'"
 BRIEF = f"{sys.executable} -S -c 'import time; time.sleep(1)'"
 BUSY = f"{sys.executable} -S -c 'while True: pass'"
+CRASH = f"""{sys.executable} -S -c 'import os, time
+while not os.path.exists("exited") or time.time() < os.path.getmtime("exited") + 3: pass
+os._exit(1)'"""
 TOOL = f"""{sys.executable} -S -c 'import subprocess, time
 subprocess.Popen(["tail", "-f", "/dev/null"], start_new_session=True)'"""
 CUT_OFF = {
@@ -25,6 +28,8 @@ CUT_OFF = {
     "function": f"train() {{ {TRAIN}; true; }}; {BRIEF}; train & true",
     "beside-a-monitor": f"{TRAIN} & {TRAIN} & sleep 0.2",
     "slower-of-two": f"{BUSY} & {BRIEF}",
+    "brief-step": f"{TRAIN} & sleep 1; {sys.executable} -S -c pass; git --version",
+    "crashes-late": f"{CRASH} & {BRIEF}; touch exited",
 }
 DONE = {
     "monitor": f"{TRAIN} & {BRIEF}",

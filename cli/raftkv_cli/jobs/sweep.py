@@ -39,6 +39,8 @@ def commands_in(text: str) -> list[str]:
             continue
         if (len(line) - len(line.rstrip("\\"))) % 2:
             raise Failed(f"line {number} ends with a backslash, but each line is a job: write the command in one line")
+        if line.endswith((" &&", " ||", " |")):
+            raise Failed(f"line {number} continues in the next one, but each line is a job: join the two")
         commands.append(line)
     return commands
 
@@ -48,6 +50,7 @@ def refuse_script(lines: Sequence[str]) -> None:
     doubtful, has_work = "", False
     for line in lines:
         commands = shell_lines.commands_of(line) if shell_lines.MAY_BE_NO_JOB.match(line) else []
+        commands = shell_lines.without_companions(commands)
         if commands and commands[0][:1] in shell_lines.BLOCK_WORDS:
             raise Failed(
                 f"{shortened(line)!r} is part of a loop or condition, but each line is a job: let the script print "

@@ -3,7 +3,7 @@
 `nohup python train.py &` leaves its work behind, whereas `nvidia-smi -l 1 & python train.py` leaves only a helper. A
 leftover counts as work in two cases:
 
-- No program has run to its end beside it, so there is nothing that it could have helped.
+- No program has run beside it for a while and to its end, so there is nothing that it could have helped.
 - It goes on computing after the command's exit, as the slower one of two trainings does.
 
 The daemon of a tool is never work. It has a session of its own, and no sign that a shell has started it with &.
@@ -13,7 +13,7 @@ import os
 import signal
 import threading
 from enum import IntEnum
-from typing import Final, Iterator, NamedTuple, Sequence
+from typing import Final, Iterable, Iterator, NamedTuple, Sequence
 
 from raftkv.common.processes import Process, children_of, cpu_seconds_of, is_shell, pipe_at, read_processes
 from raftkv_cli.supervision.stop_report import does_no_work, listed
@@ -28,9 +28,15 @@ SAMPLE_SECONDS_MAX: Final = 0.2
 SAMPLE_SHARE: Final = 0.02
 """The time between two samples is this share of the time since the start, so that short jobs are seen too."""
 SEEN_MAX: Final = 256
+SIGNALLED: Final = 128
+BESIDE_SECONDS_MIN: Final = 0.4
+"""A briefer program, such as `git log` or `xargs`, is no work that another program could have helped."""
 QUIET_SECONDS: Final = 1.0
-"""A leftover is idle if it has used less than BUSY_CORES for this long."""
-BUSY_CORES: Final = 0.15
+"""A leftover is idle if it has used less than its limit of cores for this long."""
+BUSY_CORES: Final = 0.03
+"""This is low, because a training may mostly wait for its data."""
+TOOL_BUSY_CORES: Final = 0.15
+"""The limit for small tools, and for what a tool may have started. Those can poll, as the servers of Ray do."""
 BUSY_SECONDS: Final = 5.0
 """A helper can compute for this long, because it is still starting or is shutting down."""
 
@@ -44,8 +50,9 @@ class Weight(IntEnum):
 class Seen(NamedTuple):
     """A process that a shell of the command has run."""
 
+    since: float
     at: float
-    """When it was last seen, as a time of `lease_clock`."""
+    """When it was first and last seen, as times of `lease_clock`."""
     weight: Weight
     path: tuple[int, ...]
     """The pids of its shells, and its own."""
@@ -55,8 +62,9 @@ class BackgroundWatch:
     """Samples what the command with this pid runs. After the command's success, call `is_decided` until it is true."""
 
     def __init__(self, pid: int) -> None:
-        self.cut_off = ""
-        """The leftovers that are work, in words."""
+        self._work = ""
+        self._computing = ""
+        """The leftovers that were found to compute, but may have exited since."""
         self._pid = pid
         self._session = next((each.session for each in read_processes([pid])), 0)
         # A shell makes its background processes ignore SIGQUIT. That shows nothing if the command inherits the same.
@@ -71,8 +79,12 @@ class BackgroundWatch:
     def stop_sampling(self) -> None:
         self._exited.set()
 
+    def cut_off(self, orphan_codes: Iterable[int] = ()) -> str:
+        """The leftovers that are work, in words. One that computes and then fails is no helper that shuts down."""
+        return self._work or (self._computing if any(0 < code < SIGNALLED for code in orphan_codes) else "")
+
     def is_decided(self, leftovers: Sequence[Process]) -> bool:
-        """Whether `cut_off` is final. `leftovers` has parents before their children.
+        """Whether the leftovers can be stopped. `leftovers` has parents before their children.
 
         One scan is not enough: a process that was forked just before the exit has not started its program yet.
         """
@@ -84,23 +96,21 @@ class BackgroundWatch:
             self._busy_among(trees, now)
         elif now >= self._measured_at + QUIET_SECONDS:
             busy = self._busy_among(trees, now)
+            self._computing = _named(busy) or self._computing
             if work or not busy or now >= self._exited_at + BUSY_SECONDS:
-                self._note(work or busy)
+                self._work = _named(work or busy) or self._work
                 return True
-        self._note(work)  # Work that exits by itself now may have failed, and nobody has checked that.
+        # Work that exits by itself now may have failed, and nobody has checked that.
+        self._work = _named(work) or self._work
         return not leftovers
-
-    def _note(self, work: Sequence[Sequence[Process]]) -> None:
-        if work:
-            self.cut_off = listed([f"{each.name} (pid {each.pid})" for each in (max(t, key=_weight) for t in work)])
 
     def _keep_sampling(self) -> None:
         began_at, pause = lease_clock(), SAMPLE_SECONDS_MIN
         while not self._exited.wait(pause):
             now = lease_clock()  # It is read first, so that no process seems to have run later than it has.
             for path, weight in _run_by((self._pid,)):
-                self._seen.pop(path[-1], None)
-                self._seen[path[-1]] = Seen(now, weight, path)
+                before = self._seen.pop(path[-1], None)
+                self._seen[path[-1]] = Seen(before.since if before else now, now, weight, path)
             while len(self._seen) > SEEN_MAX:
                 del self._seen[next(iter(self._seen))]
             pause = min(max(SAMPLE_SHARE * (now - began_at), SAMPLE_SECONDS_MIN), SAMPLE_SECONDS_MAX)
@@ -126,14 +136,26 @@ class BackgroundWatch:
         if not is_marked or (_weight(first) is Weight.SMALL_TOOL and first.pid not in self._seen):
             started_at -= 2 * SAMPLE_SECONDS_MAX
         beside = [seen for seen in self._seen.copy().values() if seen.at >= started_at and seen.weight >= weight]
+        if is_marked and weight is Weight.PROGRAM:
+            beside = [seen for seen in beside if seen.at - max(seen.since, started_at) >= BESIDE_SECONDS_MIN]
         return any(first.pid not in seen.path and not any(read_processes(seen.path)) for seen in beside)
 
     def _busy_among(self, trees: Sequence[Sequence[Process]], now: float) -> list[Sequence[Process]]:
         """Returns the trees that have computed since the last call."""
-        before, seconds_min = self._cpu_seconds, BUSY_CORES * (now - self._measured_at)
-        self._cpu_seconds = used = {each.pid: cpu_seconds_of(each.pid) for tree in trees for each in tree}
+
+        def is_busy(tree: Sequence[Process]) -> bool:
+            is_program = self._is_marked(tree) and max(map(_weight, tree)) is Weight.PROGRAM
+            used = sum(self._cpu_seconds[each.pid] - before.get(each.pid, 0) for each in tree)
+            return used >= (BUSY_CORES if is_program else TOOL_BUSY_CORES) * seconds
+
+        before, seconds = self._cpu_seconds, now - self._measured_at
+        self._cpu_seconds = {each.pid: cpu_seconds_of(each.pid) for tree in trees for each in tree}
         self._measured_at = now
-        return [tree for tree in trees if sum(used[one.pid] - before.get(one.pid, 0) for one in tree) >= seconds_min]
+        return [*filter(is_busy, trees)]
+
+
+def _named(trees: Sequence[Sequence[Process]]) -> str:
+    return listed([f"{each.name} (pid {each.pid})" for each in (max(tree, key=_weight) for tree in trees)])
 
 
 def _reads_pipe(process: Process) -> bool:

@@ -193,6 +193,7 @@ class HeldCommand:
         if facts.is_overdue:
             say_overdue(self.rules, "was stopped")
         self.notes.warning = facts.warning_signal
+        self.notes.cut_off = self.background.cut_off(self.notes.orphan_codes) if self.background else ""
         outcome = outcome_of(cause, facts, awaits_leftovers=self.rules.choice_after(code) == WAIT)
         return KilledByWarning(*outcome) if was_killed_by_warning else outcome
 
@@ -234,8 +235,7 @@ class HeldCommand:
         while not background.is_decided([each for each in self.supervisor.find() if each.pid not in listeners]):
             if self.lost.wait(CHECK_SECONDS) or self.target.received:
                 break
-        self.notes.cut_off = background.cut_off
-        if background.cut_off:
+        if background.cut_off():
             self.rules = self.rules._replace(leftovers=END)
 
     def _wait_for_cause(self, code: int) -> Cause:

@@ -84,7 +84,7 @@ def verdict_of(event: Event, job: Job) -> Verdict:
         if event.failure:
             return Verdict("fail", event.failure)
         if event.cut_off:  # Each further attempt would be cut off too.
-            advice = "end the command with `wait $!`, or with `kill $!` if that process is only a helper"
+            advice = "add `wait PID` for each such process, as in `wait $!`, or `kill PID` if it is only a helper"
             problem = f"the command has exited without waiting for {event.cut_off}, which ran in the background"
             return Verdict("fail finally", f"{problem}: {advice}")
         return Verdict("complete")

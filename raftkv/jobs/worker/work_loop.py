@@ -92,17 +92,20 @@ def _check(handler: object, concurrency: int, grace: float, stop: object) -> Non
 def _on_returned(claim: AsyncJobClaim, result: object) -> None:
     """Make the handler's return value the result of the job.
 
-    Raises _WrongHandler if it is an awaitable or a generator, whose work has not run.
+    Raises _WrongHandler if it is an awaitable, a future or a generator, whose work has not finished.
     """
     if result is not None and (
-        inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result)
+        inspect.isawaitable(result)
+        or inspect.isgenerator(result)
+        or inspect.isasyncgen(result)
+        or hasattr(type(result), "add_done_callback")
     ):
         if inspect.iscoroutine(result):
             result.close()
-        claim._skip()
+        claim._own.become(CUT_SHORT)  # The handler may have done a part of the work, so one attempt is not enough.
         raise _WrongHandler(
-            f"the handler has returned a {type(result).__name__} instead of a result, so job {claim.id} was given back:"
-            " await it in an `async def` handler of the asyncio client, or use a plain function"
+            f"the handler has returned a {type(result).__name__} instead of a result, so job {claim.id} is not done:"
+            " await it in an `async def` handler of the asyncio client, or return its result from a plain function"
         )
     claim._on_returned(result)
 

@@ -29,6 +29,8 @@ def refusal(cli, recording_cluster, tmp_path, monkeypatch):
     [
         *((line, "--env") for line in ("export A=1", "cd x; set -e  # here", "A=$(date +%F)", "module load cuda")),
         *((line, "--env") for line in ("source env.sh", ". v/bin/activate", "cd x && conda activate y")),
+        *((line, "--env") for line in ("cd x || exit 1", "mkdir -p x && cd x", 'eval "$(conda hook)"', "A=(1 2)")),
+        ("prepare &&", "join the two"),
         *((line, "echo") for line in ("done", "do train $lr")),
         ("#SBATCH --time=8:00:00", "--sbatch"),
         ("train > log 2>&1 &", "leave the & out"),
@@ -45,6 +47,7 @@ def test_a_sweep_is_no_script(refusal, line, advice):
         "for seed in 1 2; do train $seed; done\nmodule list\ncd 'x\ntrain '&'\ntrain \\&",
         "lr=0.1 batch=32\nlr=0.2 batch=32",
         "source a.sh\nsource b.sh",
+        "mkdir a\ncd a && echo 1 > b\necho 2",
     ],
 )
 def test_lines_that_do_work_are_a_sweep(refusal, text):
@@ -79,8 +82,9 @@ def test_a_queue_that_slurm_may_serve(refusal, payload, advice):
 def test_a_worker_may_call_sbatch_but_ignores_no_option_of_it(refusal, cli, with_workers):
     with_workers(COMMANDS | {"gpu": 1})
     assert "only Slurm would obey `#SBATCH --gres=gpu:1`" in refusal("-", text=SCRIPT)
-    assert not refusal("--resources", "gpu=1", "-", text=SCRIPT)
-    assert not refusal("sbatch fit.sbatch") and not refusal("./fit.sbatch")
+    assert "--resources gpu=" in refusal("bash fit.sbatch")
+    assert not refusal("--resources", "gpu=1", "--run-limit", "1h", "-", text=SCRIPT.replace("-J", "-N 1 -t 60 -J"))
+    assert not refusal("sbatch fit.sbatch") and not refusal("--resources", "gpu=0", "./fit.sbatch")
 
 
 def test_a_job_with_sbatch_waits_for_slurm(cli, recording_cluster, with_workers):

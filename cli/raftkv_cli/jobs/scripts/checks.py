@@ -47,12 +47,19 @@ def why_only_for_slurm(job: Job) -> str:
     """Which `#SBATCH` line of the payload a worker or a pod would ignore."""
     if "#SBATCH" not in job.payload:
         return ""
-    advice = "submit the job to a queue of `raftkv job dispatch slurm`, or remove such lines and use --resources"
+    advice = "use a queue of `raftkv job dispatch slurm`, or replace such lines by --resources and --run-limit"
     try:
         ignored = _not_repeated(directives.parse(job.payload)[0], [], job)
     except Unusable as error:
         return f"{error}; only Slurm reads #SBATCH lines"
+    ignored = [each for each in ignored if not _holds_anyway(each, job)]
     return f"only Slurm would obey `{ignored[0]}`: {advice}" if ignored else ""
+
+
+def _holds_anyway(directive: Directive, job: Job) -> bool:
+    if directive.name in ("nodes", "ntasks", "ntasks-per-node"):
+        return directive.value == "1"
+    return {"time": job.run_limit > 0, "requeue": True, "no-requeue": job.attempts_max == 1}.get(directive.name, False)
 
 
 def why_misplaced(job: Job) -> str:
@@ -74,8 +81,11 @@ def why_submission_only(job: Job) -> str:
     )
 
 
-def why_script_is_misread(job: Job) -> str:
-    """Which `#SBATCH` lines Slurm would ignore in the script that the job's first command runs."""
+def why_script_is_misread(job: Job, *, is_in_slurm: bool) -> str:
+    """Which `#SBATCH` lines would be ignored in the script that the job's first command runs.
+
+    People run their batch scripts on other machines on purpose. There, only a missing GPU or array changes the work.
+    """
     try:
         own, rest = directives.parse(job.payload)
     except Unusable:
@@ -83,12 +93,16 @@ def why_script_is_misread(job: Job) -> str:
     first = next((words for words in shell_lines.commands_of(rest) if not shell_lines.is_setting(words)), [])
     if not (script := next((word for word in first if word not in SHELLS), "")):
         return ""
-    problem = f"{script} would run as a command, so Slurm would ignore its #SBATCH lines"
+    problem = f"{script} would run as a command, so its #SBATCH lines would be ignored"
     try:
         found = _directives_in(os.path.join(os.path.expanduser(job.directory), script))
     except Unusable as error:
         return f"{problem}, and {error}"
-    if not (ignored := _not_repeated(found, own, job)):
+    ignored = _not_repeated(found, own, job)
+    if not is_in_slurm:
+        needs_gpu = any(each.resource == "gpu" for each in ignored)
+        return f"{problem}: ask for its GPUs with --resources gpu=NUMBER, or gpu=0 for none" if needs_gpu else ""
+    if not ignored:
         return ""
     options = shlex.join(word for each in ignored for word in ("--sbatch", _as_option(each)))
     return f"{problem}: submit it with `- < {shlex.quote(script)}`, or if it needs arguments, add {options}"

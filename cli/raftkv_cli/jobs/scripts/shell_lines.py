@@ -14,17 +14,18 @@ SETTINGS: Final = frozenset(
 )
 ACTIVATIONS: Final = re.compile(
     r"(module|ml) (load|add|purge|unload|use|swap|switch)\b|(conda|mamba|micromamba) (de)?activate\b|spack load\b"
-    r"|(source|\.) (\S*/)?activate\b"
+    r"|(source|\.) (\S*/)?activate\b|eval \$_$"
 )
+COMPANIONS: Final = (["echo"], ["exit"], ["mkdir"], ["true"])
+"""Beside a setting, as in `cd x || exit 1`, these commands do no work."""
 BLOCK_WORDS: Final = (["do"], ["done"], ["then"], ["else"], ["fi"], ["esac"])
 """The beginnings of the lines inside and after a loop or a condition."""
-MAY_BE_NO_JOB: Final = re.compile(
-    rf"\w+\+?=|(\.|source|module|ml|conda|mamba|micromamba|spack|{'|'.join([*SETTINGS, *chain(*BLOCK_WORDS)])})(\s|;|$)"
-)
+_BEGINNINGS: Final = (*SETTINGS, *chain(*BLOCK_WORDS), "eval", "mkdir", "source", r"\.", "module", "ml", "spack")
+MAY_BE_NO_JOB: Final = re.compile(rf"\w+\+?=|(conda|(micro)?mamba|{'|'.join(_BEGINNINGS)})(\s|;|$)")
 """Most lines of a large sweep fail this test, which is far quicker than `commands_of`."""
 _ASSIGNMENT: Final = re.compile(r"[A-Za-z_]\w*\+?=")
 _SEPARATOR: Final = re.compile(r"[;&|\n]+")
-_SUBSTITUTION: Final = re.compile(r"\$\([^()]*\)|`[^`]*`")
+_SUBSTITUTION: Final = re.compile(r"(\$|(?<==))\([^()]*\)|`[^`]*`")
 
 
 def commands_of(payload: str) -> list[list[str]]:
@@ -53,9 +54,15 @@ def may_be_setting(words: Sequence[str]) -> bool:
     return not words or is_setting(words) or (words[0] in ("source", ".") and len(words) == 2)
 
 
+def without_companions(commands: Sequence[list[str]]) -> list[list[str]]:
+    # A redirection makes even `echo` work.
+    return [words for words in commands if words[:1] not in COMPANIONS or any(">" in word for word in words)]
+
+
 def only_calls_sbatch(payload: str) -> bool:
     """Whether the job would succeed as soon as it has submitted a batch job."""
-    commands = [words for words in commands_of(payload) if not may_be_setting(words)] if "sbatch" in payload else []
+    found = without_companions(commands_of(payload)) if "sbatch" in payload else []
+    commands = [words for words in found if not may_be_setting(words)]
     return bool(commands) and all(
         os.path.basename(words[0]) == "sbatch" and {"--wait", "-W"}.isdisjoint(words) for words in commands
     )

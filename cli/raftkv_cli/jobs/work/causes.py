@@ -60,6 +60,14 @@ def advice_on_missing_file(ending: Ending, job: Job, machine: str, own_directory
     )
 
 
+def advice_on_silent_step(ending: Ending, job: Job) -> str:
+    """Explains a failure without any output, which can come from a step that was not meant to matter. Otherwise ""."""
+    has_steps = re.search(r"[;|\n]", job.payload) and not re.search(r"^#!|^\[|\bexit\b", job.payload)
+    if ending.tail or not (has_steps and 0 < ending.code < SIGNALLED):
+        return ""
+    return "; the job stops at the first step that fails: `|| true` allows that, and `set -x` shows the steps"
+
+
 def last_lines(tail: str) -> str:
     """Returns the last lines of the output without colours. A progress bar is reduced to its final state."""
     lines = [line.rstrip("\r").rpartition("\r")[2] for line in without_colours(tail).rstrip().split("\n")]

@@ -3,6 +3,7 @@
 import signal
 import sys
 import threading
+from concurrent.futures import Future
 from contextlib import suppress
 
 import pytest
@@ -54,6 +55,13 @@ def nacks(claim):
 def test_a_stopped_worker(jobs, handler, state):
     jobs.work(lambda claim: signal.raise_signal(signal.SIGTERM) or handler(claim), grace=60, stop=threading.Event())
     assert jobs.show("a").state == state
+
+
+@pytest.mark.parametrize("result", [(each for each in "ab"), Future()], ids=["generator", "future"])
+def test_a_handler_that_returns_unfinished_work(jobs, result):
+    with pytest.raises(TypeError, match="is not done"):
+        jobs.work(lambda _: result, timeout=0)
+    assert jobs.show("a").state == "failed"
 
 
 @pytest.mark.parametrize(("error", "state"), [(KeyboardInterrupt(), "failed"), (SystemExit(75), "queued")])
