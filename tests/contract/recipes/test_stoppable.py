@@ -265,14 +265,16 @@ def test_a_stop_uses_no_attempt_of_an_item(client, fails):
 
 
 @pytest.mark.parametrize(
-    ("is_signalled", "raised", "state"), [(False, OSError, "failed"), (True, SystemExit, "queued")]
+    ("is_signalled", "raised", "attempts", "outcome"),
+    [(False, OSError, 2, ("queued", 1)), (True, SystemExit, 2, ("queued", 0)), (True, SystemExit, 1, ("failed", 1))],
 )
-def test_an_error_saves_nothing(client, is_signalled, raised, state):
-    with pytest.raises(raised), client.jobs("x").claim() as claim, raftkv.stoppable(claim, save=pytest.fail):
+def test_an_error_saves_nothing(client, is_signalled, raised, attempts, outcome):
+    client.jobs("y").submit("train", job_id="a", attempts=attempts)
+    with pytest.raises(raised), client.jobs("y").claim() as claim, raftkv.stoppable(claim, save=pytest.fail):
         if is_signalled:
             send()
         raise OSError("a child was killed")
-    assert client.jobs("x").show("a").state == state
+    assert ((job := client.jobs("y").show("a")).state, job.attempt) == outcome
 
 
 def test_a_failed_save_is_recorded_and_the_program_still_exits(client):

@@ -42,7 +42,7 @@ def test_the_first_row_that_applies_counts(error, facts, ending):
 
 @pytest.mark.parametrize(
     ("error", "job_state", "is_item_left"),
-    [(Stopped(), "queued", True), (KeyboardInterrupt(), "queued", False), (OSError(), "failed", False)],
+    [(Stopped(), "queued", True), (KeyboardInterrupt(), "failed", False), (OSError(), "failed", False)],
 )
 async def test_what_an_ending_costs_with_one_attempt(kv, error, job_state, is_item_left):
     async with kv.jobs("jobs") as jobs, kv.queue("items", attempts=1) as items:

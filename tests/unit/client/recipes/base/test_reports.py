@@ -12,6 +12,7 @@ import pytest
 from raftkv.client.recipes.base.reports import as_text
 from raftkv.client.recipes.queue import AsyncQueue
 from raftkv.errors import NotAcquired, RaftKVError, ValueTooLarge
+from raftkv.jobs.worker.result_text import NOT_STORED
 
 pytestmark = pytest.mark.interpreter
 
@@ -48,7 +49,7 @@ VALUES = {
     0.07: "0.07",
     True: "true",
     ("a", 1): '["a", 1]',
-    Unreadable(): "<Unreadable>",
+    Unreadable(): NOT_STORED,
     ValueError("no model"): "ValueError: no model",
     ValueError(): "ValueError",
     UnreadableError(): "UnreadableError: <UnreadableError>",
@@ -128,7 +129,7 @@ async def test_a_program_that_exits_without_an_error_has_succeeded(jobs, code):
     "error", [KeyboardInterrupt(), asyncio.CancelledError(), BaseExceptionGroup("", [KeyboardInterrupt()])], ids=repr
 )
 async def test_an_interrupted_program_gives_its_job_back(jobs, error):
-    await jobs.submit("x", job_id="a", attempts=1)
+    await jobs.submit("x", job_id="a", attempts=2)
     for _ in range(3):
         with pytest.raises(type(error)):
             async with await jobs.claim(0):
@@ -148,7 +149,7 @@ async def test_a_signal_that_ends_the_program_is_no_success(jobs, handler):
         async with await jobs.claim(0):
             os.kill(os.getpid(), signal.SIGTERM)
 
-    await jobs.submit("x", job_id="a", attempts=1)
+    await jobs.submit("x", job_id="a", attempts=2)
     before = signal.signal(signal.SIGTERM, handler)
     try:
         with pytest.raises(SystemExit):
