@@ -11,8 +11,9 @@ CLIENT_FOLDERS = [Path(raftkv.__file__).with_name(name) for name in ("api", "job
 """The code of the client library."""
 
 NOT_FOR_PROGRAMS = {
-    "Job": """at_revision begun cancelled failed given_back given_up interrupted has_entry is_same moved pack partly_completed
-        prioritized released remarked retried signed stalled submitted succeeded timed_out without_need without_wait""",
+    "Job": """at_revision begun cancelled failed given_back given_up has_entry interrupted is_same moved pack
+        partly_completed prioritized released remarked retried signed stalled submitted succeeded timed_out without_need
+        without_wait""",
     "NewJob": "made",
     "Cluster": "add answer close end_lease expect pass_time pass_time_async remove set_clocks take_over wait watch",
     **dict.fromkeys(["Watch", "AsyncWatch"], "abandon"),
