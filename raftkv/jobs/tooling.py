@@ -142,8 +142,13 @@ def change(jobs: BlockingJobs, job_id: str, changed: Callable[[Job], Job]) -> Jo
 
 
 def report(claim: BlockingClaim, verdict: Verdict, details: str = "") -> None:
+    """`send_verdict` for the blocking client."""
+    run(send_verdict(claim._async, verdict, details))
+
+
+async def send_verdict(claim: AsyncJobClaim, verdict: Verdict, details: str = "") -> None:
     """Give a job back or fail it, as the verdict says. `details` follow its reason. Raises RaftKVError."""
-    run(claim._async._report(verdict, details))
+    await claim._report(verdict, details)
 
 
 def drop_link(claim: BlockingClaim) -> None:

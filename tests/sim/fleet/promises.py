@@ -53,7 +53,7 @@ from typing import Iterable, Iterator, Mapping
 
 from raftkv.client.recipes.base.names import prefix_of
 from raftkv.client.results import KeyValue
-from raftkv.jobs.model.job import Job, unpack_job
+from raftkv.jobs.model.job import ONE_ATTEMPT, Job, unpack_job
 from raftkv.jobs.storage.keys import DOCUMENT_TABLE, MACHINE_FAILURE_TABLE, MEASURED_TABLES, SET_ASIDE_TABLE, FleetKeys
 from raftkv.jobs.storage.usage import read_usage
 from tests.sim.fleet.world import (
@@ -252,6 +252,10 @@ class Oracle:
         tracked.failed_on |= killed  # also if the process had not started yet
         if job.attempt < old.attempt:
             self.seen["gangs given back" if job.workers > 1 else "jobs given back"] += 1
+            if job.attempts_max == 1 and (job.id, old.history[-1]["when"]) in world.begun:
+                self.fail(Broken(STOPS, f"{job.id} has one attempt, and would start twice", job.id, *names))
+        elif job.attempts_max == 1 and ONE_ATTEMPT in job.error:
+            self.seen["only attempts interrupted"] += 1
         elif not tracked.has_fault and not killed:
             self.fail(Broken(STOPS, f"{job.id} has lost an attempt without a fault", job.id, *names))
         if job.state == "failed" and tracked.returned_to and not tracked.spec.is_faulty:
