@@ -11,6 +11,7 @@ from raftkv.jobs.model.job import (
     ENDED,
     NOTE_BYTES_MAX,
     QUEUED,
+    QUICK,
     RUNNING,
     SUBMITTED,
     UNSAVED,
@@ -42,8 +43,9 @@ def marked(job: Job, mark: str) -> Job:
 
 
 def marked_in_a_row(job: Job, mark: str) -> int:
-    """How many of the latest runs have this mark."""
-    return len([*takewhile(lambda run: run[1].get(mark), _runs(job))])
+    """How many of the latest runs have this mark. The other mark does not end the row, or the two could alternate."""
+    row = takewhile(lambda end: UNSAVED in end or QUICK in end, (end for _, end in _runs(job)))
+    return sum(mark in end for end in row)
 
 
 def was_last_run_killed(job: Job) -> bool:

@@ -33,6 +33,7 @@ A wrong state counts once it has lasted for PATIENCE_S, which covers the electio
    while a job of the same sweep ran well elsewhere. Otherwise nobody can tell a broken machine from a faulty job.
    A faulty job ends. A machine is set aside only after good jobs have failed on it three times, for at most an hour.
 4. STOPS. An attempt counts only if the job or one of its machines had a fault. A stop or a drain is no fault.
+   A job with one attempt starts only once, so it fails at a stop.
 5. RECURRING. A run is not created or started before all other runs of that id have ended.
 6. REASONS. Each sentence that explains a queued job is known here, and agrees with the truth. A job that is called the
    next one on a machine does not lose that room to a job behind it, as long as its machines stay in service and

@@ -2,6 +2,7 @@
 
 import re
 import signal
+from types import SimpleNamespace
 
 import pytest
 
@@ -10,7 +11,9 @@ from raftkv.jobs.model.job import UNSAVED, Job
 from raftkv.jobs.model.run_ends import marked, marked_in_a_row, with_cause
 from raftkv.jobs.model.verdict import verdict_of
 from raftkv_cli.jobs.claim import event_of_claim
-from raftkv_cli.jobs.dispatch.surroundings import event_of
+from raftkv_cli.jobs.dispatch import squeue
+from raftkv_cli.jobs.dispatch.executor import ExecutorError
+from raftkv_cli.jobs.dispatch.surroundings import OwnBatchJob, event_of
 from raftkv_cli.jobs.job_command import Run
 from raftkv_cli.supervision.exit_cause import KilledByWarning, Outcome
 from tests.support.replay import PROJECT
@@ -93,6 +96,11 @@ def test_the_verdict_of_a_launch(run, in_slurm, in_pod):
 )
 def test_only_a_save_or_a_preemption_repeats_without_end(run, starts):
     assert life_of([run] * 200)[1] == starts
+
+
+def test_quick_returns_and_unexplained_stops_do_not_excuse_each_other():
+    job, starts = life_of([Run(Outcome(75), seconds=1), Run(Outcome(0), "cancelled in Slurm")] * 100)
+    assert (job.state, starts) == ("failed", 10)
 
 
 @pytest.mark.parametrize("attempts", [1, 2])
@@ -196,3 +204,18 @@ def test_the_rows_that_the_dispatcher_decides_for_a_pod(event, blame, code):
         rf"^\| {event} \|.* {in_words(starts)} \|$", (PROJECT / "docs/reference/jobs.md").read_text(), re.M
     )
     assert not job.has_ended or "the cause" in job.error
+
+
+def test_a_launch_asks_slurm_again_if_the_signal_of_a_requeue_has_killed_squeue(monkeypatch):
+    signals, runs = SimpleNamespace(received=[]), ["0", None, "1"]
+
+    def batch_jobs(_):
+        if (run := runs.pop(0)) is None:
+            signals.received.append(TERM)
+            raise ExecutorError("squeue has exited with -15")
+        return [squeue.BatchJob("7", run, "COMPLETING", *[""] * 9)]
+
+    monkeypatch.setattr("os.environ", {"SLURM_JOB_ID": "7", "SLURMD_NODENAME": "n0"})
+    monkeypatch.setattr(squeue, "batch_jobs", batch_jobs)
+    monkeypatch.setattr(squeue, "is_any_down", lambda _: False)
+    assert OwnBatchJob("scope").interruption(signals) == "requeued by Slurm"

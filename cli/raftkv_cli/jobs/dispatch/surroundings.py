@@ -138,14 +138,16 @@ class OwnBatchJob:
 
     def interruption(self, signals: StopSignals) -> str:
         while True:
+            was_signalled = bool(signals.received)
             try:
                 batch = self._read()
                 break
             except ExecutorError as error:
                 write_message("job", f"cannot ask Slurm whether it has interrupted this job: {error}")
-                if signals.received:  # SIGKILL follows soon.
+                if was_signalled:  # SIGKILL follows soon.
                     return "stopped by Slurm"
-                time.sleep(ASK_AGAIN_S)
+                # A signal that has only just come may have killed squeue, as after a script's own requeue.
+                time.sleep(0 if signals.received else ASK_AGAIN_S)
         if batch.cause or (
             batch.run == self._run and batch.state not in {"COMPLETING", *squeue.ENDED, *squeue.WAITING}
         ):
