@@ -19,9 +19,9 @@ from raftkv.common.processes import Process, children_of, cpu_seconds_of, is_she
 from raftkv_cli.supervision.stop_report import does_no_work, listed
 from raftkv_cli.supervision.supervisor import NEVER, lease_clock
 
-SMALL_TOOLS: Final = frozenset(
-    ["cat", "date", "free", "grep", "head", "ls", "nvidia-smi", "pgrep", "ps", "sleep", "tail", "tee", "top", "watch"]
-)
+IDLE_TOOLS: Final = frozenset(["nvidia-smi", "sleep", "tail", "top", "watch"])
+"""These only wait or watch, so nothing is lost if one of them is left by itself."""
+SMALL_TOOLS: Final = IDLE_TOOLS | {"cat", "date", "free", "grep", "head", "ls", "pgrep", "ps", "tee"}
 """A script runs these to pause or to report after it has started its work, and a monitor consists of them."""
 SAMPLE_SECONDS_MIN: Final = 0.005
 SAMPLE_SECONDS_MAX: Final = 0.2
@@ -129,11 +129,12 @@ class BackgroundWatch:
     def _has_helped(self, tree: Sequence[Process]) -> bool:
         """Whether something at least as weighty has run to its end beside these processes."""
         first, weight, is_marked = tree[0], max(map(_weight, tree)), self._is_marked(tree)
-        if _reads_pipe(first) and not is_marked:
+        # For the reader of a pipe, such as `tee`, the process that writes it decides.
+        is_reader = _reads_pipe(first) and (weight is Weight.SMALL_TOOL or not is_marked)
+        if is_reader or (weight is Weight.SMALL_TOOL and first.name in IDLE_TOOLS):
             return True
         started_at = (first.started_ticks + 1) / os.sysconf("SC_CLK_TCK")
-        # A tool may have started it after the last sample. So may a monitor's loop, which leaves its `sleep` behind.
-        if not is_marked or (_weight(first) is Weight.SMALL_TOOL and first.pid not in self._seen):
+        if not is_marked:  # A tool may have started it after the last sample.
             started_at -= 2 * SAMPLE_SECONDS_MAX
         beside = [seen for seen in self._seen.copy().values() if seen.at >= started_at and seen.weight >= weight]
         if is_marked and weight is Weight.PROGRAM:

@@ -150,7 +150,7 @@ WORK_IN_A_TERMINAL = {
 def test_work_whose_terminal_is_closed_is_given_back(shell, kv, tmp_path, verb, work, trap):
     """A script leads the session, as under `ssh -t`. Unlike an interactive bash, it passes no SIGHUP on."""
     name = f"closed-{next(_numbers)}"
-    kv.jobs(name).submit("x", job_id="a", attempts=1)
+    kv.jobs(name).submit("x", job_id="a")
     kv.queue(name).put("x")
     (tmp_path / "work").write_text(f"echo $PPID > {tmp_path}/pid; {WORK_IN_A_TERMINAL[work]}\n")
     line = f"{' '.join(RAFTKV)} {verb} {name} -- sh {tmp_path}/work"
@@ -164,7 +164,7 @@ def test_work_whose_terminal_is_closed_is_given_back(shell, kv, tmp_path, verb, 
     for file in ("pid", "loop.pid"):
         pid = int((tmp_path / file).read_text())
         wait_until(lambda pid=pid: state_of(pid) in ("", "Z"), f"the process of {file} to end")
-    assert kv.jobs(name).show("a").state == "queued"
+    assert ((job := kv.jobs(name).show("a")).state, job.attempt) == ("queued", 0)
     assert [item.claimed for item in kv.queue(name).items()] == [False]
 
 
