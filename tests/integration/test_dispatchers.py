@@ -273,9 +273,9 @@ def test_a_launch_has_the_options_and_the_words_of_its_job(login, kv, tmp_path):
 def test_a_skipped_save_does_not_repeat_for_ever(login, kv):
     (login.folder / "train.py").write_text(STOPPABLE)
     dispatch(login)
-    job = kv.jobs("jobs").wait(kv.jobs("jobs").submit("python train.py save error", attempts=1).id, 60)
+    job = kv.jobs("jobs").wait(kv.jobs("jobs").submit("python train.py save error", attempts=2).id, 60)
     assert job.state == "failed" and "exit code 75 (an error has skipped its save)" in job.error
-    assert [entry.get("unsaved", False) for entry in job.history if "see " in entry.get("note", "")] == [True] * 3
+    assert [entry.get("unsaved", False) for entry in job.history if "see " in entry.get("note", "")] == [True] * 4
 
 
 @pytest.mark.parametrize(("words", "marks"), [("save", "+"), ("", "+"), ("error", "+"), ("save error", "-+")])

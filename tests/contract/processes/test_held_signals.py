@@ -325,6 +325,5 @@ TABLE = [
     "row", [pytest.param(row, marks=[pytest.mark.long] if row.is_long else []) for row in TABLE], ids=str
 )
 def test_a_signal(row, thing, training, start, kv, tmp_path):
-    row.outcome(
-        Case(row, thing(row.verb, **{"attempts": 2} if row.verb == "job" else {}), training, kv, tmp_path, start)
-    )
+    held = thing("job", attempts=2) if row.verb == "job" else thing(row.verb)
+    row.outcome(Case(row, held, training, kv, tmp_path, start))

@@ -264,20 +264,21 @@ def submit_launcher(site, save_seconds, **options):
         "signal.signal(signal.SIGTERM, lambda *_: None)\n"
         "subprocess.Popen([sys.executable, 'train.py']).wait(600)\n"
     )
-    return site.submit(f"{sys.executable} launch.py", attempts=1, **options)
+    return site.submit(f"{sys.executable} launch.py", **{"attempts": 1, **options})
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("event", ["cancel", "stop", "restart"])
 def test_a_child_that_gets_sigterm_halfway_has_a_whole_grace_period(site, event):
-    job_id, worker = submit_launcher(site, 5), site.worker(grace=8, is_forked=False)
+    job_id = submit_launcher(site, 5, attempts=2 if event == "stop" else 1)
+    worker = site.worker(grace=8, is_forked=False)
     child = site.pid("child")
     if event == "cancel":
         site.jobs.cancel(job_id)
         wait_until(lambda: not state_of(child), "the child to exit")
     elif event == "stop":
         worker.send(signal.SIGTERM)
-        assert (worker.wait_exit(30), site.jobs.show(job_id).state) == (0, "queued")
+        assert (worker.wait_exit(30), (job := site.jobs.show(job_id)).state, job.attempt) == (0, "queued", 0)
     else:
         worker.kill()
         site.worker()
