@@ -118,9 +118,8 @@ class BackgroundWatch:
     def _is_marked(self, tree: Sequence[Process]) -> bool:
         """Whether a shell has certainly started these processes with &. The last one of `(a; b) &` has no such sign."""
         first = tree[0]
-        if first.catches(
-            signal.SIGQUIT
-        ):  # A handler, such as that of `timeout` or `srun`, hides what the shell has set.
+        # A handler, such as that of `timeout` or `srun`, hides what the shell has set.
+        if first.catches(signal.SIGQUIT):
             return first.session == self._session
         # bash also ignores SIGQUIT for itself, as in `>(...)`.
         is_substitution = is_shell(first.pid) and _reads_pipe(first)
