@@ -17,6 +17,7 @@ from raftkv_cli.jobs.scripts.unusable import Unusable, check_script
 HEAD_BYTES: Final = 64 * KIB
 SHELLS: Final = ("bash", "sh", "zsh", "source", ".", "exec", "srun")
 """These run the script in their first argument, and take its `#SBATCH` lines for comments."""
+_PLAIN_START: Final = re.compile(r"([\w./-]+) ")
 
 
 def why_refused(job: Job, dispatchers: Sequence[DispatcherRecord]) -> str:
@@ -90,8 +91,7 @@ def why_script_is_misread(job: Job, *, is_in_slurm: bool) -> str:
         own, rest = directives.parse(job.payload)
     except Unusable:
         return ""
-    first = next((words for words in shell_lines.commands_of(rest) if not shell_lines.is_setting(words)), [])
-    if not (script := next((word for word in first if word not in SHELLS), "")):
+    if not (script := _first_program(rest)):
         return ""
     problem = f"{script} would run as a command, so its #SBATCH lines would be ignored"
     try:
@@ -106,6 +106,16 @@ def why_script_is_misread(job: Job, *, is_in_slurm: bool) -> str:
         return ""
     options = shlex.join(word for each in ignored for word in ("--sbatch", _as_option(each)))
     return f"{problem}: submit it with `- < {shlex.quote(script)}`, or if it needs arguments, add {options}"
+
+
+def _first_program(commands: str) -> str:
+    """The program or script that the first command after any settings runs, or ""."""
+    # Parsing each line in full would be a third of the time that it takes to submit a large sweep.
+    plain = _PLAIN_START.match(commands)
+    if plain and plain[1] not in SHELLS and not shell_lines.MAY_BE_NO_JOB.match(commands):
+        return plain[1]
+    first = next((words for words in shell_lines.commands_of(commands) if not shell_lines.is_setting(words)), [])
+    return next((word for word in first if word not in SHELLS), "")
 
 
 def _not_repeated(found: Sequence[Directive], obeyed: Sequence[Directive], job: Job) -> list[Directive]:
