@@ -2,7 +2,7 @@
 
 import json
 
-from raftkv.jobs.worker.result_text import result_text
+from raftkv.jobs.worker.result_text import NOT_STORED, result_text
 
 
 def test_arrays_and_tensors_are_stored_whole():
@@ -29,5 +29,5 @@ def test_the_worker_warns_of_an_array_that_json_cannot_hold(caplog):
     import torch
 
     values = [np.ones(1, "timedelta64[ns]"), np.ones(1, [("a", int)]), np.array([1j]), torch.ones(1).expand(10**10)]
-    assert [result_text("a", value)[0] for value in values] == [*map(str, values)]
+    assert [result_text("a", value)[0] for value in values] == [NOT_STORED] * len(values)
     assert len(caplog.messages) == len(values)
