@@ -43,7 +43,8 @@ def use_0_10(root: raftkv.Client, endpoints: str) -> None:
         with dispatcher(endpoints, folder):
             run(*submit, "--id", "has-run")
             wait_for_success(root, "has-run")
-        run(*submit, "--id", "waits")
+        # Either version has to launch it. A dispatcher of 0.10.0 refuses the mark that a later `job submit` adds.
+        root.jobs(LAUNCHED).submit(root.jobs(LAUNCHED).show("has-run").payload, job_id="waits", directory="/")
     revoke_short_leases(root, leases_before)
 
 
