@@ -449,3 +449,13 @@ def test_a_log_has_only_the_output_of_its_job_although_a_helper_was_stopped(site
         assert (code, printed) == (0, "{}")
         assert mentions(said, "SIGTERM", "sleep")
     wait_until(lambda: mentions(worker.log_text(), "SIGTERM", "sleep"), "the worker's line", deadline_s=30)
+
+
+@pytest.mark.long
+def test_a_failure_after_a_save_uses_an_attempt_also_on_several_machines(site):
+    """Nobody has stopped a worker, so the mark of `stoppable` excuses nothing."""
+    job_id = site.submit('printf + >> "$RAFTKV_JOB_SAVE_FILE"; exit 3', workers=2, attempts=2)
+    for name in ("m1", "m2"):
+        site.worker(name=name, gpus=0, CUDA_VISIBLE_DEVICES="")
+    job = site.ended(job_id)
+    assert (job.state, [entry["state"] for entry in job.history].count("running")) == ("failed", 2)
