@@ -3,6 +3,7 @@
 import os
 import tempfile
 import time
+from contextlib import suppress
 from math import inf
 from pathlib import Path
 from typing import Callable, Mapping, NamedTuple, Sequence
@@ -59,16 +60,21 @@ def run_job(call: Call, held: JobClaim, start: Callable[[Mapping[str, str], Note
         }
         notes, began_at = Notes(), time.monotonic()
         outcome = start(variables, notes)
-        seconds, result = time.monotonic() - began_at, _read(result_file).decode("utf-8", "replace").strip()
-        return Run(outcome, "", notes.orphan_codes, notes.warning, _read(save_file), seconds, notes.cut_off, result)
+        seconds, marks, result = time.monotonic() - began_at, read_report(save_file), read_result(result_file)
+        return Run(outcome, "", notes.orphan_codes, notes.warning, marks, seconds, notes.cut_off, result)
 
 
-def _read(path: Path) -> bytes:
-    try:
-        with open(path, "rb") as file:  # the cluster refuses more than RESULT_BYTES_MAX
-            return file.read(RESULT_BYTES_MAX + 1)
-    except FileNotFoundError:
-        return b""
+def read_result(path: Path) -> str:
+    return read_report(path).decode(errors="replace").strip()
+
+
+def read_report(path: Path) -> bytes:
+    """Reads a file that the command may have written, up to one byte more than the cluster accepts as a result."""
+    # The command may have made a pipe of it, which must not block its runner. Windows has neither that nor the flag.
+    flags = getattr(os, "O_NONBLOCK", 0)
+    with suppress(OSError), open(path, "rb", opener=lambda name, mode: os.open(name, mode | flags)) as file:
+        return file.read(RESULT_BYTES_MAX + 1) or b""
+    return b""
 
 
 def is_completed(jobs: Jobs, held: JobClaim) -> bool:

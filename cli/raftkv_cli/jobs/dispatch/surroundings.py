@@ -175,7 +175,7 @@ def _variables_of(job: Job) -> dict[str, str]:
 def _torch_defaults(job: Job) -> dict[str, str]:
     """What `job work` would give a command. Batch scripts, and the jobs that 0.9 has launched too, run as written."""
     is_alone = all(os.environ.get(name, "1") == "1" for name in ("SLURM_JOB_NUM_NODES", "SLURM_NTASKS"))
-    if not (is_alone and has_all(job.resources, RUNS_COMMANDS)) or job.payload.startswith("#!"):
+    if not (is_alone and has_all(job.resources, RUNS_COMMANDS)) or directives.is_batch_script(job.payload):
         return {}
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]

@@ -12,13 +12,12 @@ import json
 import os
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final, Iterator, NamedTuple, Sequence
+from typing import Iterator, NamedTuple, Sequence
 
 from raftkv_cli.exit_codes import Failed
+from raftkv_cli.jobs.job_command import read_report, read_result
 from raftkv_cli.jobs.work.supervisor import identity_of
 from raftkv_cli.supervision.supervisor import Supervisor
-
-RESULT_BYTES_MAX: Final = 1024 * 1024
 
 
 class Held(NamedTuple):
@@ -106,19 +105,12 @@ class Record:
         return 0
 
     def result(self) -> str:
-        """Returns the content of the job's result file, reading at most one byte more than RESULT_BYTES_MAX."""
-        return _read(self.result_path).decode(errors="replace").strip()
+        return read_result(self.result_path)
 
     def save_marks(self) -> bytes:
-        return _read(self.save_path)
+        return read_report(self.save_path)
 
     def remove(self) -> None:
         for path in (self.result_path, self.save_path, self.script_path, self._path):
             with suppress(OSError):
                 path.unlink()
-
-
-def _read(path: Path) -> bytes:
-    with suppress(OSError), open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
-        return file.read(RESULT_BYTES_MAX + 1) or b""
-    return b""
