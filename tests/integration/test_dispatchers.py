@@ -304,3 +304,27 @@ def test_a_launch_waits_for_the_controller_but_not_for_a_missing_squeue(monkeypa
     else:
         with pytest.raises(ExecutorError):
             surroundings.OwnBatchJob("scope")
+
+
+@pytest.mark.long
+def test_in_a_queue_with_a_worker_only_slurm_gets_options_of_sbatch(login, kv):
+    jobs, worker = kv.jobs("jobs"), "raftkv job work --logs logs --state-dir state --resources gpu=0"
+    assert "bash" in login.run(f"PATH={login.folder}/bin {worker}", 1).stderr
+    (login.folder / "fit.sbatch").write_text("#!/bin/bash\n#SBATCH -p gpu\ntrue\n")
+    login.start(f"exec {worker}", "worker.out")
+
+    # Python does not check the script, so the worker refuses it.
+    failed = jobs.wait(jobs.submit((login.folder / "fit.sbatch").read_text()).id, 30)
+    assert (failed.state, failed.attempt, "only Slurm would obey" in failed.error) == ("failed", 1, True)
+
+    dispatch(login, "--no-all-jobs")
+    wait_until(lambda: len(jobs.workers(dispatchers=True)) == 2, "both runners")
+    ways = {"lines": "- < fit.sbatch", "option": "--sbatch qos=low true", "plain": "true"}
+    for job_id, words in ways.items():
+        assert not login.run(f"raftkv job submit --here --id {job_id} {words}").stderr
+    ended = [jobs.wait(job_id, 30) for job_id in ways]
+    assert [(job.state, job.logs[0]["machine"].startswith("slurm-")) for job in ended] == [
+        ("succeeded", True),
+        ("succeeded", True),
+        ("succeeded", False),
+    ]

@@ -21,7 +21,7 @@ SHELL_RULE = {
 """The payloads of jobs with one attempt, and their outcomes."""
 SAVES = "trap 'exit 75' TERM; echo began; test -e saved && exit; touch saved; sleep 99 & wait"
 FETCH = """import sys, raftkv_cli.jobs.logs as logs, raftkv_cli.main
-def read_piece(*_): raise FileNotFoundError
+def read_piece(*_): raise getattr(__builtins__, sys.argv[2])
 logs.read_piece = read_piece
 sys.exit(raftkv_cli.main.main(["job", "logs", sys.argv[1]]))"""
 
@@ -93,8 +93,9 @@ echo "$RATE in $PWD"; test -e seen || { touch seen; sleep 1; echo "no data" >&2;
     submit("ranks", 'test "$PET_MASTER_PORT" -gt 0 && test "$PET_NPROC_PER_NODE" = 1')
     raftkv("wait ranks")
 
-    # A reader that lacks the file gets it from the runner, as the console does.
-    assert login.run(f"python -c '{FETCH}' flaky").stdout == f"0.5 in {login.folder}\n"
+    # A reader on another machine or with another account gets the file from the runner, as the console does.
+    for error in ("FileNotFoundError", "PermissionError"):
+        assert login.run(f"python -c '{FETCH}' flaky {error}").stdout == f"0.5 in {login.folder}\n"
 
     # The output comes while the job runs. A cancel stops the job, and a retry runs it again.
     submit("long", HOLDS.format("go"))

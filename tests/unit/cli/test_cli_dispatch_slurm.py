@@ -348,3 +348,9 @@ def test_a_job_with_one_possible_node_goes_back_to_it(fake_slurm: FakeSlurm) -> 
     fake_slurm.refuses = lambda words: "--exclude=n2,n0" in words
     connected.start(job, SCOPE, avoided)
     assert (options_of_last(fake_slurm, "--exclude"), adjusted(fake_slurm, connected, job, avoided)) == ("n2", "")
+
+
+def test_a_job_that_only_calls_sbatch_is_not_launched():
+    with pytest.raises(Unusable, match="only submit another batch job"):
+        executor().demand(Job("a", "sbatch train.sbatch"))
+    assert executor().demand(Job("a", "sbatch --wait train.sbatch")).kind is not None

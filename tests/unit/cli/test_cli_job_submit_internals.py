@@ -6,7 +6,7 @@ from raftkv.jobs.model.job import Job
 from raftkv.jobs.model.resources import RUNS_COMMANDS
 from raftkv.jobs.placement.records import MachineRecord, pack
 from raftkv.jobs.storage.keys import FleetKeys
-from raftkv_cli.jobs.work.causes import advice_on_missing_file
+from raftkv_cli.jobs.work.causes import advice_on_missing_file, advice_on_silent_step, cause_of
 from raftkv_cli.jobs.work.supervisor import Ending
 from tests.contract.cli import workers
 
@@ -83,3 +83,10 @@ def test_a_job_that_the_pool_will_refuse_is_submitted_with_a_warning(
     code, stdout, stderr = cli("job", "submit", "x", "--id", "a", "--resources", *options.split())
     assert (code, stdout) == (0, b"a\n")
     assert (warning in stderr and stderr.count("\n") == 1) if warning else stderr == ""
+
+
+def test_a_step_that_fails_by_the_shell_rule_gets_advice():
+    assert "|| true" in advice_on_silent_step(Ending(2), Job("a", "last=$(ls ck/* 2>/dev/null | tail -1); train"))
+    assert "|| true" in cause_of(Ending(141))
+    for payload, tail in (("train", ""), ("a; exit 2", ""), ("#!/bin/sh\na; b", ""), ("a; b", "no data")):
+        assert not advice_on_silent_step(Ending(2, tail=tail), Job("a", payload))
