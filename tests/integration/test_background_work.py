@@ -38,6 +38,7 @@ DONE = {
     "monitor-loop": f"while sleep 0.3; do date; done & {BRIEF}; echo done",
     "killed-loop": f"while sleep 9; do date; done & {BRIEF}; kill $!",
     "only-watchers": "tail -f /dev/null | tee log & sleep 60 & echo done",
+    "watcher-that-starts-slowly": "sh -c 'sleep 0.3; exec sleep 60' & echo done",
     "awaited": f"{TRAIN} & {BRIEF} & wait $!",
     "daemon": TOOL,
     "child-of-a-tool": TOOL.replace("time\n", "time; time.sleep(1)\n").replace("True", "False"),

@@ -62,8 +62,9 @@ class BackgroundWatch:
     """Samples what the command with this pid runs. After the command's success, call `is_decided` until it is true."""
 
     def __init__(self, pid: int) -> None:
-        self._work = ""
-        self._computing = ""
+        self._work: dict[int, str] = {}
+        """The name of each leftover that is work, by the pid of its first process."""
+        self._computing: dict[int, str] = {}
         """The leftovers that were found to compute, but may have exited since."""
         self._pid = pid
         self._session = next((each.session for each in read_processes([pid])), 0)
@@ -81,27 +82,33 @@ class BackgroundWatch:
 
     def cut_off(self, orphan_codes: Iterable[int] = ()) -> str:
         """The leftovers that are work, in words. One that computes and then fails is no helper that shuts down."""
-        return self._work or (self._computing if any(0 < code < SIGNALLED for code in orphan_codes) else "")
+        has_failed = any(0 < code < SIGNALLED for code in orphan_codes)
+        return listed([*(self._work or (self._computing if has_failed else {})).values()])
 
     def is_decided(self, leftovers: Sequence[Process]) -> bool:
         """Whether the leftovers can be stopped. `leftovers` has parents before their children.
 
         One scan is not enough: a process that was forked just before the exit has not started its program yet.
         """
-        now = lease_clock()
-        trees = [tree for tree in _trees(leftovers) if tree[0].session == self._session or self._is_marked(tree)]
+        now, found = lease_clock(), _trees(leftovers)
+        trees = [tree for tree in found if tree[0].session == self._session or self._is_marked(tree)]
         work = [tree for tree in trees if not self._has_helped(tree)]
+        # Each scan replaces the last one's finding, because `env` or a shell may have become a monitor since. Work that
+        # has exited stays: it may have failed, and nobody has checked that.
+        for tree in found:
+            self._work.pop(tree[0].pid, None)
+        self._work |= _names(work)
         if self._exited_at == NEVER:
             self._exited_at = now
             self._busy_among(trees, now)
         elif now >= self._measured_at + QUIET_SECONDS:
-            busy = self._busy_among(trees, now)
-            self._computing = _named(busy) or self._computing
-            if work or not busy or now >= self._exited_at + BUSY_SECONDS:
-                self._work = _named(work or busy) or self._work
+            busy = _names(self._busy_among(trees, now))
+            self._computing |= busy
+            if work or not busy:
                 return True
-        # Work that exits by itself now may have failed, and nobody has checked that.
-        self._work = _named(work) or self._work
+            if now >= self._exited_at + BUSY_SECONDS:
+                self._work |= busy
+                return True
         return not leftovers
 
     def _keep_sampling(self) -> None:
@@ -154,8 +161,9 @@ class BackgroundWatch:
         return [*filter(is_busy, trees)]
 
 
-def _named(trees: Sequence[Sequence[Process]]) -> str:
-    return listed([f"{each.name} (pid {each.pid})" for each in (max(tree, key=_weight) for tree in trees)])
+def _names(trees: Sequence[Sequence[Process]]) -> dict[int, str]:
+    mains = {tree[0].pid: max(tree, key=_weight) for tree in trees}
+    return {pid: f"{main.name} (pid {main.pid})" for pid, main in mains.items()}
 
 
 def _reads_pipe(process: Process) -> bool:
