@@ -19,7 +19,8 @@ SHELL_RULE = {
     "asks-again": ("test -e asked || { touch asked; exit 75; }", "succeeded"),
 }
 """The payloads of jobs with one attempt, and their outcomes."""
-SAVES = "trap 'exit 75' TERM; echo began; test -e saved && exit; touch saved; sleep 99 & wait"
+SAVES = "trap 'exit 75' TERM; test -e saved && exit; touch saved; echo began; while :; do sleep 0.1 || :; done"
+"""It outlives its `sleep`, which Slurm can signal before the shell."""
 FETCH = """import sys, raftkv_cli.jobs.logs as logs, raftkv_cli.main
 def read_piece(*_): raise getattr(__builtins__, sys.argv[2])
 logs.read_piece = read_piece
