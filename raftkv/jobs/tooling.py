@@ -197,9 +197,9 @@ def run_with(claim: BlockingClaim, step: Callable[[AsyncJobClaim], Coroutine[Any
     run(step(claim._async))
 
 
-def delays_next_attempt(claim: BlockingClaim) -> bool:
-    """Whether the worker's lease is certainly valid. Even after a cancel, the job's next attempt then waits."""
-    return claim._async._lease.valid_for > 0
+def next_attempt_delay(claim: BlockingClaim) -> float:
+    """The seconds for which the worker's lease is certainly valid. Even after a cancel, the next attempt waits then."""
+    return claim._async._lease.valid_for
 
 
 def note_work_finished(claim: AsyncJobClaim) -> None:

@@ -9,7 +9,7 @@ from contextlib import suppress
 from raftkv.errors import NotHeld
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
-from raftkv_cli.holds.holding import LEFTOVERS, run_command
+from raftkv_cli.holds.holding import leftovers_option, rules_of, run_command
 from raftkv_cli.holds.waiting import CONFLICT, VERBOSE, WAIT, wait_to_acquire
 from raftkv_cli.spec import Action, Argument, Verb, integer_at_least
 
@@ -40,7 +40,7 @@ def meet(call: Call) -> int | None:
 
     try:
         wait_to_acquire(call, name, point.enter, describe)
-        return run_command(call, point, {}).code if call.rest else None
+        return run_command(call, point, {}, rules=rules_of(call)).code if call.rest else None
     finally:
         with suppress(NotHeld):  # the barrier was never entered if some participants did not arrive
             point.leave(call.options.get("--wait"))
@@ -72,7 +72,7 @@ ACTIONS = {
         meet,
         "wait until all participants have arrived",
         (NAME, Argument("COUNT", "number of participants")),
-        (WAIT, CONFLICT, VERBOSE, LEFTOVERS),
+        (WAIT, CONFLICT, VERBOSE, leftovers_option("keep")),
         "Then run COMMAND if there is one, and wait until all participants have finished.",
         examples=(("raftkv barrier meet start 2 -- ./start.sh", "two workers that run this start together"),),
         takes_command=True,

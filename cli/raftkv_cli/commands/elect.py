@@ -12,7 +12,7 @@ from raftkv.locks.election import Leader
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.holds.breaking import break_hold
-from raftkv_cli.holds.holding import TTL_SECONDS, HoldingVerb
+from raftkv_cli.holds.holding import HoldingVerb, ttl_of
 from raftkv_cli.output import named_bytes, readable
 from raftkv_cli.signals import while_output_is_read
 from raftkv_cli.spec import Argument, Option, UsageError, Verb
@@ -31,7 +31,7 @@ def run(call: Call) -> int | None:
             raise UsageError("--listen and --leader cannot be combined with VALUE or a command")
         return show_leader(call, call.client.election(name))
     value = os.fsencode(call.arguments.get("VALUE", process_name()))
-    election = call.client.election(name, ttl=call.seconds("--ttl", TTL_SECONDS))
+    election = call.client.election(name, ttl=ttl_of(call))
 
     def describe() -> str:
         leader = election.leader()

@@ -13,15 +13,15 @@ from raftkv.errors import LockLost, RaftKVError
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.holds.holding import (
-    LEFTOVERS,
-    STOP_BEFORE_EXPIRY,
-    TTL_SECONDS,
-    check_stop_before_expiry,
+    EXPIRY_OPTIONS,
+    check_expiry_options,
     grace_option,
+    leftovers_option,
     lost_in_outage,
     run_command,
     say_given_back,
     say_if_stopped_by_loss,
+    ttl_of,
     ttl_option,
 )
 from raftkv_cli.holds.waiting import CONFLICT, WAIT, wait_to_acquire
@@ -36,7 +36,7 @@ PRIORITY_MAX = 10**9
 
 
 def queue_of(call: Call) -> Queue:
-    name, ttl = call.key("NAME"), call.seconds("--ttl", TTL_SECONDS)
+    name, ttl = call.key("NAME"), ttl_of(call)
     return call.client.queue(name, ttl=ttl, attempts=call.number("--attempts"))
 
 
@@ -48,7 +48,7 @@ def put(call: Call) -> None:
 
 
 def claim(call: Call) -> int:
-    check_stop_before_expiry(call)
+    check_expiry_options(call)
     if call.rest and (problem := check_runnable(call.rest)):
         return problem
     name = call.arguments["NAME"]
@@ -146,7 +146,7 @@ ACTIONS = {
         claim,
         "take the next item, and run a command with it",
         (NAME,),
-        (WAIT, CONFLICT, TTL, grace_option("the claim is lost"), STOP_BEFORE_EXPIRY, LEFTOVERS, ATTEMPTS),
+        (WAIT, CONFLICT, TTL, grace_option("the claim is lost"), *EXPIRY_OPTIONS, leftovers_option("wait"), ATTEMPTS),
         "COMMAND has RAFTKV_ITEM, RAFTKV_ITEM_FILE (the path of a file with the item, for items of more than 100,000 "
         "bytes), RAFTKV_ITEM_ID, RAFTKV_ITEM_ATTEMPT and RAFTKV_ITEM_TOKEN in its environment. If COMMAND exits with "
         "0, the item is removed; otherwise, or if this process fails or is stopped by a signal, the item returns to "

@@ -7,7 +7,7 @@ from raftkv.client.recipes.base.owners import process_name
 from raftkv.locks.semaphore import Entry
 from raftkv_cli.call import Call
 from raftkv_cli.holds.breaking import advise_break, break_hold
-from raftkv_cli.holds.holding import TTL_SECONDS, HoldingVerb
+from raftkv_cli.holds.holding import HoldingVerb, ttl_of
 from raftkv_cli.output import lease_name, named_bytes, readable
 from raftkv_cli.spec import Argument, Option, UsageError, Verb, integer_at_least
 
@@ -30,7 +30,7 @@ def run(call: Call) -> int | None:
         raise UsageError("--capacity is required: the total weight that can be held at a time")
     if weight > capacity:
         raise UsageError(f"--weight {weight} is more than --capacity {capacity}")
-    priority, ttl = call.number("--priority"), call.seconds("--ttl", TTL_SECONDS)
+    priority, ttl = call.number("--priority"), ttl_of(call)
     semaphore = call.client.semaphore(name, capacity, weight=weight, priority=priority, ttl=ttl, owner=process_name())
 
     def describe() -> str:

@@ -6,7 +6,7 @@ from raftkv.common.queued_output import queue_output
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.connection.connect import client_arguments
-from raftkv_cli.holds.holding import LEFTOVERS, grace_option, rules_of
+from raftkv_cli.holds.holding import grace_option, leftovers_option, rules_of
 from raftkv_cli.spec import Option, UsageError, Verb, integer_at_least
 from raftkv_cli.supervision.held_command import run_while_held
 
@@ -82,7 +82,7 @@ VERB = Verb(
         Option("--job", "id of the job; required, and the same on all its hosts", "ID", is_required=True),
         *NUMBERS,
         grace_option("the job has finished, expired or been closed"),
-        LEFTOVERS,
+        leftovers_option("keep"),
     ),
     description=(
         "Takes the place of torchft's lighthouse. Start one on each host. It serves the replicas of this host on the "

@@ -21,15 +21,16 @@ from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
 from raftkv_cli.holds.holding import (
-    LEFTOVERS,
-    STOP_BEFORE_EXPIRY,
-    TTL_SECONDS,
-    check_stop_before_expiry,
+    EXPIRY_OPTIONS,
+    check_expiry_options,
     grace_option,
+    leftovers_option,
     lost_in_outage,
+    rules_of_hold,
     run_command,
     say_given_back,
     say_if_stopped_by_loss,
+    ttl_of,
     ttl_option,
 )
 from raftkv_cli.holds.waiting import CONFLICT, WAIT, wait_to_acquire
@@ -95,7 +96,7 @@ def claim(call: Call) -> int:
         raise UsageError("--token needs the ID of its job")
     if REQUEUE.name in call.options and not call.rest:
         raise UsageError(f"{REQUEUE.name} needs a command: write it after --")
-    check_stop_before_expiry(call)
+    check_expiry_options(call)
     if call.rest:
         return check_runnable(call.rest) or work(call)
     call.opened.enter_context(warnings_on_stderr(call.verb))
@@ -109,7 +110,7 @@ def claim(call: Call) -> int:
         with CallOutcome("that attempt ends when its claim expires") as outcome:
             outcome.on_changed(f"job {held.id} was claimed with token {held.token}")
             if "ID" in call.arguments:
-                held.detach(call.seconds("--ttl", TTL_SECONDS))
+                held.detach(ttl_of(call))
             else:
                 tooling.leave_to_heartbeats(held)
     document = {"id": held.id, "token": held.token, "payload": held.job.payload, "attempt": held.job.attempt}
@@ -187,7 +188,16 @@ def start_command(
     call: Call, held: JobClaim, signals: StopSignals, variables: Mapping[str, str], notes: Notes
 ) -> Outcome:
     kind = Work("ID" in call.arguments, call.options.get(REQUEUE.name), notes, watches_background=True)
-    return run_command(call, held, variables, signals, work=kind, on_stop=lambda: tooling.announce_stop(held))
+    return run_command(
+        call,
+        held,
+        variables,
+        signals,
+        rules=rules_of_hold(call, is_job=True),
+        valid_for=partial(tooling.next_attempt_delay, held),
+        work=kind,
+        on_stop=partial(tooling.announce_stop, held),
+    )
 
 
 def id_and_token(call: Call) -> tuple[str, int]:
@@ -271,8 +281,8 @@ CLAIM = Action(
         CONFLICT,
         ttl_option("the claim expires without a heartbeat, or after this process fails"),
         grace_option("the claim is lost"),
-        STOP_BEFORE_EXPIRY,
-        LEFTOVERS,
+        *EXPIRY_OPTIONS,
+        leftovers_option("keep helpers, but end work and fail the job"),
         REQUEUE,
         Option("--id", "in place of ID, also for an id that begins with a dash", "ID"),
         Option("--launch", "only for `job dispatch`, which describes its batch job or pod with it", "JSON"),

@@ -15,7 +15,7 @@ from raftkv.common.durations import plain_number
 from raftkv.errors import PermissionDenied
 from raftkv.jobs.model.job import NAME_BYTES_MAX, Job
 from raftkv_cli.call import Call
-from raftkv_cli.holds.holding import TTL_SECONDS
+from raftkv_cli.holds.holding import ttl_of
 from raftkv_cli.output import readable
 from raftkv_cli.spec import Action, Argument, Failed, OneOf, Option, UsageError, in_seconds, integer_at_least
 
@@ -95,7 +95,7 @@ def with_queue_advice(action: Action) -> Action:
 
 
 def jobs_of(call: Call) -> Jobs:
-    name, ttl = queue_of(call), call.seconds("--ttl", TTL_SECONDS)
+    name, ttl = queue_of(call), ttl_of(call)
     has = resources(call) if call.arguments["ACTION"] == "claim" else None
     return call.client.jobs(name, ttl=ttl, worker=call.text("--worker"), resources=has)
 

@@ -102,6 +102,13 @@ class StoppedByLoss(Outcome):
     """What the command ran under was lost, or its lease may have expired, so the command was terminated."""
 
 
+class Overdue(Outcome):
+    """The command was stopped, or not started, because its lease was about to expire."""
+
+
+OVERDUE: Final = Overdue(exit_codes.FAILED, signal.SIGTERM)
+
+
 def cause_of(facts: Facts) -> Cause:
     if facts.is_lost or facts.is_overdue:
         return Cause.LOST
@@ -130,16 +137,19 @@ def patience_seconds(facts: Facts) -> float:
     return min(PRECAUTION_SHARE * facts.run_seconds, PRECAUTION_SECONDS)
 
 
-def outcome_of(cause: Cause, facts: Facts, *, awaits_leftovers: bool) -> Outcome:
-    """`facts` are from after the leftovers' exit. With `awaits_leftovers`, they are a part of the work."""
+def outcome_of(cause: Cause, facts: Facts, *, has_awaited_leftovers: bool) -> Outcome:
+    """`facts` are from after the leftovers' exit. With `has_awaited_leftovers`, they were a part of the work."""
     if facts.is_overdue:
-        return Outcome(exit_codes.FAILED, signal.SIGTERM)
+        return OVERDUE
+    code = facts.code
     if cause is Cause.WARNED:
         stopped_by = facts.stop_signal or facts.warning_signal
-    elif cause is Cause.OWN_EXIT and facts.code == exit_codes.OK and not awaits_leftovers:
-        stopped_by = 0  # the work had succeeded before any signal
+    elif cause is Cause.OWN_EXIT and code == exit_codes.OK:
+        # Without leftovers, the work had succeeded before any signal. Otherwise the signal has cut them short.
+        stopped_by = facts.stop_signal if has_awaited_leftovers else 0
+        code = stopped_by and exit_codes.SIGNALLED + stopped_by
     else:
         stopped_by = facts.stop_signal
     if facts.is_lost:
         return StoppedByLoss(exit_codes.FAILED, stopped_by)
-    return Outcome(exit_codes.FAILED if facts.is_limit_exceeded else facts.code, stopped_by)
+    return Outcome(exit_codes.FAILED if facts.is_limit_exceeded else code, stopped_by)

@@ -32,6 +32,7 @@ from raftkv_cli.stop_signals import STOPPING, WARNING, should_count
 from raftkv_cli.supervision.adoption import adopt_orphans
 from raftkv_cli.supervision.background import BackgroundWatch
 from raftkv_cli.supervision.exit_cause import (
+    OVERDUE,
     SIGNAL_SPREAD_SECONDS,
     Cause,
     Facts,
@@ -45,7 +46,7 @@ from raftkv_cli.supervision.exit_cause import (
 )
 from raftkv_cli.supervision.leftovers import END, KEEP, WAIT, Leftovers, Rules, Sent
 from raftkv_cli.supervision.listener import ChildrenListener, Listener
-from raftkv_cli.supervision.stop_report import listed
+from raftkv_cli.supervision.stop_report import named
 from raftkv_cli.supervision.supervisor import (
     MARK_VARIABLE,
     NEVER,
@@ -124,11 +125,11 @@ def run_while_held(
         handled(["SIGCONT"] if work else [], target.on_continued),
         supervisor.watching(),
     ):
-        if rules.stops_before_expiry and not supervisor.enforce_deadlines(received):
+        if rules.grace_before_expiry_seconds is not None and not supervisor.enforce_deadlines(received):
             if received:
                 return Outcome(exit_codes.SIGNALLED + received[-1], received[-1])
             say_overdue(rules, "was not started")
-            return Outcome(exit_codes.FAILED, signal.SIGTERM)
+            return OVERDUE
         child = start(command, {**environment, MARK_VARIABLE: with_mark(mark)})
         if isinstance(child, int):
             return Outcome(child)
@@ -183,8 +184,9 @@ class HeldCommand:
             # The listener would count as a leftover. Its exit can also reveal a signal, so the cause is decided again.
             self.target.listener.stop()
             cause = self._wait_for_cause(code)
-            if stopped_writers := self._wait_for_leftovers(cause, code):
-                say_incomplete(self.rules, stopped_writers)
+            leftovers = self._wait_for_leftovers(cause, code)
+            if leftovers.stopped_writers:
+                say_incomplete(self.rules, leftovers.stopped_writers)
                 code = exit_codes.FAILED
         facts = self._facts(code)
         if to_pass_on:
@@ -194,7 +196,7 @@ class HeldCommand:
             say_overdue(self.rules, "was stopped")
         self.notes.warning = facts.warning_signal
         self.notes.cut_off = self.background.cut_off(self.notes.orphan_codes) if self.background else ""
-        outcome = outcome_of(cause, facts, awaits_leftovers=self.rules.choice_after(code) == WAIT)
+        outcome = outcome_of(cause, facts, has_awaited_leftovers=leftovers.were_awaited)
         return KilledByWarning(*outcome) if was_killed_by_warning else outcome
 
     @contextmanager
@@ -243,8 +245,7 @@ class HeldCommand:
             time.sleep(min(CHECK_SECONDS, patience_seconds(facts) - facts.seconds_since_exit))
         return cause
 
-    def _wait_for_leftovers(self, cause: Cause, code: int) -> list[Process]:
-        """Returns those that were stopped while they were writing the work's result."""
+    def _wait_for_leftovers(self, cause: Cause, code: int) -> Leftovers:
         result = self.work.result if self.work else ""
         leftovers = Leftovers(self.supervisor, self.rules, self.target.forwarded, self.lost, result)
         match cause:
@@ -260,7 +261,7 @@ class HeldCommand:
                 leftovers.after_signal(self.target.warning)
             case Cause.OWN_EXIT:
                 leftovers.after_own_exit(code)
-        return leftovers.stopped_writers
+        return leftovers
 
     def _facts(self, code: int) -> Facts:
         target, limit = self.target, self.time_limit
@@ -283,11 +284,15 @@ class HeldCommand:
 
 
 def say_overdue(rules: Rules, what: str) -> None:
-    write_message(rules.verb, f"lock_lost: COMMAND {what}, because its lease was not renewed in time (--ttl)")
+    write_message(
+        rules.verb,
+        f"lock_lost: COMMAND {what}, because its lease of {rules.ttl_seconds:g} s was not renewed in time; "
+        "use a longer --ttl to survive such outages",
+    )
 
 
 def say_incomplete(rules: Rules, writers: Sequence[Process]) -> None:
-    names = listed([f"{each.pid} ({each.name})" for each in writers])
+    names = named(writers)
     write_message(
         rules.verb,
         f"the result may be incomplete, because --leftovers end has stopped processes that were writing it: {names}. "

@@ -1,8 +1,8 @@
 """Handles leftovers: the processes that are still running when a command exits.
 
 The lock or claim is released only after they have exited. A shell exits at once on SIGTERM, while the program that it
-started may still be writing a checkpoint, so the command's exit is not the end of its work. By default, only a command
-that has succeeded without being stopped may leave a daemon behind.
+started may still be writing a checkpoint, so the command's exit is not the end of its work. `Rules` says whether a
+command that has exited by itself may leave a daemon behind.
 """
 
 import os
@@ -13,11 +13,14 @@ from typing import NamedTuple, Sequence
 
 from raftkv.common.processes import Process, all_pids, paths_open_for_writing, read_process
 from raftkv_cli.output import write_message
-from raftkv_cli.supervision.stop_report import StopReport, does_no_work, listed
+from raftkv_cli.supervision.stop_report import StopReport, does_no_work, listed, named
 from raftkv_cli.supervision.supervisor import NEVER, Supervisor, lease_clock, runs_under_timeout
 
 KEEP, END, WAIT = "keep", "end", "wait"
 SILENT_SECONDS = 1.0
+REPORT_SECONDS = 600.0
+"""A wait for leftovers names them after SILENT_SECONDS, and then at this interval."""
+DAEMON_ADVICE = "; if they are daemons, write --leftovers keep or --leftovers end"
 
 
 class Rules(NamedTuple):
@@ -31,8 +34,8 @@ class Rules(NamedTuple):
     """The user's choice of what to do after the command exits by itself: KEEP, END or WAIT. See `choice_after`."""
     ttl_seconds: float = NEVER
     verb: str = ""
-    stops_before_expiry: bool = False
-    """Whether all processes must have exited before the lease can expire."""
+    grace_before_expiry_seconds: float | None = None
+    """The grace period with which all processes are stopped before the lease can expire. With None, they are not."""
     is_killed_by_executor: bool = False
     """Whether Slurm or Kubernetes decides on SIGKILL. They can repeat SIGTERM, which then starts no grace period."""
     default_after_success: str = KEEP
@@ -88,6 +91,8 @@ class Leftovers:
         self._result = result
         self.stopped_writers: list[Process] = []
         """The leftovers of a successful command that got SIGTERM or SIGKILL while they were writing its result."""
+        self.were_awaited = False
+        """Whether the command has exited by itself, and its work has gone on in leftovers."""
 
     def after_own_exit(self, code: int) -> None:
         """The command exited without being told to. Keeps, stops or awaits the leftovers, as the rules say."""
@@ -101,11 +106,16 @@ class Leftovers:
                 self.stopped_writers = self._writers()
             supervisor.stop(self._rules.grace_seconds)
             # The leftovers of a failed merge have nothing to finish, and waiting for them could keep the lock for ever.
-            self._say_stopped("" if self._result and code else "--leftovers wait lets them finish")
+            # The user of a dispatcher cannot give the option.
+            has_no_advice = (self._result and code) or self._rules.is_killed_by_executor
+            self._say_stopped("" if has_no_advice else "--leftovers wait lets them finish")
             if guards_result and not self.stopped_writers:
                 self._wait_for_late_writers()
-        if choice != KEEP:
             self.wait()
+        elif choice == WAIT:
+            # A daemon never exits, and its user may not know that the command has started one.
+            is_unasked = not self._rules.leftovers
+            self.were_awaited = self.wait(advice=DAEMON_ADVICE if is_unasked else "")
 
     def _writers(self) -> list[Process]:
         """The processes that have the result, or a file in it, open for writing."""
@@ -133,8 +143,10 @@ class Leftovers:
             self._supervisor.kill_after(self._rules.grace_seconds)
         self.wait(sent)
 
-    def wait(self, sent: Sent | None = None) -> None:
-        """Waits until all leftovers have exited. A second stop signal limits this to a grace period.
+    def wait(self, sent: Sent | None = None, advice: str = "") -> bool:
+        """Waits until all leftovers have exited, and returns whether there were any.
+
+        A second stop signal limits this to a grace period. `advice` ends the message that names the leftovers.
 
         `sent` is the signal with which the command's process group was told to stop. After a loss or the notice of a
         time limit, waiting is enough, because the thread that has noticed it stops the leftovers in time.
@@ -148,7 +160,7 @@ class Leftovers:
             if len(self._forwarded) > seen:
                 if is_killed or self._lost.is_set():
                     supervisor.send(signal.SIGKILL)
-                    return  # do not wait any longer: they may hang in the kernel, or belong to another user
+                    return True  # do not wait any longer: they may hang in the kernel, or belong to another user
                 seen, known, sent, self._signalled = len(self._forwarded), [], self._forwarded[-1], set()
                 if (seen > 1 and not self._rules.is_killed_by_executor) or self._rules.is_grace_given:
                     supervisor.kill_after(self._rules.grace_seconds)
@@ -157,9 +169,11 @@ class Leftovers:
             known = pids
             self._say_stopped()
             if not is_killed and time.monotonic() >= report_at:
-                report_at = NEVER
-                write_message(self._rules.verb, f"waiting for processes that the command has started: {listed(pids)}")
+                report_at = time.monotonic() + REPORT_SECONDS
+                names = named(supervisor.find()) or listed(pids)
+                write_message(self._rules.verb, f"waiting for processes that the command has started: {names}{advice}")
         self._say_stopped()
+        return bool(known)
 
     def _say_stopped(self, advice: str = "") -> None:
         if not self._lost.is_set():  # a loss stops all processes, and has its own message

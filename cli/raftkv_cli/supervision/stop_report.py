@@ -17,6 +17,10 @@ def listed(items: Sequence[object]) -> str:
     return ", ".join(map(str, items[:LISTED_MAX])) + (", ..." if len(items) > LISTED_MAX else "")
 
 
+def named(processes: Sequence[Process]) -> str:
+    return listed([f"{each.pid} ({each.name})" for each in processes])
+
+
 class StopReport:
     """Describes the signals that a supervisor sends from now on. `whom` names the processes in each message."""
 
@@ -36,8 +40,8 @@ class StopReport:
         new = sorted(each for identity, each in terminated.items() if identity not in self._reported)
         self._reported.update(terminated)
         messages = []
-        if names := [f"{each.pid} ({each.name})" for each in new if _is_affected(each)]:
-            messages.append(f"sent SIGTERM to {self._whom}: {listed(names)}")
+        if names := named([each for each in new if _is_affected(each)]):
+            messages.append(f"sent SIGTERM to {self._whom}: {names}")
         if self._supervisor.killed_at != NEVER and not self._is_kill_reported:
             self._is_kill_reported = True
             messages.append(f"killed {self._whom}, because the grace period is over")

@@ -93,11 +93,13 @@ class WatchedSupervisor(Supervisor):
         """Returns None if the hold is lost."""
         # The clock is read before the validity, so a pause of this process can only make the deadlines earlier.
         now, valid_for, rules = lease_clock(), self._valid_for(), self._rules
-        return deadlines_of(now, [(valid_for, rules.ttl_seconds)], rules.grace_seconds) if valid_for > 0 else None
+        grace_seconds = rules.grace_before_expiry_seconds or 0.0
+        return deadlines_of(now, [(valid_for, rules.ttl_seconds)], grace_seconds) if valid_for > 0 else None
 
     def _send_renewals(self, sent: Deadlines) -> None:
         pause = update_seconds(self._rules.ttl_seconds)
-        while not self._closed.wait(pause):
+        # At the end of an outage, a renewal that comes just in time must reach the watchdog in time, too.
+        while not self._closed.wait(min(pause, max(RENEWAL_POLL_SECONDS, (sent.stop_at - lease_clock()) / 2))):
             # A hold that was broken keeps its last deadlines, so that its command still has a grace period.
             if (deadlines := self._deadlines()) and deadlines.kill_at > sent.kill_at + pause / 10:
                 self._tell_deadlines(sent := deadlines)

@@ -1,6 +1,7 @@
 """Every verb that runs a command holds on until all that the command started has ended, and reads its end rightly."""
 
 import signal
+import time
 from contextlib import ExitStack
 
 import pytest
@@ -39,9 +40,9 @@ def test_a_command_that_fails_leaves_nothing_running(thing, training, start, ver
 @pytest.mark.parametrize(
     ("options", "script", "code", "survives"),
     [
-        ("", "TRAIN &", 0, True),
+        ("--leftovers keep", "TRAIN &", 0, True),
         ("--leftovers keep", "TRAIN &", 7, True),
-        pytest.param("", "env -u RAFTKV_HELD_MARK setsid TRAIN &", 7, True, marks=pytest.mark.long),
+        pytest.param("", "env -u RAFTKV_HELD_MARK setsid TRAIN &", 0, True, marks=pytest.mark.long),
         ("--leftovers end --grace 0.2", "TRAIN &", 0, False),
     ],
 )
@@ -52,14 +53,65 @@ def test_a_command_can_leave_a_daemon(thing, training, start, options, script, c
     assert not (survives and training.signals)
 
 
-@pytest.mark.long
-def test_a_lock_can_wait_for_what_runs_in_the_background(thing, training, start):
-    held = thing("lock")
-    worker = start(*held.words, "--leftovers", "wait", *training.script("TRAIN & STARTED"))
+@pytest.mark.parametrize("verb", ["lock", "queue", *long("semaphore", "elect", "pool")])
+def test_a_hold_lasts_until_what_runs_in_the_background_has_exited(thing, training, start, verb):
+    held = thing(verb)
+    worker = start(*held.words, *training.script("setsid TRAIN & STARTED"))
     wait_for_leftovers(worker)
     assert held.is_held()
+    assert mentions(worker.log_text(), f"{training.pid} (python", "--leftovers keep")
     training.let_end()
-    assert (worker.wait_exit(30), training.signals, held.is_held()) == (0, [], [])
+    assert (worker.wait_exit(30), training.signals, bool(held.is_held())) == (0, [], False)
+
+
+@pytest.mark.parametrize("verb", ["lock", *long("queue")])
+def test_a_signal_that_cuts_the_background_short_is_no_success(thing, training, start, kv, verb):
+    held = thing(verb)
+    worker = start(*held.words, *training.script("TRAIN & STARTED"))
+    wait_for_leftovers(worker)
+    worker.send(signal.SIGTERM)
+    wait_until(lambda: training.signals, "SIGTERM", deadline_s=60)
+    training.let_end()
+    assert (worker.wait_exit(30), len(kv.queue(held.name).items())) == (143, verb == "queue")
+
+
+@pytest.mark.long
+def test_a_barrier_excludes_nobody_and_does_not_wait_for_a_daemon(thing, training, start):
+    worker = start(*thing("barrier").words, *training.script("TRAIN & STARTED"))
+    assert (worker.wait_exit(60), training.runs) == (0, True)
+
+
+@pytest.mark.parametrize(
+    ("options", "ttl"),
+    [("", 30), ("--grace 60", 240), ("--grace 60 --no-stop-before-expiry", 30), ("--grace 2 --ttl 8", 8)],
+)
+def test_the_default_ttl_has_room_for_the_grace_period(thing, training, start, kv, options, ttl):
+    held = thing("lock")
+    worker = start(*held.words, *options.split(), *training.script("exec TRAIN"))
+    assert training.runs
+    (holder,) = held.is_held()
+    assert kv.lease_ttl(holder.lease).ttl == ttl
+    training.let_end()
+    assert (worker.wait_exit(30), worker.log_text()) == (0, "")
+
+
+@pytest.mark.long
+def test_with_the_defaults_a_command_survives_an_outage_of_ten_seconds(healthy, thing, training, start, kv):
+    held = thing("lock")
+    worker = start(*held.words, *training.script("exec TRAIN"))
+    assert training.runs
+    (holder,) = held.is_held()
+    wait_until(lambda: kv.lease_ttl(holder.lease).remaining < 22, "the worst time", deadline_s=60)
+    for node in healthy.nodes:
+        node.pause()
+    try:
+        time.sleep(10)
+    finally:
+        for node in healthy.nodes:
+            node.resume()
+    time.sleep(8)  # By now, the command would have been stopped.
+    training.let_end()
+    assert (worker.wait_exit(30), training.signals) == (0, [])
 
 
 @pytest.mark.parametrize("script", ["trap 'kill 0' EXIT; sleep 100 &", *long("exit 143")])
@@ -72,9 +124,11 @@ def test_143_is_a_failure_if_the_worker_got_no_signal(thing, start, kv, script):
 @pytest.mark.long
 def test_after_a_run_limit_the_next_attempt_waits_for_the_program_of_the_last_one(thing, training, start, kv):
     job = thing("job", attempts=2, run_limit=3, retry_timed_out=True)
-    worker = start(*job.words, "--grace", "600", *training.script("TRAIN; true"))
+    worker = start(*job.words, "--ttl", "6", "--grace", "600", *training.script("TRAIN; true"))
     assert training.runs
     wait_for_leftovers(worker)
+    time.sleep(6)  # The lease is still renewed, so the grace period outlasts its TTL.
+    assert training.runs
     assert start(*job.words, "--wait", "0", "--", "true").wait_exit(60) == 4
     training.let_end()
     assert (worker.wait_exit(30), training.signals) == (1, ["SIGTERM"])
@@ -152,11 +206,12 @@ def test_a_result_that_an_outage_has_dropped_is_a_lost_claim(make_cluster, tmp_p
 
 
 @pytest.mark.parametrize("verb", ["pool", *long("lock", "semaphore", "elect", "queue", "job")])
+@pytest.mark.parametrize("option", ["--stop-before-expiry", *long("--no-stop-before-expiry")])
 def test_a_command_that_an_outage_has_stopped_is_reported_although_the_release_succeeds(
-    healthy, thing, training, start, verb
+    healthy, thing, training, start, verb, option
 ):
     held = thing(verb)
-    worker = start(*held.words, "--ttl", "4", "--grace", "600", *training.script("exec TRAIN"))
+    worker = start(*held.words, "--ttl", "4", "--grace", "600", option, *training.script("exec TRAIN"))
     assert training.runs
     for node in healthy.nodes:
         node.pause()

@@ -1,4 +1,4 @@
-"""With --stop-before-expiry, a command that ignores SIGTERM is gone before the next holder starts."""
+"""With default options, a command that ignores SIGTERM is gone before the next holder starts."""
 
 import os
 import signal
@@ -11,7 +11,6 @@ from tests.contract.support import RAFTKV, Process, Relay, run_raftkv, wait_unti
 
 pytestmark = pytest.mark.integration
 
-OPTION = "--stop-before-expiry"
 WRITER = """trap 'echo term-$1 >> events' TERM
 echo started-$1 >> events
 while [ -e writer.sh ]; do echo old >> events; sleep 0.05 & wait; done
@@ -87,7 +86,7 @@ def site(make_cluster, tmp_path):
     ],
 )
 def test_a_holder_never_writes_beside_its_successor(site, verb, fault):
-    holder = site.hold(OPTION, "--grace", "600", verb=verb)
+    holder = site.hold("--grace", "600", verb=verb)
     site.wait_for("started-parent", "started-child")
     assert "--ttl 2400" in holder.log_text()
     if fault == "suspended":
@@ -114,8 +113,8 @@ def watchdog_of(pid):
 
 
 @pytest.mark.long
-def test_without_the_option_a_command_keeps_its_grace_period(site):
-    site.hold("--grace", "600")
+def test_a_command_can_ask_to_keep_its_grace_period(site):
+    site.hold("--no-stop-before-expiry", "--grace", "600")
     site.wait_for("started-parent")
     site.link.close()
     assert "old" in site.run_successor()
@@ -124,7 +123,7 @@ def test_without_the_option_a_command_keeps_its_grace_period(site):
 @pytest.mark.long
 def test_the_wait_and_the_command_can_both_outlast_the_ttl(site):
     with site.kv.lock(site.name) as lock:
-        holder = site.hold(OPTION, script="sleep 7; exit 42")
+        holder = site.hold(script="sleep 7; exit 42")
         wait_until(lambda: len(lock.queue()) == 2, "the waiter", deadline_s=60)
         assert not lock.lost.wait(7)
     assert holder.wait_exit(60) == 42
@@ -133,7 +132,7 @@ def test_the_wait_and_the_command_can_both_outlast_the_ttl(site):
 @pytest.mark.long
 def test_a_job_whose_stopped_command_exits_with_0_is_not_completed(site):
     script = "trap 'echo term >> events; exit 0' TERM; echo started >> events; sleep 100 & wait"
-    holder = site.hold(OPTION, verb="job", script=script)
+    holder = site.hold(verb="job", script=script)
     site.wait_for("started")
     holder.send(signal.SIGSTOP)
     site.wait_for("term")
@@ -142,14 +141,17 @@ def test_a_job_whose_stopped_command_exits_with_0_is_not_completed(site):
     assert site.run_successor("job") == []
 
 
-def test_a_command_that_succeeds_leaves_no_writer(site):
-    script = "setsid sh writer.sh child & until [ -s events ]; do sleep 0.05; done"
-    assert site.hold(OPTION, "--grace", "0.2", script=script).wait_exit(60) == 0
+def test_a_writer_in_the_background_is_stopped_before_the_expiry_too(site):
+    holder = site.hold(script="setsid sh writer.sh child & until [ -s events ]; do sleep 0.05; done")
+    holder.wait_logged("waiting for processes", deadline_s=60)
+    site.link.close()
     assert site.run_successor() == []
+    assert holder.wait_exit(60) == 1
 
 
 @pytest.mark.parametrize("verb", VERBS)
-def test_the_option_needs_a_command(cli, recording_cluster, verb):
-    answer = cli(*VERBS[verb][1].format("name").split(), OPTION)
+@pytest.mark.parametrize("option", ["--stop-before-expiry", "--no-stop-before-expiry"])
+def test_the_options_need_a_command(cli, recording_cluster, verb, option):
+    answer = cli(*VERBS[verb][1].format("name").split(), option)
     assert answer.code == 2
-    assert OPTION in answer.stderr
+    assert option in answer.stderr

@@ -48,10 +48,12 @@ def test_the_cause_of_an_exit(facts, seconds, cause, outcome):
         assert cause_of(early) is Cause.UNDECIDED
         assert cause_of(early._replace(stop_signal=SIGTERM)) is Cause.STOPPED
     assert cause_of(facts._replace(seconds_since_exit=1.01 * seconds)) is cause
-    assert outcome_of(cause, facts, awaits_leftovers=False) == outcome
+    assert outcome_of(cause, facts, has_awaited_leftovers=False) == outcome
 
 
-@pytest.mark.parametrize(("code", "awaits", "stopped_by"), [(0, False, 0), (0, True, SIGTERM), (1, False, SIGTERM)])
-def test_a_signal_after_the_decision_counts_unless_the_work_had_succeeded(code, awaits, stopped_by):
+@pytest.mark.parametrize(
+    ("code", "awaits", "outcome"), [(0, False, (0, 0)), (0, True, (143, SIGTERM)), (1, False, (1, SIGTERM))]
+)
+def test_a_signal_after_the_decision_counts_unless_the_work_had_succeeded(code, awaits, outcome):
     facts = Facts(code, NEXT, stop_signal=SIGTERM)
-    assert outcome_of(Cause.OWN_EXIT, facts, awaits_leftovers=awaits) == (code, stopped_by)
+    assert outcome_of(Cause.OWN_EXIT, facts, has_awaited_leftovers=awaits) == outcome

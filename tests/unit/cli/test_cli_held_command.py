@@ -194,7 +194,7 @@ def test_a_command_over_its_time_limit_is_killed_before_the_slow_search_for_its_
 @pytest.mark.parametrize(("valid_later", "code"), [(600.0, 0), (0.0, 1)], ids=["renewed", "lost"])
 def test_a_command_does_not_start_on_a_lease_that_is_about_to_expire(tmp_path, valid_later, code):
     validities, started = iter([3.0, 3.0]), tmp_path / "started"
-    rules = Rules(5.0, ttl_seconds=600.0, stops_before_expiry=True)
+    rules = Rules(5.0, ttl_seconds=600.0, grace_before_expiry_seconds=5.0)
     outcome = held_command.run_while_held(
         ["touch", str(started)], {}, threading.Event(), rules, valid_for=lambda: next(validities, valid_later)
     )

@@ -24,7 +24,7 @@ from raftkv_cli.jobs.scripts import directives
 from raftkv_cli.jobs.work.launch import torch_variables
 from raftkv_cli.output import write_message
 from raftkv_cli.stop_signals import StopSignals
-from raftkv_cli.supervision.exit_cause import KilledByWarning
+from raftkv_cli.supervision.exit_cause import KilledByWarning, Overdue
 
 ASK_AGAIN_S: Final = 5.0
 FIRST_READ_S: Final = 900.0
@@ -44,6 +44,8 @@ def event_of(run: Run, job: Job, *, is_in_slurm: bool) -> Event:
     number = run.outcome.stopped_by or (run.warning if run.marks else 0)
     if run.interruption:
         event = run.event(_STOP_OF.get(run.interruption, Stop.UNEXPLAINED), run.interruption)
+    elif isinstance(run.outcome, Overdue):
+        event = run.event(Stop.OUTSIDE, "its lease was not renewed in time")
     elif number:
         event = run.event(Stop.UNEXPLAINED, why := f"stopped by {signal.Signals(number).name}")
         if _is_warning(run, is_in_slurm):
