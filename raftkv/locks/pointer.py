@@ -5,6 +5,7 @@ repeated through an outage for as long as the lock is valid.
 """
 
 import os
+import shlex
 from functools import partial
 from typing import Awaitable, Callable, Final, Sequence, TypeVar
 
@@ -28,9 +29,9 @@ T = TypeVar("T")
 
 
 class Pointer:
-    """Without `has_history`, the history's key is neither read nor written, so the user needs no right to it."""
+    """`will_delete` says that the merge has `keep`."""
 
-    def __init__(self, place: OwnerPlace, key: bytes, *, has_history: bool) -> None:
+    def __init__(self, place: OwnerPlace, key: bytes, *, will_delete: bool = False) -> None:
         self.place = place
         self.key = key
         self.history_key = KEY_PREFIX + key
@@ -38,7 +39,7 @@ class Pointer:
         self.history = History()
         self.stored: KeyValue | None = None
         """The pointer's key as `read` has found it."""
-        self._has_history = has_history
+        self._will_delete = will_delete
         self._cluster_id = ""
         self._revision = 0
         self._history_revision = 0
@@ -51,16 +52,15 @@ class Pointer:
 
     async def read(self, records: Sequence[bytes] = ()) -> list[KeyValue]:
         """Read the pointer, its history and these records at one revision. Returns the records that exist."""
-        if self._has_history and not self._cluster_id:
-            self._cluster_id = await self._read_cluster_id()
-        keys = [self.key, *([self.history_key] if self._has_history else []), *records]
-        self.stored, *found = await self.get(*map(Range, keys))
+        self.stored, history, *found = await self.get(*map(Range, [self.key, self.history_key, *records]))
         self._revision = self.stored.mod_revision if self.stored else 0
-        if self._has_history:
-            stored = found.pop(0)
-            self.history = History.load(stored, self._cluster_id)
-            self._history_revision = stored.mod_revision if stored else 0
-            self._history_version = stored.version if stored else 0
+        self._history_revision = history.mod_revision if history else 0
+        self._history_version = history.version if history else 0
+        self.history = History.load(history.key, history.value) if history else History()
+        if self._will_delete or self.history.has_files:
+            self._cluster_id = self._cluster_id or await self._read_cluster_id()
+            if history:
+                self.history.check_origin(history, self._cluster_id)
         return [record for record in found if record is not None]
 
     async def get(self, *reads: Operation) -> list[KeyValue | None]:
@@ -94,17 +94,15 @@ class Pointer:
         self._history_version += 1
         if name is not None:
             self._revision = self._history_revision
-        if self.history.warning:
-            warn("%s", self.history.warning)
-            self.history.warning = ""
+        self._log_warning()
 
-    async def commit(self, name: str, records: Sequence[bytes]) -> None:
-        """Move the pointer to the new result `name`, and record its inputs. With a history, `name` is its draft."""
+    async def commit(self, name: str, records: Sequence[bytes], parts: Sequence[str]) -> None:
+        """Move the pointer to the new result `name`, record its inputs, and enter it in the history."""
         value = os.fsencode(name)
         record = value + b"\n" + self.key
-        writes = [Put(self.key, value), *(Put(each, record) for each in records)]
-        if self._has_history:
-            writes.append(Put(self.history_key, self._dump(self.history.with_draft_published(records))))
+        history = self._dump(self.history.with_published(name, records, parts))
+        writes = [Put(self.key, value), *(Put(each, record) for each in records), Put(self.history_key, history)]
+        self._log_warning()
         txn = self.place.lease.kv.txn().if_(*self._unchanged(), *map(missing, records)).then(*writes)
         txn = txn.else_(*map(Range, (self.key, records[0] if records else self.key, self.place.key)))
         was_unanswered = False
@@ -133,10 +131,17 @@ class Pointer:
         raise PreconditionFailed(f"another merge has changed {self.shown} meanwhile, so this one was not published")
 
     def _unchanged(self) -> list[Compare]:
-        tests = [CreateRevision(self.place.key) == self.place.token, ModRevision(self.key) == self._revision]
-        if self._has_history:  # Once another merge has moved a name to the trash, no late attempt can publish it.
-            tests.append(ModRevision(self.history_key) == self._history_revision)
-        return tests
+        return [
+            CreateRevision(self.place.key) == self.place.token,
+            ModRevision(self.key) == self._revision,
+            # Once another merge has moved a name to the trash, no late attempt can publish it.
+            ModRevision(self.history_key) == self._history_revision,
+        ]
+
+    def _log_warning(self) -> None:
+        if self.history.warning:
+            warn("%s", self.history.warning)
+            self.history.warning = ""
 
     def _dump(self, history: History) -> bytes:
         return history.dump(self._cluster_id, self.history_key, self._history_version + 1)
@@ -144,21 +149,22 @@ class Pointer:
     async def _read_cluster_id(self) -> str:
         kv = self.place.lease.kv
         _, status = await self._request("read", partial(kv._read, [STATUS], True, None))
-        if "cluster_id" not in status:
+        if "cluster_id" not in status and self._will_delete:
             raise InvalidRequest(
-                "`keep` and `undo` do not work with etcd:// endpoints, where a restore cannot be noticed: leave `keep` "
-                "out, and delete old results yourself while you hold the lock"
+                "`keep` does not work with etcd:// endpoints, where a restore cannot be noticed: leave it out, and "
+                "delete old results yourself while you hold the lock"
             )
-        return str(status["cluster_id"])
+        return str(status.get("cluster_id", ""))
 
     async def _request(self, action: str, attempt: Callable[[], Awaitable[T]]) -> T:
         lease = self.place.lease
         try:
             return await while_valid(lease.kv, lease, f"{action} {self.shown}", attempt)
         except PermissionDenied as error:
-            if self._has_history:  # That key is outside the prefix that a team usually has.
-                right = f"`keep` and `undo` also need to read and write {os.fsdecode(self.history_key)!r}"
-                error.args = (f"{error.message}; {right}",)
+            # That key is outside the prefix that a team usually has.
+            key = os.fsdecode(self.history_key)
+            grant = f"raftkv role grant-permission ROLE readwrite {shlex.quote(key)}"
+            error.args = (f"{error.message}; merges also need to read and write {key!r}, which `{grant}` allows",)
             raise
 
 

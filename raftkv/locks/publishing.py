@@ -9,6 +9,7 @@ from typing import Callable, Iterable, NamedTuple, Sequence
 
 from raftkv.client.recipes.base.holding import OwnerPlace
 from raftkv.client.recipes.base.open_block import check_enclosing_block
+from raftkv.client.results import KeyValue
 from raftkv.client.sansio.requests import Bytes, as_integer
 from raftkv.errors import ClientClosed, InvalidRequest, RaftKVError, Unreachable
 from raftkv.locks.merge_calls import call_blocking, run_merge, wait_for_cancelled_merges
@@ -17,7 +18,8 @@ from raftkv.locks.pointer import RECORDS_MAX, Pointer
 from raftkv.locks.result_deletion import delete_results
 from raftkv.locks.result_files import existing_folder, existing_result, finish_result
 from raftkv.locks.result_history import KEY_PREFIX, as_key
-from raftkv.locks.result_names import fresh_name, is_name_for, is_url, path_of
+from raftkv.locks.result_names import fresh_name, is_part_for, is_url, path_of
+from raftkv.locks.result_parts import check_stands_alone, other_files
 
 
 class Request(NamedTuple):
@@ -39,34 +41,37 @@ class Request(NamedTuple):
         return cls(key, folder, _inputs_by_key(key, once, inputs), inputs is not None, keep)
 
 
-async def publish(place: OwnerPlace, request: Request, merge: Callable[..., object]) -> str:
+async def publish(place: OwnerPlace, request: Request, merge: Callable[..., object]) -> str | None:
     """Implement `AsyncLock.publish`."""
     key, folder, given, is_list, keep = request
-    pointer = Pointer(place, key, has_history=keep is not None)
+    pointer = Pointer(place, key, will_delete=keep is not None)
     await wait_for_cancelled_merges(place)
     folder = await call_blocking(place, partial(existing_folder, folder))
     records = await read_records(pointer, list(given))
-    old = await _current_result(pointer, folder)
-    await check_records(pointer, records, folder, is_once=not is_list)
+    old = await _current_result(pointer, folder, records)
     recorded = {record.key for record in records}
     todo = [each for each in given if each not in recorded]
     if not todo and (given or is_list):
-        if old is None:
-            raise InvalidRequest(f"`inputs` is empty, and {pointer.shown} has no result yet")
         return old
 
     while True:
         batch, todo = todo[:RECORDS_MAX], todo[RECORDS_MAX:]
         name = fresh_name(key, place.token, pointer.name)
         new = path_of(folder, name)
+        await call_blocking(place, partial(pointer.history.follow, folder, pointer.name))
         _check_not_stopped(place)
+        files_before = None
         if keep is not None:
             await _make_room(pointer, folder, name, batch, keep)
+            files_before = await call_blocking(place, partial(other_files, folder))
             _check_not_stopped(place)
         await run_merge(place, merge, (old, new, [given[each] for each in batch]) if is_list else (old, new))
         _check_not_stopped(place)  # The merge may have returned early because of a stop or a loss.
-        await call_blocking(place, partial(finish_result, new))
-        await pointer.commit(name, batch)
+        parts = await call_blocking(place, partial(finish_result, new))
+        if files_before is not None:
+            earlier_parts = last.parts if (last := pointer.history.last) else []
+            await call_blocking(place, partial(check_stands_alone, folder, name, files_before, earlier_parts))
+        await pointer.commit(name, batch, parts)
         if not todo:
             return new
         await pointer.read()
@@ -101,19 +106,12 @@ def _checked_keep(keep: int, folder: str) -> int:
     return count
 
 
-async def _current_result(pointer: Pointer, folder: str) -> str | None:
-    """The path of the result that the pointer names, if a merge can go on from it."""
-    name, history = pointer.name, pointer.history
-    if name is None:
-        return None
-    path = await call_blocking(pointer.place, partial(existing_result, folder, pointer.key, name))
-    if history.is_set_back(name):
-        live = [each.name for each in history.live]
-        undo = f"undo {live[live.index(name) + 1]} to keep that result, or " if name in live else ""
-        raise InvalidRequest(
-            f"{pointer.shown} was set to the earlier result {name}, which its records do not match: "
-            f"{undo}set the key back to {live[-1]}"
-        )
+async def _current_result(pointer: Pointer, folder: str, records: Sequence[KeyValue] = ()) -> str | None:
+    """The path of the result that the pointer names, if a merge can go on from it, and can rely on the records."""
+    path = None
+    if pointer.name is not None:
+        path = await call_blocking(pointer.place, partial(existing_result, folder, pointer.key, pointer.name))
+    await check_records(pointer, records)
     return path
 
 
@@ -125,8 +123,8 @@ def _check_not_stopped(place: OwnerPlace) -> None:
 async def _make_room(pointer: Pointer, folder: str, draft: str, batch: Sequence[bytes], keep: int) -> None:
     """Enter the draft in the history, and empty its trash. This precedes the merge, so a full disk recovers."""
     place, history = pointer.place, pointer.history
-    await call_blocking(place, partial(history.begin, folder, pointer.name, draft, keep))
-    pointer.check_size(history.with_draft_published(batch))
+    await call_blocking(place, partial(history.begin, folder, draft, keep))
+    pointer.check_size(history.with_published(draft, batch))
     try:
         await pointer.save_history("begin a merge into")
     except RaftKVError as error:
@@ -136,5 +134,5 @@ async def _make_room(pointer: Pointer, folder: str, draft: str, batch: Sequence[
         kind = ClientClosed if isinstance(error, ClientClosed) else Unreachable
         raise kind(f"the merge into {pointer.shown} could not begin ({error.code})", details=error.details) from error
     # A user who can write the history's key must not be able to have other paths deleted.
-    condemned = [name for name in history.trash if is_name_for(pointer.key, name)]
+    condemned = [name for name in history.trash if is_part_for(pointer.key, name)]
     await call_blocking(place, partial(delete_results, folder, condemned))

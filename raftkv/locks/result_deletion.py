@@ -11,18 +11,22 @@ from contextlib import suppress
 from typing import Iterator, Sequence
 
 from raftkv.client.sansio.debug_log import warn
+from raftkv.locks.result_names import stem_of
 
 
 def delete_results(folder: str, names: Sequence[str]) -> None:
-    """Delete these results, except those to which a symbolic link in `folder` leads. A failure only logs a warning."""
+    """Delete these results and parts. A failure only logs a warning.
+
+    A symbolic link in `folder` to a result, or to one of its parts, spares all of them.
+    """
     names = [name for name in names if has_remains(folder, name)]
     try:
-        pinned = _pinned_names(folder) if names else set()
+        pinned = set(map(stem_of, _pinned_names(folder))) if names else set()
     except OSError as error:
         warn("could not look for symbolic links, so no old result is deleted before this merge: %s", error)
         return
     for name in names:
-        if name not in pinned:
+        if stem_of(name) not in pinned:
             try:
                 _delete(*_paths(folder, name))
             except OSError as error:

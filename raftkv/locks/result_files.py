@@ -3,11 +3,12 @@
 import errno
 import os
 import re
-from typing import Final
+from typing import Final, Sequence
 
 from raftkv.common.file_trees import is_disk_full, sync, tree
 from raftkv.errors import InvalidRequest
 from raftkv.locks.result_names import is_url, path_of
+from raftkv.locks.result_parts import parts_of
 
 _URL_AS_PATH: Final = re.compile(r"[a-z][a-z0-9+]+:[/\\]")
 """Such as s3:/bucket. A drive of Windows has only one letter."""
@@ -40,16 +41,8 @@ def existing_result(folder: str, key: bytes, name: str) -> str:
     return path
 
 
-def is_older(folder: str, name: str, other_name: str) -> bool:
-    """Whether both results exist, and the first one was not modified later than the other."""
-    try:
-        return os.stat(path_of(folder, name)).st_mtime_ns <= os.stat(path_of(folder, other_name)).st_mtime_ns
-    except (OSError, ValueError):
-        return False
-
-
-def finish_result(result: str) -> None:
-    """Refuse a result that is known to be wrong, and make any other one durable."""
+def finish_result(result: str) -> list[str]:
+    """Refuse a result that is known to be wrong, and make any other one durable. Returns the names of its parts."""
     if is_url(result):
         # `open` and `os.makedirs` take a URL for a relative path. An empty folder there proves nothing: a merge may
         # create it before it passes the URL to a library that knows object stores.
@@ -59,27 +52,30 @@ def finish_result(result: str) -> None:
                 "nothing was published: save to a temporary folder and upload that, or delete the local files after "
                 "the upload"
             )
-        return
+        return []
+    folder, name = os.path.split(result)
+    parts = parts_of(folder, name)
     if not (os.path.isfile(result) or (os.path.isdir(result) and os.listdir(result))):
         raise InvalidRequest(
-            f"the merge has written nothing to {result!r}, so nothing was published{_advice_on_suffix(result)}"
+            f"the merge has written nothing to {result!r}, so nothing was published{_advice_on_suffix(name, parts)}"
         )
-    paths = list(tree(result))
+    paths = [path for each in (name, *parts) for path in tree(os.path.join(folder, each))]
     if not any(os.path.isfile(path) and os.path.getsize(path) for path in paths):
         _refuse_if_full(result)
-    for path in [*paths, os.path.dirname(result)]:
+    for path in [*paths, folder]:
         sync(path)
+    return parts
 
 
-def _advice_on_suffix(result: str) -> str:
+def _advice_on_suffix(name: str, parts: Sequence[str]) -> str:
     """Some libraries append a suffix to a path that lacks it, as `numpy.save` does."""
-    import glob
-
-    for path in glob.glob(f"{glob.escape(result)}.*"):
-        suffix = path.removeprefix(result)
-        return (
-            f". It has left {path!r}: if a library adds {suffix!r}, publish to a key whose name ends with that suffix"
-        )
+    for part in parts:
+        if part.startswith(f"{name}."):
+            suffix = part.removeprefix(name)
+            return (
+                f". It has left {part!r}: if a library adds {suffix!r}, publish to a key whose name ends with that "
+                "suffix"
+            )
     return ""
 
 

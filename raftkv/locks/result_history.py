@@ -1,25 +1,27 @@
-"""The history of a pointer, for `Lock.publish(keep=...)` and `Lock.undo`. It alone decides what may be deleted.
+"""The history of a pointer: its latest results with their inputs. It alone decides what `keep` may delete.
 
+Every merge writes it, so it also shows when something else has moved the pointer, and what `undo` has to take out.
 It is JSON in the key `raftkv.results/POINTER`, and obeys these rules:
 
-1. A draft's name is entered before the file exists. So no name has to be taken from a listing of the folder.
+1. With `keep`, a draft's name is entered before the file exists. Its parts are entered when it is published.
 2. A transaction moves a name to the trash before the file is deleted. Commits and undos require an unchanged history,
    so they cannot reach that name any more. A process may thus finish its deletions at any time, also without the lock.
 3. In doubt, the history gives up all its files, which then stay for ever.
-4. A result that was published without the history is listed, so that `undo` can return to it, but is never deleted.
+4. A result that was published without `keep` is listed, but is never deleted.
 
 This module makes no request. pointer.py reads and writes the key.
 """
 
 import json
 import os
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final, Sequence
 
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.requests import Bytes, as_bytes
 from raftkv.errors import InvalidRequest
 from raftkv.locks.result_deletion import has_remains, needs_neighbours
+from raftkv.locks.result_names import stem_of
 
 KEY_PREFIX: Final = b"raftkv.results/"
 _FORMAT: Final = 1
@@ -27,6 +29,9 @@ _RECHECKED: Final = 20
 """So many names stay in the trash although their files are gone, because a paused merge may yet create its draft."""
 _REMAINS_MAX: Final = 1000
 """So many pinned or undeletable results stay in the trash. Older ones are forgotten, and never deleted."""
+LISTED_MAX: Final = 100
+_LISTED_CHARACTERS_MAX: Final = 64 * 1024
+"""Of the merges without `keep`, so many are listed, with inputs of this total length. Each merge writes the list."""
 
 
 @dataclass
@@ -38,6 +43,11 @@ class Result:
     """Whether it may be deleted when it is old."""
     undone_by: str = ""
     """The argument of the `undo` that has taken it out, if any."""
+    parts: list[str] = field(default_factory=list)
+    """The files beside it that are deleted with it (result_parts.py)."""
+
+    def dump(self) -> dict[str, object]:
+        return {name: value for name, value in vars(self).items() if name != "parts" or value}
 
 
 @dataclass
@@ -47,36 +57,40 @@ class History:
     draft: str = ""
     """The name of the latest merge that has begun, until it is published."""
     trash: list[str] = field(default_factory=list)
+    written_as: list[object] = field(default_factory=list)
+    """The cluster's id, the key and its version at the last write. The id is "" unless there were files to delete."""
+    is_copy: bool = False
+    """Whether it was found to be restored, imported or copied. That is not stored."""
     warning: str = ""
     """What the user has to know about files that were given up since the last write. It is not stored."""
 
     @classmethod
-    def load(cls, stored: KeyValue | None, cluster_id: str) -> "History":
-        if stored is None:
-            return cls()
+    def load(cls, key: bytes, value: bytes) -> "History":
         try:
-            fields = json.loads(stored.value)
+            fields = json.loads(value)
             if fields["format"] != _FORMAT:
                 raise ValueError
-            history = cls([Result(**each) for each in fields["results"]], fields["draft"], fields["trash"])
-            written_as = fields["written_as"]
+            results = [Result(**each) for each in fields["results"]]
+            return cls(results, fields["draft"], fields["trash"], fields["written_as"])
         except (ValueError, KeyError, TypeError):
             raise InvalidRequest(
-                f"{as_text(stored.key)!r} is no history of results that this version can read: upgrade raftkv here, or "
+                f"{as_text(key)!r} is no history of results that this version can read: upgrade raftkv here, or "
                 "delete that key, after which the results that it lists are never deleted"
             ) from None
-        # A restore changes the cluster's id, a copy has another key, and any other write raises the key's version.
-        if written_as != [cluster_id, as_text(stored.key), stored.version]:
+
+    def check_origin(self, stored: KeyValue, cluster_id: str) -> None:
+        """A restore changes the cluster's id, a copy has another key, and any other write raises the key's version."""
+        if self.written_as != [cluster_id, as_text(stored.key), stored.version]:
+            self.is_copy = True
             # Its draft may have been published since, and its results may be in use in the original cluster.
-            history._give_up("the history was restored, imported or copied")
-        return history
+            self._give_up("the history was restored, imported or copied")
 
     def dump(self, cluster_id: str, key: bytes, version: int) -> bytes:
         """The value for the write that gives `key` this version."""
         fields = {
             "format": _FORMAT,
             "written_as": [cluster_id, as_text(key), version],
-            "results": [asdict(each) for each in self.results],
+            "results": [each.dump() for each in self.results],
             "draft": self.draft,
             "trash": self.trash,
         }
@@ -87,47 +101,73 @@ class History:
         """The current result and those from which it was made, the oldest first."""
         return [each for each in self.results if not each.undone_by]
 
-    def is_set_back(self, current: str) -> bool:
-        """Whether a plain write has set the pointer to an earlier or undone result, which its records do not match."""
-        return any(each.name == current for each in self.results) and current != self.live[-1].name
+    @property
+    def last(self) -> Result | None:
+        """The result that the last merge or undo has left in the pointer."""
+        return next((each for each in reversed(self.results) if not each.undone_by), None)
 
-    def begin(self, folder: str, current: str | None, draft: str, keep: int) -> None:
-        """Move the last draft and all but `keep` results to the trash, and enter a new draft. This blocks.
+    @property
+    def has_files(self) -> bool:
+        """Whether it lists anything that `keep` may delete."""
+        return bool(self.draft or self.trash) or any(each.is_own for each in self.results)
 
-        `current` is the pointer's value.
-        """
-        self._follow(folder, current)
-        remains = [name for name in self.trash[:-_RECHECKED] if has_remains(folder, name)]
-        failed = [self.draft] if self.draft else []
-        expired = [each.name for each in self.results[:-keep] if each.is_own]
-        self.trash = [*remains[-_REMAINS_MAX:], *self.trash[-_RECHECKED:], *failed, *expired]
-        self.results = self.results[-keep:]
-        self.draft = draft
+    def find(self, name: str) -> Result | None:
+        return next((each for each in self.results if each.name == name), None)
 
-    def with_draft_published(self, records: Sequence[bytes]) -> "History":
-        """The history that the commit of the draft writes."""
-        result = Result(self.draft, [as_text(each) for each in records], is_own=True)
-        return History([*self.results, result], "", self.trash)
+    def live_after(self, name: str) -> list[Result]:
+        """The live results after this one, or all of them if it is none of them."""
+        live = self.live
+        return live[next((index + 1 for index, each in enumerate(live) if each.name == name), 0) :]
 
-    def _follow(self, folder: str, current: str | None) -> None:
-        """Take note of where the pointer is, and give up what its result may need."""
-        last = self.live[-1].name if self.results else None
-        self.results.sort(key=lambda each: each.name == last)  # After an undo, it must outlast the undone results.
+    def continues(self, other: "History") -> bool:
+        """Whether this history knows the last result of the other, so that it can replace the other."""
+        return other.last is None or self.find(other.last.name) is not None
+
+    def follow(self, folder: str, current: str | None) -> None:
+        """Take note of the pointer's value, and give up what its result may need. This blocks."""
+        last = self.last
         if current is None:
             if last is not None:
                 self._give_up("the pointer was deleted")
                 self.results = []
             return
-        if current != last:
+        if listed := self.find(current):
+            listed.undone_by = ""
+        else:
             if os.path.basename(current) != current or current in (self.draft, *self.trash):
                 self._give_up(f"the pointer was set to {current!r}")
             self.results.append(Result(current, None))
-        for name in {last or current, current}:
+        self.results.sort(key=lambda each: each.name == current)  # After an undo, it must outlast the undone results.
+        for name in {last.name if last else current, current} if self.has_files else ():
             try:
                 if needs_neighbours(folder, name):
                     self._give_up(f"{name} has a symbolic link to other files of the folder, or to nothing")
             except OSError as error:
                 self._give_up(f"{name} could not be searched for symbolic links ({error})")
+
+    def begin(self, folder: str, draft: str, keep: int) -> None:
+        """Move the last draft and all but `keep` results to the trash, and enter a new draft. This blocks."""
+        remains = [name for name in self.trash[:-_RECHECKED] if has_remains(folder, name)]
+        expired = [name for each in self.results[:-keep] if each.is_own for name in (each.name, *each.parts)]
+        self.trash = [*remains[-_REMAINS_MAX:], *self.trash[-_RECHECKED:], *self._files_of_draft(), *expired]
+        self.results = self.results[-keep:]
+        self.draft = draft
+
+    def with_published(self, name: str, records: Sequence[bytes], parts: Sequence[str] = ()) -> "History":
+        """The history that the commit of a result writes. With `keep`, that is the draft."""
+        inputs = [as_text(each) for each in records]
+        if name == self.draft:
+            return replace(self, results=[*self.results, Result(name, inputs, True, "", list(parts))], draft="")
+        kept_count = max((index + 1 for index, each in enumerate(self.results) if each.is_own), default=0)
+        others = _latest([*self.results[kept_count:], Result(name, inputs)])
+        return replace(self, results=[*self.results[:kept_count], *others])
+
+    def _files_of_draft(self) -> list[str]:
+        """A failed merge could not enter its parts. They are taken to be named as those of the last result."""
+        if not self.draft:
+            return []
+        parts = self.last.parts if self.last else []
+        return [self.draft, *(each.replace(stem_of(each), stem_of(self.draft), 1) for each in parts)]
 
     def _give_up(self, reason: str) -> None:
         own = [each.name for each in self.results if each.is_own]
@@ -138,6 +178,16 @@ class History:
             each.is_own = False
         self.draft = ""
         self.trash = []
+
+
+def _latest(results: list[Result]) -> list[Result]:
+    """Drop the oldest results beyond the limits. The inputs of the last one always stay."""
+    room, first = _LISTED_CHARACTERS_MAX, len(results) - 1
+    while first > 0 and len(results) - first <= LISTED_MAX and room > 0:
+        room -= sum(map(len, results[first].inputs or ()))
+        first -= 1
+    # An undo can return to the first one. It must not go further, because merges are missing before it.
+    return [replace(results[first], inputs=None), *results[first + 1 :]] if first else results
 
 
 def as_text(key: bytes) -> str:

@@ -13,8 +13,10 @@ from typing import Final
 _RANDOM_BYTES: Final = 6
 """Tells apart the merges that have one token: those of one hold, and those before and after a restore."""
 _LINEAGE_BYTES: Final = 4
-_INSERTED: Final = re.compile(r"\.(?P<token>\d+)\.[0-9a-f]{12}(?P<lineage>-[0-9a-f]{8})?(?=\.|$)")
-"""What `fresh_name` inserts into the last part of the pointer's key."""
+_INSERTED_IN_PART: Final = re.compile(r"\.(?P<token>\d+)\.[0-9a-f]{12}(?P<lineage>-[0-9a-f]{8})?")
+_INSERTED: Final = re.compile(_INSERTED_IN_PART.pattern + r"(?=\.|$)")
+"""What `fresh_name` inserts into the last part of the pointer's key. In the name of a part, anything may follow it."""
+_SUFFIXES: Final = r"(\.[A-Za-z]\w*)*$"
 _URL_WITH_OPTIONS: Final = re.compile(r"(?!https?://)([^?]*)(\?[\w.-]+=.*)")
 """Such as s3://bucket/models?region=eu. The query of an HTTP URL is left alone, because it may end with the folder."""
 
@@ -23,13 +25,26 @@ def fresh_name(key: bytes, token: int, previous: str | None) -> str:
     """A name for the result that follows `previous`. The suffix stays last, because libraries choose formats by it."""
     lineage = f"-{os.urandom(_LINEAGE_BYTES).hex()}" if previous is None else lineage_of(previous)
     inserted = f".{token}.{os.urandom(_RANDOM_BYTES).hex()}{lineage}"
-    return re.sub(r"(?=(\.[A-Za-z]\w*)*$)", inserted, _plain_name(key), count=1)
+    return re.sub(f"(?={_SUFFIXES})", inserted, _plain_name(key), count=1)
 
 
 def is_name_for(key: bytes, name: str) -> bool:
     """Whether `fresh_name` can have made the name for this pointer. Such a name is never a path."""
     found = _inserted_in(name)
     return found is not None and name[: found.start()] + name[found.end() :] == _plain_name(key)
+
+
+def stem_of(name: str) -> str:
+    """The name up to the end of what `fresh_name` has inserted, or "". A result and its parts have the same stem."""
+    return name[: found.end()].removeprefix(".") if (found := _last_match(_INSERTED_IN_PART, name)) else ""
+
+
+def is_part_for(key: bytes, name: str) -> bool:
+    """Whether the name can be that of a result of this pointer, or of a part of one. Such a name is never a path."""
+    found = _last_match(_INSERTED_IN_PART, name)
+    if found is None or os.path.basename(name) != name:
+        return False
+    return name[: found.start()].removeprefix(".") == re.sub(_SUFFIXES, "", _plain_name(key), count=1).removeprefix(".")
 
 
 def lineage_of(name: str) -> str:
@@ -58,6 +73,10 @@ def _plain_name(key: bytes) -> str:
 
 
 def _inserted_in(name: str) -> re.Match[str] | None:
-    """The last match, because the pointer's key may look like the name of a result, too."""
-    matches = list(_INSERTED.finditer(name))
+    return _last_match(_INSERTED, name)
+
+
+def _last_match(pattern: re.Pattern[str], name: str) -> re.Match[str] | None:
+    """The last one, because the pointer's key may look like the name of a result, too."""
+    matches = list(pattern.finditer(name))
     return matches[-1] if matches else None

@@ -1,4 +1,4 @@
-"""`Lock.undo`: sets a pointer back to a kept result, and deletes the records of the merges that came after it.
+"""`Lock.undo`: sets a pointer back to a listed result, and deletes the records of the merges that came after it.
 
 It deletes no file. The undone results stay in the history, so that a repeated call returns the same inputs, and so that
 `keep` deletes them only when their readers have had as much time as any others.
@@ -21,10 +21,8 @@ async def undo(place: OwnerPlace, key: bytes, bad: Bytes, folder: str) -> list[s
     """Implement `AsyncLock.undo`."""
     if not bad:
         raise InvalidRequest("name the input or the result to undo")
-    if is_url(folder):
-        raise InvalidRequest(f"merges into {folder!r} cannot be undone, because `keep` does not work with a URL")
     folder = await call_blocking(place, partial(existing_folder, folder))
-    pointer = Pointer(place, key, has_history=True)
+    pointer = Pointer(place, key)
     await pointer.read()
     history, wanted = pointer.history, as_text(as_key(bad))
     live = history.live
@@ -36,7 +34,8 @@ async def undo(place: OwnerPlace, key: bytes, bad: Bytes, folder: str) -> list[s
         undone = [each for each in history.results if _is_meant(each, wanted)]
         if not undone:
             raise InvalidRequest(
-                f"{wanted!r} is no input or result of the {len(live)} merges into {pointer.shown} that `keep` has kept"
+                f"{wanted!r} is no input or result of the last {len(live)} merges into {pointer.shown}, which are all "
+                "that its history lists"
             )
         wanted = undone[-1].undone_by
     merged_again = {record for each in history.live for record in each.inputs or ()}
@@ -54,18 +53,23 @@ async def _check_undoable(pointer: Pointer, folder: str, wanted: str, first: int
     history, live = pointer.history, pointer.history.live
     if first == 0:
         raise InvalidRequest(
-            f"no result from before {wanted!r} is kept, so there is none to go back to. If you want to start over, "
+            f"no result from before {wanted!r} is listed, so there is none to go back to. If you want to start over, "
             f"delete {pointer.shown} together with its records"
         )
     target = live[first - 1].name
-    is_listed = any(each.name == pointer.name for each in history.results)
-    if not is_listed or any(each.inputs is None for each in live[first:]):
+    if not history.find(pointer.name or "") or any(each.inputs is None for each in live[first:]):
         raise InvalidRequest(
-            f"{pointer.shown} was changed without `keep` after {target}, so the inputs since then are unknown. To go "
-            f"back by hand, hold the lock, set the key to {target}, and delete {as_text(pointer.history_key)!r} and "
+            f"the history of {pointer.shown} lacks a change after {target}, so the inputs since then are unknown. To "
+            f"go back by hand, hold the lock, set the key to {target}, and delete {as_text(pointer.history_key)!r} and "
             "the records of those inputs"
         )
-    if not await call_blocking(pointer.place, partial(os.path.exists, path_of(folder, target))):
+    if is_url(folder):
+        if pointer.name != target:
+            raise InvalidRequest(
+                f"raftkv cannot see whether {target!r} is still in {folder!r}. If it is, set {pointer.shown} to that "
+                "name, and repeat the undo"
+            )
+    elif not await call_blocking(pointer.place, partial(os.path.exists, path_of(folder, target))):
         raise InvalidRequest(f"{target!r} is not in {folder!r}: is that the shared folder?")
 
 

@@ -12,7 +12,9 @@ from typing import Iterator
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.outcome import mark_partial, request_may_have_happened
 from raftkv.common.printable import json_line
-from raftkv.errors import PermissionDenied, RaftKVError
+from raftkv.errors import InvalidRequest, PermissionDenied, RaftKVError
+from raftkv.locks.result_history import KEY_PREFIX as HISTORY_PREFIX
+from raftkv.locks.result_history import History
 from raftkv.wire.protocol import IMPORT_CLIENT
 from raftkv_cli.call import Call, one_row
 from raftkv_cli.connection.connect import is_etcd, open_client
@@ -76,10 +78,14 @@ def compare(call: Call, file: ImportFile, target: Target, progress: ProgressLine
     notes: list[str] = []
     takes_leased, may_write = "--lease-ttl" in call.options, True
     first_skipped: Record | None = None
+    outdated_histories: list[bytes] = []
     for batch in target.batches(file.records()):
         found = target.read([record for record in batch if takes_leased or not record.is_leased])
+        outdated = {record.key for record in batch if would_set_history_back(record, found.get(record.key))}
+        outdated_histories += outdated
+        taken = found.keys() - outdated
         actions = [
-            (action_for(record, found[record.key], file) if record.key in found else SKIP, record) for record in batch
+            (action_for(record, found[record.key], file) if record.key in taken else SKIP, record) for record in batch
         ]
         try:
             if may_write:
@@ -90,14 +96,33 @@ def compare(call: Call, file: ImportFile, target: Target, progress: ProgressLine
             may_write = False  # a dry run needs only read permission, so go on without trial writes
             notes.append(f"this user could not run the import: {error.message}")
         file.note_actions((record.line, action) for action, record in actions if action != UNCHANGED)
-        first_skipped = first_skipped or next((record for action, record in actions if action == SKIP), None)
+        leased = (record for action, record in actions if action == SKIP and record.key not in outdated)
+        first_skipped = first_skipped or next(leased, None)
         counts.update(action for action, _ in actions)
         progress.show(f"comparing: {counts.total()} of {keys_text(file.count)}")
     if first_skipped is not None:
         first = f"the first is {shortened(readable(first_skipped.key))} in line {first_skipped.line}"
         why = "the cluster has other keys of these names" if takes_leased else "--lease-ttl SECONDS imports such keys"
-        notes.append(f"skipped {keys_text(counts[SKIP])} with a lease ({first}): {why}")
+        notes.append(f"skipped {keys_text(counts[SKIP] - len(outdated_histories))} with a lease ({first}): {why}")
+    if outdated_histories:
+        notes.append(
+            f"skipped {keys_text(len(outdated_histories))} such as {shortened(readable(min(outdated_histories)))}, "
+            "because the cluster lists merges that the file lacks: the next merge is refused until those are undone"
+        )
     return counts, notes
+
+
+def would_set_history_back(record: Record, stored: KeyValue | None) -> bool:
+    """Whether the record would replace a history of merges by one that lacks its last result.
+
+    An import deletes no key, so the records of the later merges stay. Only the history shows that they are outdated.
+    """
+    if stored is None or not record.key.startswith(HISTORY_PREFIX):
+        return False
+    try:
+        return not History.load(record.key, record.value).continues(History.load(stored.key, stored.value))
+    except InvalidRequest:  # No merge goes on from a history that cannot be read.
+        return False
 
 
 def action_for(record: Record, stored: KeyValue | None, file: ImportFile) -> str:

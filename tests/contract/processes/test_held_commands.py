@@ -59,7 +59,8 @@ def test_a_hold_lasts_until_what_runs_in_the_background_has_exited(thing, traini
     worker = start(*held.words, *training.script("setsid TRAIN & STARTED"))
     wait_for_leftovers(worker)
     assert held.is_held()
-    assert mentions(worker.log_text(), f"{training.pid} (python", "--leftovers keep")
+    assert f"{training.pid} (python" in worker.log_text()
+    assert mentions(worker.log_text(), "--leftovers keep")
     training.let_end()
     assert (worker.wait_exit(30), training.signals, bool(held.is_held())) == (0, [], False)
 

@@ -113,10 +113,10 @@ def test_inputs_are_merged_once_and_undone(merge, kv, tmp_path):
     assert merge("--undo", "merged/typo").returncode == 1
 
 
-def test_a_repeated_once_still_means_the_last_one_and_says_so(merge, kv):
+def test_a_repeated_once_is_refused(merge, kv):
     ran = merge("--once", "merged/1", "--once", "merged/2", script=ADD)
-    assert (ran.returncode, [each.key for each in kv.get_prefix("merged/")]) == (0, [b"merged/2"])
-    assert b"only the last --once counts" in ran.stderr
+    assert (ran.returncode, kv.count("merged/"), kv.count("models/")) == (2, 0, 0)
+    assert b"--input" in ran.stderr
 
 
 def test_a_failure_in_a_long_list_says_what_was_published(merge, kv, tmp_path):

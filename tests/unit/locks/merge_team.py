@@ -5,6 +5,9 @@ import json
 import os
 from pathlib import Path
 
+from raftkv import Put
+from raftkv.locks.result_names import fresh_name
+
 
 def content(path):
     first, second = (Path(path, each).read_text().split() for each in "xy")
@@ -44,6 +47,16 @@ class Team:
         options = {"keep": self.keep, "inputs": inputs or self.fresh(), **options}
         with self.kv.lock(lock) as held:
             return Path(held.publish(self.key, merge or self.add, folder=self.folder, **options))
+
+    def publish_without_history(self, inputs=None, **_):
+        """Merges as 0.10.0 has done without `keep`."""
+        inputs, previous = inputs or self.fresh(), self.kv.get_text(self.key)
+        with self.kv.lock("lock") as held:
+            name = fresh_name(self.key.encode(), held.token, previous)
+            self.add(previous and self.folder / previous, self.folder / name, inputs)
+            records = [Put(each, f"{name}\n{self.key}") for each in inputs]
+            self.kv.txn().then(Put(self.key, name), *records).commit()
+        return self.folder / name
 
     def undo(self, bad, lock="lock"):
         with self.kv.lock(lock) as held:

@@ -33,11 +33,25 @@ def restore(monkeypatch):
     monkeypatch.setattr(pointer.Pointer, "_read_cluster_id", another_id)
 
 
-def test_without_keep_nothing_is_deleted_and_no_history_is_written(team):
+def test_without_keep_nothing_is_deleted_and_a_merge_can_be_undone(team):
     leave_draft(team, keep=None)
-    for _ in range(4):
-        team.publish(keep=None)
-    assert (len(team.files), team.kv.count("raftkv.results/")) == (5, 0)
+    inputs = team.fresh(4)
+    for each in inputs:
+        team.publish([each], keep=None)
+    assert (team.undo(inputs[1]), team.current, len(team.files)) == (inputs[1:], inputs[:1], 5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("characters", "count", "listed"), [(20, 120, 101), (10_000, 12, 8)])
+def test_merges_without_keep_leave_a_short_history_and_do_not_cost_keep_its_files(team, characters, count, listed):
+    own = [team.publish() for _ in range(2)]
+    others = [team.publish([team.fresh()[0].ljust(characters, "x")], keep=None).name for _ in range(count)]
+    assert list(team.kept) == [each.name for each in own] + others[-listed:]
+    with pytest.raises(InvalidRequest, match="are unknown"):
+        team.undo(own[1].name)
+    assert len(team.undo(others[1 - listed])) == listed - 1
+    team.publish()
+    assert (set(others) <= team.files, any(each.exists() for each in own)) == (True, False)
 
 
 def test_space_is_freed_before_the_merge_also_within_one_hold(team):
@@ -134,6 +148,7 @@ def test_a_link_in_the_folder_pins_and_links_to_elsewhere_are_not_followed(team,
 @pytest.mark.parametrize("change", ["restore", "import", "delete", "path", "draft"])
 def test_in_doubt_nothing_earlier_is_deleted(team, monkeypatch, caplog, change):
     first, draft, kv = team.publish(), leave_draft(team), team.kv
+    kv.delete_prefix("merged/")
     match change:
         case "restore":
             restore(monkeypatch)
@@ -260,9 +275,9 @@ def test_undo_refuses_what_it_cannot_prove(team):
     first.rename(team.folder / "moved")
     with pytest.raises(InvalidRequest, match="is that the shared folder"):
         team.undo(second.name)
-    for keep in (None, 5):
-        last = team.publish(keep=keep)
-        with pytest.raises(InvalidRequest, match="without `keep`"):
+    for publish in (team.publish_without_history, team.publish):
+        last = publish(keep=5)
+        with pytest.raises(InvalidRequest, match="the inputs since then are unknown"):
             team.undo(second.name)
     assert team.undo(last.name)
     team.check()
@@ -362,12 +377,26 @@ def test_a_history_above_its_limit_is_refused_before_the_merge(team):
         ({"inputs": ["merged/1"], "once": "merged/2"}, "takes the place of `once`"),
         ({"inputs": ["merged/1", ""]}, "a key of its own"),
         ({"inputs": ["model"]}, "a key of its own"),
-        ({"inputs": []}, "no result yet"),
     ],
 )
 def test_mistakes_are_refused_before_the_merge(team, options, message):
     with team.kv.lock("lock") as lock, pytest.raises(InvalidRequest, match=message):
         lock.publish("model", fail, **{"folder": team.folder, **options})
+
+
+def test_empty_inputs_do_nothing_before_the_first_result(team):
+    with team.kv.lock("lock") as lock:
+        assert lock.publish(team.key, fail, folder=team.folder, inputs=[], keep=2) is None
+    assert (team.kv.count(""), team.files) == (0, set())
+
+
+def test_below_a_url_undo_needs_the_word_of_the_user_that_the_result_exists(team):
+    team.folder, team.keep, inputs = "s3://bucket", None, team.fresh(2)
+    good, _ = (team.publish([each], merge=lambda *_: None) for each in inputs)
+    with pytest.raises(InvalidRequest, match=f"cannot see whether '{good.name}'"):
+        team.undo(inputs[1])
+    team.kv.put(team.key, good.name)
+    assert (team.undo(inputs[1]), team.kv.count("merged/")) == (inputs[1:], 1)
 
 
 async def test_asyncio_merges_and_undoes_many_inputs(raftkv_cluster, tmp_path):

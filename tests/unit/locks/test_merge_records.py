@@ -1,4 +1,4 @@
-"""A record skips its input, unless it is proved not to describe the pointer's result."""
+"""A record skips its input only if the pointer's result has that input."""
 
 import os
 from contextlib import nullcontext
@@ -37,12 +37,102 @@ def test_the_inputs_of_a_rolled_back_merge_are_refused(team, how):
             kv.put(team.key, good)
         if "compacted" in how:
             compact(kv)
-        for each in inputs:
-            with pytest.raises(InvalidRequest, match="rolled back") if each in undone else nullcontext():
-                assert publish(each).name == good
-        for each in undone:
-            kv.delete(each)
+        for left in undone:  # The refusal lasts until the last of their records is gone.
+            for each in (*inputs, "merged/another"):
+                with pytest.raises(InvalidRequest, match=f"rolled back to {good}, but '{left}'"):
+                    publish(each)
+            kv.delete(left)
         assert [content(publish(each)) for each in inputs][-1] == inputs
+
+
+def test_a_merge_without_inputs_does_not_hide_a_rollback(team):
+    good, _ = team.publish(), team.publish()
+    team.kv.put(team.key, good.name)
+    with team.kv.lock("lock") as lock, pytest.raises(InvalidRequest, match="rolled back"):
+        lock.publish(team.key, fail, folder=team.folder)
+
+
+@pytest.mark.parametrize("keep", [None, 9])
+def test_a_pointer_without_records_can_be_set_to_anything(team, keep):
+    def publish():
+        with team.kv.lock("lock") as lock:
+            return Path(lock.publish(team.key, copy, folder=team.folder, keep=keep)).name
+
+    def copy(old, new):
+        Path(new).write_text(Path(old).name if old else "")
+
+    (team.folder / "by-hand").touch()
+    first, second = publish(), publish()
+    for name in (first, second, "by-hand", first):
+        team.kv.put(team.key, name)
+        last = publish()
+        assert (team.folder / last).read_text() == name
+    assert (team.undo(last), team.kv.get_text(team.key)) == ([], first)
+
+
+def test_a_result_that_was_made_by_hand_needs_the_word_of_the_user_that_it_has_the_inputs(team):
+    inputs = team.fresh(2)
+    team.add(team.publish(inputs[:1]), team.folder / "tuned", [])
+    team.kv.put(team.key, "tuned")
+    with pytest.raises(InvalidRequest, match=f"may lack recorded inputs .* and then the key '{team.history_key}'"):
+        team.publish(inputs)
+    team.kv.delete(team.history_key)
+    assert content(team.publish(inputs)) == content(team.publish(inputs, merge=fail)) == inputs
+
+
+def test_merges_that_write_no_history_can_come_in_between(team):
+    for publish in (team.publish_without_history, team.publish) * 3:
+        publish()
+    team.check()
+    assert len(team.current) == 6
+
+
+def test_a_rollback_from_before_the_history_is_shown_by_the_tokens(team):
+    inputs = team.fresh(2)
+    good, _ = (team.publish_without_history([each]) for each in inputs)
+    team.kv.put(team.key, good.name)
+    with pytest.raises(InvalidRequest, match="rolled back"):
+        team.publish(inputs)
+
+
+def test_a_rollback_to_a_result_from_before_an_import_is_refused_despite_its_higher_token(team):
+    names = [f"latest.{10**6 + number}.0123456789ab-01234567" for number in range(2)]
+    for name in names:
+        team.add(None, team.folder / name, [])
+    team.kv.put(team.key, names[1])
+    team.publish()
+    team.kv.put(team.key, names[0])
+    with pytest.raises(InvalidRequest, match="rolled back"):
+        team.publish()
+
+
+def test_the_record_of_an_undone_merge_is_refused_if_it_comes_back(team):
+    inputs = team.fresh(2)
+    for each in inputs:
+        team.publish([each])
+    record = team.kv.get(inputs[1])
+    team.undo(inputs[1])
+    team.publish()
+    team.kv.put(inputs[1], record)
+    with pytest.raises(InvalidRequest, match="rolled back"):
+        team.publish(inputs)
+
+
+def test_an_input_that_was_excluded_stays_so_after_an_undo(team):
+    good, later = team.publish(), team.publish()
+    team.kv.put("merged/bad", later.name)
+    team.undo(later.name)
+    assert team.publish(["merged/bad"], merge=fail) == good
+
+
+def test_the_records_of_a_deleted_pointer_that_had_a_seed_are_refused(team):
+    team.add(None, team.folder / "base", [])
+    team.kv.put(team.key, "base")
+    team.publish(inputs := team.fresh())
+    team.kv.delete(team.key)
+    team.publish()
+    with pytest.raises(InvalidRequest, match="another or a deleted key"):
+        team.publish(inputs)
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])
@@ -102,17 +192,24 @@ def test_after_an_import_recorded_inputs_are_skipped_whatever_their_tokens(team,
         team.publish()
 
 
-@pytest.mark.parametrize(
-    ("value", "is_record"), [("total.41.9f2c07d1e6ab9f2c07d1e6ab9f2c07d1", True), ("done", False), ("", False)]
-)
-def test_a_value_of_the_user_is_refused_as_an_input_and_still_skips_once(team, caplog, value, is_record):
+@pytest.mark.parametrize("argument", [{"once": "shards/7"}, {"inputs": ["shards/7"]}])
+@pytest.mark.parametrize("value", ["done", "", "/data/shard-7", "two\nlines", "train.7.manifest"])
+def test_a_value_of_the_user_is_refused_until_it_is_the_name_of_a_result(team, argument, value):
     path = team.publish()
     team.kv.put("shards/7", value)
-    with nullcontext() if is_record else pytest.raises(InvalidRequest, match="no record of a merge"):
-        assert team.publish(["shards/7"], merge=fail) == path
     with team.kv.lock("lock") as lock:
-        assert lock.publish(team.key, fail, folder=team.folder, once="shards/7") == str(path)
-    assert ("no record of a merge" in caplog.text) != is_record
+        with pytest.raises(InvalidRequest, match="no record of a merge"):
+            lock.publish(team.key, fail, folder=team.folder, **argument)
+        team.kv.put("shards/7", path.name)
+        assert lock.publish(team.key, fail, folder=team.folder, **argument) == str(path)
+
+
+def test_the_records_that_a_script_has_written_before_publish_still_count(team):
+    name = "total.41.9f2c07d1e6ab9f2c07d1e6ab9f2c07d1"
+    team.add(None, team.folder / name, ["shards/7"])
+    for key in (team.key, "shards/7"):
+        team.kv.put(key, name)
+    assert team.publish() == team.publish(["shards/7"], merge=fail)
 
 
 def test_a_second_import_with_higher_revisions_is_no_rollback(team):

@@ -155,6 +155,9 @@ def test_the_record_of_a_deleted_pointer_skips_no_input(raftkv_cluster, tmp_path
             publish(shard)
         (tmp_path / "total.9.XxXxXxXx").touch()
         kv.put("total.txt", "total.9.XxXxXxXx")  # as a script of the program does
+        with pytest.raises(InvalidRequest, match="may lack recorded inputs"):
+            publish("fourth")
+        kv.delete("raftkv.results/total.txt")
         assert publish("fourth") == publish("second")
 
 
