@@ -203,6 +203,24 @@ def test_an_unfinished_copy_of_a_pods_output_is_named_once_its_attempt_has_ended
         assert remarks() == (False, None)
 
 
+def test_the_command_of_a_launch_is_gone_before_its_claim_expires(login, kv):
+    jobs, events = kv.jobs("jobs"), login.folder / "events"
+    job = jobs.submit(
+        "trap 'echo term >> events' TERM; while :; do echo old >> events; sleep 0.05 || :; done", job_id="a"
+    )
+    launch = json.dumps(Assignment("kubernetes", "0123abcd", job.order, 30, 0, "")._asdict())
+    pod = "RAFTKV_POD_NODE=n1 RAFTKV_POD_NAME=train-0 RAFTKV_POD_UID=running"
+    process = login.start(f"{pod} exec raftkv job claim a --ttl 6 --launch '{launch}'", "pod.out")
+    wait_until(events.exists, "the job")
+    process.send(signal.SIGSTOP)
+    with jobs.claim(runners.DEADLINE_S) as claim:
+        written = events.read_text()
+        holds_for(lambda: events.read_text() == written, 0.5)
+        claim.complete()
+    process.send(signal.SIGCONT)
+    assert (process.wait_exit() != 0, written.count("term")) == (True, 1)
+
+
 def test_of_several_missing_pods_only_those_that_run_answer(login, kv):
     workers = [f"n1:0123abcd/{uid}" for uid in ("running", "dead")]
     jobs = kv.jobs("jobs")

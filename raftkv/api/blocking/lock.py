@@ -46,7 +46,7 @@ class Lock(Acquirable):
     def publish(
         self,
         key: Bytes,
-        merge: Callable[[str | None, str, list[Any]], object],
+        merge: Callable[[str | None, str], object] | Callable[[str | None, str, list[Any]], object],
         *,
         folder: str | os.PathLike[str],
         once: Bytes | None = None,
