@@ -215,7 +215,7 @@ def test_the_command_of_a_launch_is_gone_before_its_claim_expires(login, kv):
     process.send(signal.SIGSTOP)
     with jobs.claim(runners.DEADLINE_S) as claim:
         written = events.read_text()
-        holds_for(lambda: events.read_text() == written, 0.5)
+        holds_for(lambda: events.read_text() == written, "no further line", seconds=0.5)
         claim.complete()
     process.send(signal.SIGCONT)
     assert (process.wait_exit() != 0, written.count("term")) == (True, 1)
