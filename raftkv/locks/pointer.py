@@ -42,7 +42,7 @@ class Pointer:
         self._will_delete = will_delete
         self._cluster_id = ""
         self._revision = 0
-        self._history_revision = 0
+        self.history_revision = 0
         self._history_version = 0
 
     @property
@@ -54,7 +54,7 @@ class Pointer:
         """Read the pointer, its history and these records at one revision. Returns the records that exist."""
         self.stored, history, *found = await self.get(*map(Range, [self.key, self.history_key, *records]))
         self._revision = self.stored.mod_revision if self.stored else 0
-        self._history_revision = history.mod_revision if history else 0
+        self.history_revision = history.mod_revision if history else 0
         self._history_version = history.version if history else 0
         self.history = History.load(history.key, history.value) if history else History()
         if self._will_delete or self.history.has_files:
@@ -83,17 +83,17 @@ class Pointer:
             writes.append(Put(self.key, os.fsencode(name)))
         txn = self.place.lease.kv.txn().if_(*self._unchanged()).then(*writes)
         done = await self._request(action, txn.else_(Range(self.history_key), Range(self.place.key)).commit)
-        self._history_revision = done.revision
+        self.history_revision = done.revision
         if not done.succeeded:
             stored, held = _single_keys(done)
             if held is None:
                 raise LockLost(f"{self.place.lease.what} was lost while trying to {action} {self.shown}")
             if stored is None or stored.value != value:  # Otherwise an attempt without an answer was applied.
                 raise PreconditionFailed(f"another merge has changed {self.shown} meanwhile")
-            self._history_revision = stored.mod_revision
+            self.history_revision = stored.mod_revision
         self._history_version += 1
         if name is not None:
-            self._revision = self._history_revision
+            self._revision = self.history_revision
         self._log_warning()
 
     async def commit(self, name: str, records: Sequence[bytes], parts: Sequence[str]) -> None:
@@ -135,7 +135,7 @@ class Pointer:
             CreateRevision(self.place.key) == self.place.token,
             ModRevision(self.key) == self._revision,
             # Once another merge has moved a name to the trash, no late attempt can publish it.
-            ModRevision(self.history_key) == self._history_revision,
+            ModRevision(self.history_key) == self.history_revision,
         ]
 
     def _log_warning(self) -> None:

@@ -9,7 +9,6 @@ from typing import Callable, Iterable, NamedTuple, Sequence
 
 from raftkv.client.recipes.base.holding import OwnerPlace
 from raftkv.client.recipes.base.open_block import check_enclosing_block
-from raftkv.client.results import KeyValue
 from raftkv.client.sansio.requests import Bytes, as_integer
 from raftkv.errors import ClientClosed, InvalidRequest, RaftKVError, Unreachable
 from raftkv.locks.merge_calls import call_blocking, run_merge, wait_for_cancelled_merges
@@ -19,7 +18,7 @@ from raftkv.locks.result_deletion import delete_results
 from raftkv.locks.result_files import existing_folder, existing_result, finish_result
 from raftkv.locks.result_history import KEY_PREFIX, as_key
 from raftkv.locks.result_names import fresh_name, is_part_for, is_url, path_of
-from raftkv.locks.result_parts import check_stands_alone, other_files
+from raftkv.locks.result_parts import check_stands_alone, file_times
 
 
 class Request(NamedTuple):
@@ -48,7 +47,8 @@ async def publish(place: OwnerPlace, request: Request, merge: Callable[..., obje
     await wait_for_cancelled_merges(place)
     folder = await call_blocking(place, partial(existing_folder, folder))
     records = await read_records(pointer, list(given))
-    old = await _current_result(pointer, folder, records)
+    old = await _current_result(pointer, folder)
+    await check_records(pointer, given, records)
     recorded = {record.key for record in records}
     todo = [each for each in given if each not in recorded]
     if not todo and (given or is_list):
@@ -63,19 +63,20 @@ async def publish(place: OwnerPlace, request: Request, merge: Callable[..., obje
         files_before = None
         if keep is not None:
             await _make_room(pointer, folder, name, batch, keep)
-            files_before = await call_blocking(place, partial(other_files, folder))
+            files_before = await call_blocking(place, partial(file_times, folder))
             _check_not_stopped(place)
         await run_merge(place, merge, (old, new, [given[each] for each in batch]) if is_list else (old, new))
         _check_not_stopped(place)  # The merge may have returned early because of a stop or a loss.
         parts = await call_blocking(place, partial(finish_result, new))
         if files_before is not None:
-            earlier_parts = last.parts if (last := pointer.history.last) else []
+            earlier_parts = pointer.history.last_parts
             await call_blocking(place, partial(check_stands_alone, folder, name, files_before, earlier_parts))
         await pointer.commit(name, batch, parts)
         if not todo:
             return new
         await pointer.read()
         old = await _current_result(pointer, folder)
+        await check_records(pointer, (), ())
 
 
 def _inputs_by_key(key: bytes, once: Bytes | None, inputs: Iterable[Bytes] | None) -> dict[bytes, Bytes]:
@@ -106,13 +107,10 @@ def _checked_keep(keep: int, folder: str) -> int:
     return count
 
 
-async def _current_result(pointer: Pointer, folder: str, records: Sequence[KeyValue] = ()) -> str | None:
-    """The path of the result that the pointer names, if a merge can go on from it, and can rely on the records."""
-    path = None
-    if pointer.name is not None:
-        path = await call_blocking(pointer.place, partial(existing_result, folder, pointer.key, pointer.name))
-    await check_records(pointer, records)
-    return path
+async def _current_result(pointer: Pointer, folder: str) -> str | None:
+    if pointer.name is None:
+        return None
+    return await call_blocking(pointer.place, partial(existing_result, folder, pointer.key, pointer.name))
 
 
 def _check_not_stopped(place: OwnerPlace) -> None:

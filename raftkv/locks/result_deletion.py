@@ -8,10 +8,13 @@ import os
 import shutil
 import stat
 from contextlib import suppress
-from typing import Iterator, Sequence
+from typing import Final, Iterator, Sequence
 
 from raftkv.client.sansio.debug_log import warn
 from raftkv.locks.result_names import stem_of
+
+_SQLITE_SUFFIXES: Final = ("-journal", "-shm", "-wal")
+"""These files belong to a database, although SQLite also creates them for a mere reader."""
 
 
 def delete_results(folder: str, names: Sequence[str]) -> None:
@@ -28,7 +31,8 @@ def delete_results(folder: str, names: Sequence[str]) -> None:
     for name in names:
         if stem_of(name) not in pinned:
             try:
-                _delete(*_paths(folder, name))
+                for suffix in (*_SQLITE_SUFFIXES, ""):
+                    _delete(*_paths(folder, name + suffix))
             except OSError as error:
                 left = next(filter(os.path.lexists, _paths(folder, name)), name)
                 warn("could not delete %s, and will try again before the next merge: %s", left, error)

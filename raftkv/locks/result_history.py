@@ -29,7 +29,10 @@ _RECHECKED: Final = 20
 """So many names stay in the trash although their files are gone, because a paused merge may yet create its draft."""
 _REMAINS_MAX: Final = 1000
 """So many pinned or undeletable results stay in the trash. Older ones are forgotten, and never deleted."""
-LISTED_MAX: Final = 100
+_DROPPED_UNDONE_MAX: Final = 500
+_SUFFIXES_OF_DRAFTS: Final = (".data", ".part", ".partial", ".temp", ".tmp")
+"""What programs append to a path, for its weights or while they write it."""
+_LISTED_MAX: Final = 100
 _LISTED_CHARACTERS_MAX: Final = 64 * 1024
 """Of the merges without `keep`, so many are listed, with inputs of this total length. Each merge writes the list."""
 
@@ -57,6 +60,8 @@ class History:
     draft: str = ""
     """The name of the latest merge that has begun, until it is published."""
     trash: list[str] = field(default_factory=list)
+    dropped_undone: list[str] = field(default_factory=list)
+    """The latest undone results that have left `results`. An import can bring their records back."""
     written_as: list[object] = field(default_factory=list)
     """The cluster's id, the key and its version at the last write. The id is "" unless there were files to delete."""
     is_copy: bool = False
@@ -71,7 +76,9 @@ class History:
             if fields["format"] != _FORMAT:
                 raise ValueError
             results = [Result(**each) for each in fields["results"]]
-            return cls(results, fields["draft"], fields["trash"], fields["written_as"])
+            return cls(
+                results, fields["draft"], fields["trash"], fields.get("dropped_undone", []), fields["written_as"]
+            )
         except (ValueError, KeyError, TypeError):
             raise InvalidRequest(
                 f"{as_text(key)!r} is no history of results that this version can read: upgrade raftkv here, or "
@@ -93,6 +100,7 @@ class History:
             "results": [each.dump() for each in self.results],
             "draft": self.draft,
             "trash": self.trash,
+            "dropped_undone": self.dropped_undone,
         }
         return json.dumps(fields, separators=(",", ":")).encode()
 
@@ -105,6 +113,14 @@ class History:
     def last(self) -> Result | None:
         """The result that the last merge or undo has left in the pointer."""
         return next((each for each in reversed(self.results) if not each.undone_by), None)
+
+    @property
+    def last_parts(self) -> list[str]:
+        return last.parts if (last := self.last) else []
+
+    @property
+    def undone_names(self) -> set[str]:
+        return {*self.dropped_undone, *(each.name for each in self.results if each.undone_by)}
 
     @property
     def has_files(self) -> bool:
@@ -149,8 +165,8 @@ class History:
         """Move the last draft and all but `keep` results to the trash, and enter a new draft. This blocks."""
         remains = [name for name in self.trash[:-_RECHECKED] if has_remains(folder, name)]
         expired = [name for each in self.results[:-keep] if each.is_own for name in (each.name, *each.parts)]
-        self.trash = [*remains[-_REMAINS_MAX:], *self.trash[-_RECHECKED:], *self._files_of_draft(), *expired]
-        self.results = self.results[-keep:]
+        self.trash = [*remains[-_REMAINS_MAX:], *self.trash[-_RECHECKED:], *self._files_of_draft(folder), *expired]
+        self._keep_only(self.results[-keep:])
         self.draft = draft
 
     def with_published(self, name: str, records: Sequence[bytes], parts: Sequence[str] = ()) -> "History":
@@ -160,14 +176,25 @@ class History:
             return replace(self, results=[*self.results, Result(name, inputs, True, "", list(parts))], draft="")
         kept_count = max((index + 1 for index, each in enumerate(self.results) if each.is_own), default=0)
         others = _latest([*self.results[kept_count:], Result(name, inputs)])
-        return replace(self, results=[*self.results[:kept_count], *others])
+        published = replace(self)
+        published._keep_only([*self.results[:kept_count], *others])
+        return published
 
-    def _files_of_draft(self) -> list[str]:
-        """A failed merge could not enter its parts. They are taken to be named as those of the last result."""
+    def _keep_only(self, results: list[Result]) -> None:
+        names = {each.name for each in results}
+        dropped = [each.name for each in self.results if each.undone_by and each.name not in names]
+        self.dropped_undone = [*self.dropped_undone, *dropped][-_DROPPED_UNDONE_MAX:]
+        self.results = results
+
+    def _files_of_draft(self, folder: str) -> list[str]:
+        """A failed merge could not enter its parts. They have usual names, or are named as those of the last result."""
         if not self.draft:
             return []
-        parts = self.last.parts if self.last else []
-        return [self.draft, *(each.replace(stem_of(each), stem_of(self.draft), 1) for each in parts)]
+        like_last = [
+            each.replace(stem_of(each), stem_of(self.draft), 1) for each in (self.last or Result("", [])).parts
+        ]
+        parts = dict.fromkeys([*like_last, *(self.draft + suffix for suffix in _SUFFIXES_OF_DRAFTS)])
+        return [self.draft, *(each for each in parts if has_remains(folder, each))]
 
     def _give_up(self, reason: str) -> None:
         own = [each.name for each in self.results if each.is_own]
@@ -183,7 +210,7 @@ class History:
 def _latest(results: list[Result]) -> list[Result]:
     """Drop the oldest results beyond the limits. The inputs of the last one always stay."""
     room, first = _LISTED_CHARACTERS_MAX, len(results) - 1
-    while first > 0 and len(results) - first <= LISTED_MAX and room > 0:
+    while first > 0 and len(results) - first <= _LISTED_MAX and room > 0:
         room -= sum(map(len, results[first].inputs or ()))
         first -= 1
     # An undo can return to the first one. It must not go further, because merges are missing before it.

@@ -4,16 +4,18 @@ The pointer's value is a bare name, so that machines can mount the folder at dif
 
 The lineage is drawn for a pointer's first result, and inherited by each later one. So a record can be told from those
 of a deleted pointer with the same key. A name from another script has no lineage, and neither have its successors.
+RANDOM ends with a checksum of its first digits, for `is_always_listed`.
 """
 
 import os
 import re
+import zlib
 from typing import Final
 
-_RANDOM_BYTES: Final = 6
+_RANDOM_BYTES: Final = 4
 """Tells apart the merges that have one token: those of one hold, and those before and after a restore."""
 _LINEAGE_BYTES: Final = 4
-_INSERTED_IN_PART: Final = re.compile(r"\.(?P<token>\d+)\.[0-9a-f]{12}(?P<lineage>-[0-9a-f]{8})?")
+_INSERTED_IN_PART: Final = re.compile(r"\.(?P<token>\d+)\.(?P<random>[0-9a-f]{12})(?P<lineage>-[0-9a-f]{8})?")
 _INSERTED: Final = re.compile(_INSERTED_IN_PART.pattern + r"(?=\.|$)")
 """What `fresh_name` inserts into the last part of the pointer's key. In the name of a part, anything may follow it."""
 _SUFFIXES: Final = r"(\.[A-Za-z]\w*)*$"
@@ -24,7 +26,7 @@ _URL_WITH_OPTIONS: Final = re.compile(r"(?!https?://)([^?]*)(\?[\w.-]+=.*)")
 def fresh_name(key: bytes, token: int, previous: str | None) -> str:
     """A name for the result that follows `previous`. The suffix stays last, because libraries choose formats by it."""
     lineage = f"-{os.urandom(_LINEAGE_BYTES).hex()}" if previous is None else lineage_of(previous)
-    inserted = f".{token}.{os.urandom(_RANDOM_BYTES).hex()}{lineage}"
+    inserted = f".{token}.{_with_check(os.urandom(_RANDOM_BYTES).hex())}{lineage}"
     return re.sub(f"(?={_SUFFIXES})", inserted, _plain_name(key), count=1)
 
 
@@ -32,6 +34,12 @@ def is_name_for(key: bytes, name: str) -> bool:
     """Whether `fresh_name` can have made the name for this pointer. Such a name is never a path."""
     found = _inserted_in(name)
     return found is not None and name[: found.start()] + name[found.end() :] == _plain_name(key)
+
+
+def is_always_listed(name: str) -> bool:
+    """Whether the name is from a version that enters every published result in the history. 0.10.0 did not."""
+    found = _inserted_in(name)
+    return found is not None and found["random"] == _with_check(found["random"][: 2 * _RANDOM_BYTES])
 
 
 def stem_of(name: str) -> str:
@@ -65,6 +73,10 @@ def path_of(folder: str, name: str) -> str:
         return os.path.join(folder, name)
     location, options = found.groups() if (found := _URL_WITH_OPTIONS.fullmatch(folder)) else (folder, "")
     return f"{location.removesuffix('/')}/{name}{options}"
+
+
+def _with_check(digits: str) -> str:
+    return f"{digits}{zlib.crc32(digits.encode()) % 0x10000:04x}"
 
 
 def _plain_name(key: bytes) -> str:

@@ -41,7 +41,7 @@ class WatchedSupervisor(Supervisor):
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """The watchdog is killed at the end of the block. After an exception, it stops the command and exits."""
+        """The watchdog exits at the end of the block. After an exception or a deadline, it stops the command first."""
         with self._watchdog:
             try:
                 yield
@@ -49,7 +49,8 @@ class WatchedSupervisor(Supervisor):
                 self._closed.set()
                 if self._renewals is not None:
                     self._renewals.join()
-            self._watchdog.kill()  # after a short command, that saves the rest of its start
+            if not self.is_overdue():  # Otherwise it may still be stopping processes that only it has seen.
+                self._watchdog.kill()  # after a short command, that saves the rest of its start
 
     def set_group(self, group: int) -> None:
         self.group = group

@@ -76,6 +76,19 @@ def test_a_signal_that_cuts_the_background_short_is_no_success(thing, training, 
     assert (worker.wait_exit(30), len(kv.queue(held.name).items())) == (143, verb == "queue")
 
 
+@pytest.mark.parametrize("wrapper", ["timeout 600", *long("setsid")])
+def test_a_child_with_its_own_group_and_environment_is_stopped_and_awaited(thing, training, start, wrapper):
+    held = thing("lock")
+    worker = start(*held.words, *training.script(f"env -i {wrapper} TRAIN; true"))
+    assert training.runs
+    worker.send(signal.SIGTERM)
+    wait_for_leftovers(worker)
+    assert held.is_held()
+    assert wait_until(lambda: training.signals, "SIGTERM", deadline_s=60)[0] == "SIGTERM"
+    training.let_end()
+    assert (worker.wait_exit(30), held.is_held()) == (143, [])
+
+
 @pytest.mark.long
 def test_a_barrier_excludes_nobody_and_does_not_wait_for_a_daemon(thing, training, start):
     worker = start(*thing("barrier").words, *training.script("TRAIN & STARTED"))

@@ -141,6 +141,14 @@ def test_a_job_whose_stopped_command_exits_with_0_is_not_completed(site):
     assert site.run_successor("job") == []
 
 
+@pytest.mark.long
+def test_a_child_with_its_own_session_and_environment_is_stopped_although_its_parent_exits(site):
+    site.hold(script="env -i setsid sh writer.sh child; true")
+    site.wait_for("started-child")
+    site.link.close()
+    assert site.run_successor() == []
+
+
 def test_a_writer_in_the_background_is_stopped_before_the_expiry_too(site):
     holder = site.hold(script="setsid sh writer.sh child & until [ -s events ]; do sleep 0.05; done")
     holder.wait_logged("waiting for processes", deadline_s=60)

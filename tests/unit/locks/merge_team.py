@@ -3,6 +3,7 @@
 import itertools
 import json
 import os
+import re
 from pathlib import Path
 
 from raftkv import Put
@@ -52,7 +53,7 @@ class Team:
         """Merges as 0.10.0 has done without `keep`."""
         inputs, previous = inputs or self.fresh(), self.kv.get_text(self.key)
         with self.kv.lock("lock") as held:
-            name = fresh_name(self.key.encode(), held.token, previous)
+            name = re.sub(r"\.[0-9a-f]{12}", ".0123456789ab", fresh_name(self.key.encode(), held.token, previous))
             self.add(previous and self.folder / previous, self.folder / name, inputs)
             records = [Put(each, f"{name}\n{self.key}") for each in inputs]
             self.kv.txn().then(Put(self.key, name), *records).commit()

@@ -1,7 +1,7 @@
 """A record skips its input only if the pointer's result has that input."""
 
 import os
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
 import pytest
@@ -106,14 +106,50 @@ def test_a_rollback_to_a_result_from_before_an_import_is_refused_despite_its_hig
         team.publish()
 
 
-def test_the_record_of_an_undone_merge_is_refused_if_it_comes_back(team):
-    inputs = team.fresh(2)
+@pytest.mark.parametrize("keep", [None, 1])
+def test_the_record_of_an_undone_merge_is_refused_if_it_comes_back(team, keep):
+    team.keep, inputs = keep, team.fresh(2)
     for each in inputs:
         team.publish([each])
     record = team.kv.get(inputs[1])
     team.undo(inputs[1])
-    team.publish()
+    for _ in range(3):
+        team.publish()
     team.kv.put(inputs[1], record)
+    with pytest.raises(InvalidRequest, match=f"'{inputs[1]}' records a merge that was undone"):
+        team.publish(inputs)
+    team.kv.delete(inputs[1])
+    team.publish(inputs)
+    team.check()
+
+
+def test_an_input_whose_record_was_deleted_is_not_added_again(team):
+    first = team.publish(inputs := team.fresh())
+    team.kv.delete(inputs[0])
+    last = team.publish()
+    with pytest.raises(InvalidRequest, match=f"has had that input since {first.name}"):
+        team.publish(inputs)
+    team.kv.put(inputs[0], first.name)
+    assert team.publish(inputs, merge=fail) == last
+    team.kv.delete_prefix("merged/")
+    team.kv.delete(team.key)
+    assert content(team.publish(inputs)) == inputs
+
+
+def test_a_failed_draft_is_not_taken_for_a_later_result(team):
+    first = team.publish()
+    with suppress(ValueError):
+        team.publish(merge=fail)
+    (draft,) = team.files - {first.name}
+    team.kv.put(team.key, draft)
+    with pytest.raises(InvalidRequest, match=f"set the key back to {first.name}"):
+        team.publish()
+
+
+def test_a_rollback_of_a_merge_that_has_written_no_history_is_refused(team):
+    good = team.publish()
+    team.publish_without_history(inputs := team.fresh())
+    team.kv.put(team.key, good.name)
     with pytest.raises(InvalidRequest, match="rolled back"):
         team.publish(inputs)
 

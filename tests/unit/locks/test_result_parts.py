@@ -1,8 +1,9 @@
 """`keep` deletes the files that a merge has written beside its result, and no file of anybody else."""
 
 import os
+import sqlite3
 import uuid
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
@@ -27,7 +28,7 @@ def exporting(neighbour=NEIGHBOURS["a suffix more"], then=lambda: None):
     def export(old, new, todo):
         weights = Path(neighbour(new))
         weights.write_text("weights")
-        Path(new).write_text(f"the graph, with weights in {weights.name}")
+        Path(new).write_text(f"the graph\n\x08location\x12{len(weights.name):c}{weights.name}")
         then()
 
     return export
@@ -67,15 +68,19 @@ def test_a_link_to_a_result_or_to_a_part_spares_both(team, target):
     assert len(team.files) == 4
 
 
-@pytest.mark.parametrize("name", [lambda: "weights.bin", lambda: f"{uuid.uuid4()}.data"], ids=["fixed", "random"])
+@pytest.mark.parametrize(
+    "name",
+    [lambda _: "weights.bin", lambda _: "W", lambda _: f"{uuid.uuid4()}.data", lambda new: f"w-{Path(new).name}"],
+    ids=["fixed", "short", "random", "a word before"],
+)
 def test_a_result_whose_weights_have_a_name_of_their_own_is_refused_each_time(team, name):
     for _ in range(2):
         with pytest.raises(InvalidRequest, match=r"cannot delete with the result.*Publish a folder"):
-            team.publish(merge=exporting(lambda _: team.folder / name()))
+            team.publish(merge=exporting(lambda new: team.folder / name(new)))
         for each in team.folder.iterdir():
             os.utime(each, (0, 0))  # The next merge comes later than the clock of the file system can tell.
     assert team.kv.get(team.key) is None
-    assert team.publish(merge=exporting(lambda _: team.folder / name()), keep=None)
+    assert team.publish(merge=exporting(lambda new: team.folder / name(new)), keep=None)
 
 
 def test_a_result_that_still_needs_the_weights_of_the_previous_one_is_refused(team):
@@ -83,6 +88,26 @@ def test_a_result_that_still_needs_the_weights_of_the_previous_one_is_refused(te
     with pytest.raises(InvalidRequest, match=r"would delete with the previous result.*Publish a folder"):
         team.publish(merge=lambda old, new, _: os.link(old, new))
     assert team.kv.get_text(team.key) == first.name
+
+
+@pytest.mark.parametrize("suffix", [".tmp", ".data"])
+def test_merges_that_always_fail_do_not_fill_the_folder(team, suffix):
+    for _ in range(3):
+        with suppress(ValueError):
+            team.publish(merge=exporting(lambda new: new + suffix, then=interrupt))
+    assert len(team.files) == 2
+
+
+def test_the_files_that_sqlite_makes_for_a_reader_are_deleted_with_the_database(team):
+    def copy(old, new, todo):
+        with closing(sqlite3.connect(new)) as target:
+            if old:
+                with closing(sqlite3.connect(f"file:{old}?mode=ro", uri=True)) as source:
+                    source.backup(target)
+            target.execute("pragma journal_mode=wal")
+
+    paths = [team.publish(merge=copy) for _ in range(4)]
+    assert {each.partition(".onnx")[0] for each in team.files} == {each.stem for each in paths[-2:]}
 
 
 def test_a_result_may_name_a_file_that_was_there_before(team):
