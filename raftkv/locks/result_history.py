@@ -190,9 +190,7 @@ class History:
         """A failed merge could not enter its parts. They have usual names, or are named as those of the last result."""
         if not self.draft:
             return []
-        like_last = [
-            each.replace(stem_of(each), stem_of(self.draft), 1) for each in (self.last or Result("", [])).parts
-        ]
+        like_last = [each.replace(stem_of(each), stem_of(self.draft), 1) for each in self.last_parts]
         parts = dict.fromkeys([*like_last, *(self.draft + suffix for suffix in _SUFFIXES_OF_DRAFTS)])
         return [self.draft, *(each for each in parts if has_remains(folder, each))]
 
