@@ -12,6 +12,7 @@ from raftkv.api.blocking.job_claim import JobClaim
 from raftkv.api.blocking.jobs import Jobs
 from raftkv.common.exit_codes import SAVE_FILE_VARIABLE
 from raftkv.errors import JobNotFound
+from raftkv.jobs.model.submission import SUBMISSION_VARIABLE, Submission
 from raftkv.jobs.model.verdict import Event, Stop, event_of_exit
 from raftkv_cli.call import Call
 from raftkv_cli.jobs.options import bytes_of, queue_of
@@ -52,6 +53,7 @@ def run_job(call: Call, held: JobClaim, start: Callable[[Mapping[str, str], Note
             **payload_variables,
             "RAFTKV_JOB_ID": held.id,
             "RAFTKV_JOB_QUEUE": os.fsdecode(queue_of(call)),
+            SUBMISSION_VARIABLE: str(Submission.of(held.job)),
             "RAFTKV_JOB_TOKEN": str(held.token),
             "RAFTKV_JOB_ATTEMPT": str(held.job.attempt),
             "RAFTKV_JOB_RANK": str(held.rank),

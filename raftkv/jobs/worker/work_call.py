@@ -119,6 +119,13 @@ handling_for: ContextVar[WorkCall | None] = ContextVar("handling_for", default=N
 """The call whose handler runs in this thread or task."""
 handled_claim: ContextVar[Any] = ContextVar("handled_claim", default=None)
 """The AsyncJobClaim of that handler."""
+entered_claims: ContextVar[tuple[Any, ...]] = ContextVar("entered_claims", default=())
+"""The other claims in whose `with` blocks this thread or task runs, outermost first."""
+
+
+def current_claim() -> Any:
+    """The AsyncJobClaim of the job that this thread or task works on, or None."""
+    return entered[-1] if (entered := entered_claims.get()) else handled_claim.get()
 
 
 async def _end_calls(client: object) -> bool:

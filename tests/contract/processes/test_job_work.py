@@ -71,6 +71,27 @@ def test_a_job_gets_its_environment_and_its_output_is_kept(site):
     assert "  | 100\n  | <b>\\x07\n" in shown
 
 
+@pytest.mark.parametrize("runner", ["work", "claim"])
+def test_a_command_can_tell_a_retry_from_a_later_job_with_the_same_id(site, runner):
+    def run():
+        if runner == "claim":
+            raftkv_(site.cluster, "job", "claim", "--queue", site.queue, "--", "sh", "-c", line)
+        site.ended("a")
+
+    line = f'echo "$RAFTKV_JOB_SUBMISSION" >> {site.folder}/seen; exit 1'
+    if runner == "work":
+        site.worker()
+    site.jobs.submit(line, job_id="a", attempts=1)
+    run()
+    site.jobs.retry("a")
+    run()
+    site.jobs.remove("a")
+    site.jobs.submit(line, job_id="a", attempts=1)
+    run()
+    first, retried, namesake = (site.folder / "seen").read_text().splitlines()
+    assert first == retried != namesake
+
+
 @pytest.mark.long
 def test_the_devices_of_a_cancelled_job_are_free_when_all_its_processes_have_ended(site):
     first = site.submit(WITH_DAEMON, resources={"gpu": 2})

@@ -7,6 +7,7 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Final, Mapping
 from urllib.parse import quote, unquote
 
+from raftkv.jobs.model.submission import SUBMISSION_VARIABLE, Submission
 from raftkv_cli.connection.settings import Settings
 from raftkv_cli.jobs.work.gpus import CUDA_VARIABLE, HIP_VARIABLE
 from raftkv_cli.supervision.held_command import ENVIRONMENT_BYTES_MAX
@@ -100,6 +101,7 @@ def job_variables(started: "Started") -> dict[str, str]:
         "CUDA_DEVICE_ORDER": "PCI_BUS_ID",  # the order of nvidia-smi; by default CUDA puts the fastest GPU first
         "RAFTKV_JOB_ID": job.id,
         "RAFTKV_JOB_QUEUE": started.queue,
+        SUBMISSION_VARIABLE: Submission.of(job),
         "RAFTKV_JOB_ATTEMPT": job.attempt,
         "RAFTKV_JOB_TOKEN": claim.token,
         "RAFTKV_JOB_RANK": claim.rank,
