@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Callable, Iterator
 
 from raftkv.client.process import background_saves, stop_signals
 from raftkv.client.process.fork import inherited_error
+from raftkv.client.process.loop_progress import LoopProgress
 from raftkv.client.process.protected_children import protecting
 from raftkv.client.recipes.base import open_block
 from raftkv.client.recipes.base.hold import Hold, hold_of
@@ -68,7 +69,8 @@ class stoppable:
         save: A function without arguments that saves the state of the work. The holds last while it runs, and this
             process ignores the two signals. With `async with`, it may be an `async def`, and a plain function runs in
             a thread. It is not called after an error, Ctrl-C or the cancellation of a task, which interrupt a step.
-            If it returns a Future, it has saved only when that is done.
+            If it returns a Future, it has saved only when that is done. It has failed if it gives
+            `raftkv.torch.Checkpoints` the step of the last save, although the loop has gone on since.
 
     Raises:
         LockLost: A hold was lost, or its job was cancelled.
@@ -127,7 +129,7 @@ class stoppable:
             raise RuntimeError("this block is open already: call `raftkv.stoppable` for each `with`")
         self._block = _Block([*map(hold_of, self._holds)], has_save=self._save is not None)
         self._block.open()
-        return self._block.check
+        return self._block.check_between_steps
 
 
 class _Block:
@@ -145,6 +147,9 @@ class _Block:
         self._outer: list[_Block] = []
         if isinstance(outer, _Block):
             self._outer = [block for block in (outer, *outer._outer) if block.is_open]
+        self._progress: LoopProgress = LoopProgress(
+            next((block._progress for block in self._outer if block._call is self._call), None)
+        )
         self._task = current_task()
         self._thread = threading.current_thread()
         self._process_id = os.getpid()
@@ -230,6 +235,12 @@ class _Block:
             is_plain_thread = threading.current_thread() is not self._thread and not (self._task or current_task())
             raise SystemExit(EXIT_CODE) if is_plain_thread else Stopped
 
+    def check_between_steps(self) -> None:
+        """The program's own `check`. Recipes check too, but not once in each step."""
+        if not open_block.is_saving.get():
+            self._progress.note_check()
+        self.check()
+
     def saves_after(self, claim: object) -> bool:
         # A block that saves the state of a job may work through the items of a queue.
         is_for_claim = not self._works or any(work.claim is claim for work in self._works)
@@ -272,7 +283,8 @@ class _Block:
     def _saving(self) -> Iterator[None]:
         saving = open_block.is_saving.set(True)
         try:
-            yield
+            with self._progress.saving():
+                yield
         except SystemExit as failure:
             if not (is_success(failure) or failure.code == EXIT_CODE):  # `save` may be a former signal handler.
                 raise

@@ -21,6 +21,7 @@ import torch.distributed as dist
 from raftkv.api.stopping import check_save
 from raftkv.client.process import background_saves, stop_signals
 from raftkv.client.process.fork import inherited_error
+from raftkv.client.process.loop_progress import LoopProgress
 from raftkv.client.process.protected_children import protecting
 from raftkv.client.recipes.base.open_block import EXIT_CODE, note_save
 from raftkv.client.recipes.base.reports import StopCode, as_text, is_success
@@ -58,6 +59,7 @@ class stoppable:
         save: A function without arguments that all ranks call. It may use collectives. It is not called after an error.
             If it returns a Future or the result of `async_save`, it has saved only when that is done. A stop and the
             end of the block also wait for a save that `Checkpoints` has left running, and fail if that fails.
+            It has failed if it gives `Checkpoints` the step of the last save, although the loop has gone on since.
 
     Raises:
         SystemExit: The training was stopped. If `save` fails, the code is 1.
@@ -81,6 +83,7 @@ class stoppable:
         self._process_id = 0
         """That of the process in which the block is open, or 0."""
         self._group = SideGroup()
+        self._progress = LoopProgress()
         self._was_signalled = False
         self._is_saving = False
         self._exit: SystemExit | None = None
@@ -93,6 +96,7 @@ class stoppable:
         _warn_of_earlier_children()
         self._sum(0)  # This makes the group. Unlike a collective, that would not notice a rank that fails meanwhile.
         self._process_id = os.getpid()
+        self._progress = LoopProgress()
         self._undo.enter_context(stop_signals.caught(self._on_signal, reports_later=True))
         self._undo.enter_context(protecting(stop_signals.SIGNALS))
         self._undo.callback(self._close)
@@ -126,6 +130,8 @@ class stoppable:
         _bypass_lightning()
         stop_signals.keep_catching()
         ranks = _Ranks(*self._sum(self._was_signalled, is_working))
+        if ranks.working:  # So all ranks count the same checks, and agree on whether a skipped save loses work.
+            self._progress.note_check()
         if ranks.signalled:
             self._exit = self._save_together()
             atexit.register(_prepare_exit)
@@ -141,7 +147,8 @@ class stoppable:
         began_at = time.monotonic()
         self._is_saving = True
         try:
-            self._call_save()
+            with self._progress.saving():
+                self._call_save()
             self._sum(0)  # No rank exits with a code that means "saved" before all have saved.
         except (SystemExit, KeyboardInterrupt):
             raise
