@@ -61,8 +61,8 @@ class stoppable:
     called `complete` or `ack` inside the block.
 
     On Linux, the children that `multiprocessing` starts inside the block, such as the workers of a Pool, survive a
-    signal to all processes. The exceptions get a warning when they start: children of the start method "spawn", and
-    those of a fork server that has been running since before the first block.
+    signal to all processes. Those of the start method "spawn" do so only in a block with `save`. A child that sets a
+    handler for the signal, or opens a block of its own, gets the signal.
 
     Args:
         *holds: The claims, locks, semaphores, elections, grants and leases that the work needs. Acquire them first.
@@ -161,9 +161,10 @@ class _Block:
     def open(self) -> None:
         if self._call is None:
             self._catch_signals()
-            self._undo.enter_context(protecting(stop_signals.SIGNALS))
+            self._undo.enter_context(protecting(stop_signals.SIGNALS, has_save=self._has_save))
         else:
-            self._undo.enter_context(protecting(stop_signals.ALL_SIGNALS))  # Ctrl-C stops `work` too.
+            # Ctrl-C stops `work` too.
+            self._undo.enter_context(protecting(stop_signals.ALL_SIGNALS, has_save=self._has_save))
             self._call.wants_stop_signals = True  # A handler's thread cannot catch them.
             if self._has_save:
                 self._add(self._handled, self._call.saving_claims)

@@ -98,7 +98,7 @@ class stoppable:
         self._process_id = os.getpid()
         self._progress = LoopProgress()
         self._undo.enter_context(stop_signals.caught(self._on_signal, reports_later=True))
-        self._undo.enter_context(protecting(stop_signals.SIGNALS))
+        self._undo.enter_context(protecting(stop_signals.SIGNALS, has_save=True))
         self._undo.callback(self._close)
         return self._check
 

@@ -1,12 +1,12 @@
-"""Keeps the children that `multiprocessing` forks inside a `stoppable` block alive until their parent has saved.
+"""Keeps the children that `multiprocessing` starts inside a `stoppable` block alive until their parent has saved.
 
 Slurm, systemd and `job claim` signal all processes. The step of a parent whose workers have been killed would fail or
 hang before its next check. So these children accept a stop signal only from their parent, for as long as that runs.
 Only a blocked signal shows its sender, and bypasses the handler of a DataLoader.
 
 A child of the fork server, the default from Python 3.14 on, is protected in the same way. `multiprocessing` has no
-hooks for that, so three of its functions are wrapped. A child of `spawn` is not protected: programs choose that method
-for processes such as ranks, whose parent only waits, and relies on the signal to stop them.
+hooks for that, so three of its functions are wrapped. A child of `spawn` is protected only if a block has a `save`.
+Programs also choose that method for ranks, whose parent only waits, and relies on the signal to stop them.
 """
 
 import _thread
@@ -17,10 +17,11 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 import time
 from contextlib import contextmanager, suppress
 from functools import cache, partial
-from typing import Any, Callable, Collection, Final, Iterator, Sequence
+from typing import Any, Callable, Collection, Final, Iterator, NamedTuple, Sequence
 
 from raftkv.client.process import fork
 from raftkv.client.process.stop_signals import make_main_thread_wakeable, run_in_child, wake_main_thread
@@ -28,29 +29,43 @@ from raftkv.client.process.stop_signals import make_main_thread_wakeable, run_in
 _CAN_PROTECT: Final = hasattr(signal, "sigwaitinfo")  # macOS and Windows lack it.
 PENDING_S_MAX: Final = 10.0
 POLL_S: Final = 0.01
+HANDLER_POLL_S: Final = 0.2
 
-_blocks: list[Collection[int]] = []
-"""The signals of each open block of `protecting`. A child inherits them, and so protects its own children."""
+
+class _Block(NamedTuple):
+    numbers: Collection[int]
+    has_save: bool
+
+
+_blocks: list[_Block] = []
+"""The open blocks of `protecting`. A child inherits them, and so protects its own children."""
 _blocked: set[int] = set()
 """The signals from which this process is protected."""
 _helpers: dict[int, set[int]] = {}
 """The signals that the fork server and the resource tracker block, by process id, if they were started in a block."""
+_next_spawn = threading.local()
+"""Its `numbers` are the signals that the thread's next child of `spawn` was told to expect blocked."""
 
 
 @contextmanager
-def protecting(numbers: Collection[int]) -> Iterator[None]:
-    """Protect the children that any thread forks during the block from these signals."""
+def protecting(numbers: Collection[int], *, has_save: bool) -> Iterator[None]:
+    """Protect the children that any thread starts during the block from these signals."""
     if _CAN_PROTECT:
         _wrap_multiprocessing()
-    _blocks.append(numbers)
+    block = _Block(numbers, has_save)
+    _blocks.append(block)
     try:
         yield
     finally:
-        _blocks.remove(numbers)
+        _blocks.remove(block)
 
 
 def _stop_signals() -> set[int]:
-    return {number for signals in _blocks for number in signals}
+    return {number for block in _blocks for number in block.numbers}
+
+
+def _has_save() -> bool:
+    return any(block.has_save for block in _blocks)
 
 
 def _protect_fork(_: object) -> None:
@@ -118,20 +133,34 @@ def _changed_mask(how: int, numbers: Collection[int]) -> Iterator[None]:
 
 
 def _filter_signals(parent: int, is_parent_alive: Callable[[], bool], inherited: dict[int, Any]) -> None:
+    def has_own_handler(number: int) -> bool:
+        return callable(handler := signal.getsignal(number)) and handler is not inherited[number]
+
+    # A rank takes seconds to reach its own `stoppable` block, and its parent may be waiting for it to stop.
+    withheld: set[int] = set()
     while True:
-        info = signal.sigwaitinfo(inherited)
-        handler = signal.getsignal(info.si_signo)
-        has_own_handler = callable(handler) and handler is not inherited[info.si_signo]
-        if info.si_pid not in (parent, os.getpid()) and is_parent_alive() and not has_own_handler:
-            continue
-        if (data := sys.modules.get("torch.utils.data")) and data.get_worker_info() and not has_own_handler:
+        if info := signal.sigtimedwait(inherited, HANDLER_POLL_S) if withheld else signal.sigwaitinfo(inherited):
+            if info.si_pid in (parent, os.getpid()) or not is_parent_alive():
+                _deliver(info.si_signo, has_own_handler(info.si_signo), inherited)
+            else:
+                withheld.add(info.si_signo)
+        for number in [*filter(has_own_handler, withheld)]:
+            withheld.remove(number)
+            _deliver(number, True, inherited)
+
+
+def _deliver(number: int, has_own_handler: bool, blocked: Collection[int]) -> None:
+    """Do what the signal would have done if it were not blocked."""
+    if (data := sys.modules.get("torch.utils.data")) and not has_own_handler:
+        # The main thread of a new child may still be importing that module.
+        if getattr(data, "get_worker_info", lambda: None)():
             os._exit(0)  # A DataLoader reports any other exit as an error.
-        if callable(handler):
-            _thread.interrupt_main(signal.Signals(info.si_signo))
-            wake_main_thread()
-        elif handler != signal.SIG_IGN:
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, inherited)
-            signal.raise_signal(info.si_signo)
+    if callable(handler := signal.getsignal(number)):
+        _thread.interrupt_main(signal.Signals(number))
+        wake_main_thread()
+    elif handler != signal.SIG_IGN:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, blocked)
+        signal.raise_signal(number)
 
 
 # Children that inherit nothing from their parent but the blocked signals: those of the fork server, and of `spawn`.
@@ -149,12 +178,11 @@ def _wrap_multiprocessing() -> None:
 
 def _start_interpreter(start: Callable[..., int], path: object, args: Sequence[object], passfds: object) -> int:
     """Start a child of `spawn`, or else the fork server or the resource tracker."""
-    numbers = _stop_signals()
     if "--multiprocessing-fork" in args:
-        if numbers:
-            _warn_once('was started by "spawn"', "forkserver")
-        with _changed_mask(signal.SIG_UNBLOCK, _blocked):
+        numbers = vars(_next_spawn).pop("numbers", set())
+        with _changed_mask(signal.SIG_UNBLOCK, _blocked - numbers), _changed_mask(signal.SIG_BLOCK, numbers):
             return start(path, args, passfds)
+    numbers = _stop_signals()
     # Without its fork server, a parent takes all children for killed. Both helpers exit when their last user does.
     with _changed_mask(signal.SIG_BLOCK, numbers):
         process_id = start(path, args, passfds)
@@ -169,26 +197,37 @@ def _preparation_data(get: Callable[[str], dict[str, Any]], name: str) -> dict[s
 
 
 class _FirstCalls:
-    """Its pickle makes a child of the fork server call `_begin_served_child`."""
+    """Its pickle makes a child that starts with blocked signals call `_begin_child`."""
 
     def __init__(self, import_path: list[str]) -> None:
         self._import_path = import_path
 
     def __reduce__(self) -> tuple[Any, ...]:
-        calls = []
-        popen: Any = type(multiprocessing.context.get_spawning_popen())
-        if getattr(popen, "method", "") == "forkserver":
-            numbers = _stop_signals()
-            server = sys.modules["multiprocessing.forkserver"]._forkserver._forkserver_pid
-            inherited = numbers if server is None else _helpers.get(server, set())  # A missing server starts next.
-            if inherited:
-                # The child may find raftkv only on the program's import path.
-                calls.append(_Call(multiprocessing.spawn.prepare, {"sys_path": self._import_path}))
-                calls.append(_Call(_begin_served_child, os.getpid(), inherited, numbers))
-            elif numbers:
-                # A protected child whose server is killed would be left behind, because its parent forgets it.
-                _warn_once("comes from a fork server that has been running since before the block", "fork")
-        return tuple, (calls,)
+        numbers = _stop_signals()
+        inherited: set[int] = set()
+        method = getattr(multiprocessing.context.get_spawning_popen(), "method", "")
+        if method == "forkserver":
+            inherited = _signals_of_fork_server(numbers)
+        elif method == "spawn":
+            inherited = numbers if _has_save() else set()
+            _next_spawn.numbers = inherited
+        if not inherited:
+            return tuple, ()
+        # The child may find raftkv only on the program's import path.
+        set_path = _Call(multiprocessing.spawn.prepare, {"sys_path": self._import_path})
+        return tuple, ([set_path, _Call(_begin_child, os.getpid(), inherited, numbers, _has_save())],)
+
+
+def _signals_of_fork_server(numbers: set[int]) -> set[int]:
+    """The signals that the server of the next child blocks. If these are not among them, a new server is started."""
+    from multiprocessing import forkserver
+
+    server: Any = forkserver._forkserver
+    with server._lock:
+        if not numbers <= _helpers.get(server._forkserver_pid, set()):
+            # The old server continues to serve the children that it has, and exits with the program.
+            server._forkserver_pid = None
+        return numbers if server._forkserver_pid is None else _helpers.get(server._forkserver_pid, set())
 
 
 def _wrap_terminate() -> None:
@@ -227,8 +266,8 @@ class _Call:
         return self._call
 
 
-def _begin_served_child(parent: int, inherited: set[int], numbers: set[int]) -> None:
-    """Protect a child of the fork server from `numbers`, and unblock the other signals that it has `inherited`."""
+def _begin_child(parent: int, inherited: set[int], numbers: set[int], has_save: bool) -> None:
+    """Protect a child of the fork server or of `spawn` from `numbers`, and unblock the rest of `inherited`."""
 
     def is_parent_alive() -> bool:
         process = multiprocessing.parent_process()  # It is None until the program is imported.
@@ -237,22 +276,8 @@ def _begin_served_child(parent: int, inherited: set[int], numbers: set[int]) -> 
     signal.pthread_sigmask(signal.SIG_UNBLOCK, inherited - numbers)
     if numbers:
         _wrap_multiprocessing()
-        _blocks.append(numbers)
+        _blocks.append(_Block(numbers, has_save))
         _protect(parent, is_parent_alive)
-
-
-@cache
-def _warn_once(cause: str, method: str) -> None:
-    import logging  # imported late, so that it does not slow the start of the command line
-
-    logging.getLogger("raftkv.client").warning(
-        "a child process in a `stoppable` block %s. Unless it handles the signal itself, a signal to all processes "
-        "kills it, and the step may then hang without a save. To protect it, begin the program with "
-        '`multiprocessing.set_start_method("%s")`, and choose no other method. An executor with `max_tasks_per_child` '
-        'also needs `mp_context=multiprocessing.get_context("forkserver")`',
-        cause,
-        method,
-    )
 
 
 run_in_child(_unblock_in_child)

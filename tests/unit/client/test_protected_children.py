@@ -1,4 +1,4 @@
-"""The children of a fork server survive a signal to all processes inside `raftkv.stoppable`, as forked ones do."""
+"""The children of a fork server and of `spawn` survive a signal to all processes inside `raftkv.stoppable`."""
 
 import os
 import signal
@@ -10,6 +10,7 @@ from contextlib import suppress
 import pytest
 
 pytestmark = [pytest.mark.slow, pytest.mark.integration]
+both_methods = pytest.mark.parametrize("method", ["forkserver", "spawn"])
 
 PROGRAM = """
 import multiprocessing, os, signal, sys, time
@@ -54,6 +55,13 @@ def with_a_handler():
     signal_all(signal.SIGTERM)
     time.sleep(600)
 
+def late_rank():
+    signal_all(signal.SIGTERM)
+    with raftkv.stoppable(save=save) as check:
+        while True:
+            time.sleep(0.01)
+            check()
+
 def outlive_the_parent(parent):
     os.kill(parent, signal.SIGKILL)
     multiprocessing.parent_process().join()
@@ -86,19 +94,21 @@ def run(tmp_path):
 
 @pytest.mark.parametrize("name", ["SIGTERM", "SIGUSR1"])
 @pytest.mark.parametrize("pool", ["multiprocessing.Pool(2)", "ProcessPoolExecutor(2)"])
-def test_the_step_finishes_and_the_program_saves(run, pool, name):
+@both_methods
+def test_the_step_finishes_and_the_program_saves(run, pool, name, method):
     assert run(f"""
+        multiprocessing.set_start_method("{method}", force=True)
         with raftkv.stoppable(save=save) as check, {pool} as pool:
             print(*pool.map(signal_all, [signal.{name}]))
             check()
     """) == (["step", "saved"], "", 75)
 
 
-@pytest.mark.parametrize("method", ["fork", "forkserver"])
+@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
 def test_the_programs_that_a_protected_child_starts_can_be_terminated(run, method):
     assert run(f"""
         multiprocessing.set_start_method("{method}", force=True)
-        with raftkv.stoppable():
+        with raftkv.stoppable(save=save):
             (child := multiprocessing.Process(target=terminate_programs)).start()
             child.join()
     """)[::2] == ([*[str(int(signal.SIGTERM))] * 3, "3"], 0)
@@ -151,9 +161,11 @@ def test_the_parent_can_terminate_a_forked_child_that_has_not_run_since_another_
     """) == ([str(-signal.SIGTERM)], "", 0)
 
 
-def test_the_parent_can_terminate_a_child_at_any_time(run):
-    assert run("""
-        with raftkv.stoppable():
+@both_methods
+def test_the_parent_can_terminate_a_child_at_any_time(run, method):
+    assert run(f"""
+        multiprocessing.set_start_method("{method}", force=True)
+        with raftkv.stoppable(save=save):
             for pause in (0, 0.01, 0.5):
                 (child := multiprocessing.Process(target=time.sleep, args=[600])).start()
                 time.sleep(pause)
@@ -172,42 +184,72 @@ def test_a_child_with_a_handler_gets_the_signal(run):
     """) == (["3", "saved"], "", 75)
 
 
-def test_the_children_of_a_child_are_protected(run):
-    assert run("""
+@both_methods
+def test_the_children_of_a_child_are_protected(run, method):
+    assert run(f"""
+        multiprocessing.set_start_method("{method}", force=True)
         with raftkv.stoppable(save=save):
             (child := multiprocessing.Process(target=with_a_pool)).start()
             child.join()
     """) == (["step", "saved"], "", 75)
 
 
-def test_a_child_without_its_parent_is_not_protected(run):
-    assert run("""
-        with raftkv.stoppable():
+@both_methods
+def test_a_child_without_its_parent_is_not_protected(run, method):
+    assert run(f"""
+        multiprocessing.set_start_method("{method}", force=True)
+        with raftkv.stoppable(save=save):
             multiprocessing.Process(target=outlive_the_parent, args=[os.getpid()]).start()
             time.sleep(600)
     """) == ([], "", -signal.SIGKILL)
 
 
 @pytest.mark.parametrize("parent", ["program", "forkserver", "fork"])
-def test_a_child_of_spawn_stops_at_the_signal_and_its_start_is_warned_of(run, parent):
-    output, errors, code = run(f"""
+def test_without_a_save_a_child_of_spawn_stops_at_the_signal(run, parent):
+    assert run(f"""
         with raftkv.stoppable():
             if {parent!r} == "program":
-                with_a_child("spawn")
                 with_a_child("spawn")
             else:
                 multiprocessing.get_context({parent!r}).Process(target=with_a_child, args=["spawn"]).start()
                 multiprocessing.active_children()[0].join()
-    """)
-    assert (set(output), code) == ({str(-signal.SIGTERM)}, 0)
-    assert errors.count('multiprocessing.set_start_method("forkserver")') == errors.count("\n") == 1
+    """) == ([str(-signal.SIGTERM)], "", 0)
 
 
-def test_a_fork_server_from_before_the_block_is_warned_of(run):
-    output, errors, code = run("""
-        exit_code_after(signal.SIGTERM)
-        with raftkv.stoppable():
-            print(exit_code_after(signal.SIGTERM), exit_code_after(signal.SIGTERM))
-    """)
-    assert (output, code) == ([str(-signal.SIGTERM)] * 2, 0)
-    assert errors.count('multiprocessing.set_start_method("fork")') == errors.count("\n") == 1
+def test_a_child_of_spawn_after_the_block_stops_at_the_signal(run):
+    assert run("""
+        with raftkv.stoppable(save=save), multiprocessing.get_context("spawn").Pool(1) as pool:
+            pool.apply(os.getpid)
+        with_a_child("spawn")
+    """) == ([str(-signal.SIGTERM)], "", 0)
+
+
+@both_methods
+def test_a_parent_can_wait_for_a_rank_that_is_signalled_before_its_own_block(run, method):
+    assert run(f"""
+        with raftkv.stoppable(save=save):
+            (child := multiprocessing.get_context("{method}").Process(target=late_rank)).start()
+            child.join()
+            print(child.exitcode)
+    """) == (["saved", "75", "saved"], "", 75)
+
+
+def test_a_fork_server_from_before_the_block_does_not_cost_the_save(run):
+    assert run("""
+        with multiprocessing.Pool(1) as earlier:
+            with raftkv.stoppable(), multiprocessing.Pool(1) as pool:
+                print(earlier.apply(abs, [-1]), pool.apply(abs, [-2]), flush=True)
+        with raftkv.stoppable(save=save):
+            with_a_pool()
+    """) == (["1", "2", "step", "saved"], "", 75)
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="lazy imports need Python 3.15")
+@both_methods
+def test_children_are_protected_with_lazy_imports(run, monkeypatch, method):
+    monkeypatch.setenv("PYTHON_LAZY_IMPORTS", "all")
+    assert run(f"""
+        multiprocessing.set_start_method("{method}")
+        with raftkv.stoppable(save=save):
+            with_a_pool()
+    """) == (["step", "saved"], "", 75)
