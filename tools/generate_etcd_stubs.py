@@ -24,10 +24,13 @@ def python_source(file: object, serialized: bytes) -> str:
 
     assert isinstance(file, FileDescriptorProto)
     lines = [f'"""The messages of {file.name}, made by `make etcd-stubs`: do not edit."""', ""]
-    for dependency in sorted(file.dependency):
-        package, _, name = module_of(dependency).rpartition(".")
-        lines.append(f"from {package} import {name}  # noqa: F401  (registers what this file imports)")
-    lines += ["from raftkv.wire.etcd import pool", "", f"DESCRIPTOR = pool.add({serialized!r})", ""]
+    needed = [module_of(dependency).rpartition(".")[2] for dependency in sorted(file.dependency)]
+    lines += [f"from raftkv.wire.etcd import {name}" for name in (*needed, "pool")]
+    lines.append("")
+    if needed:
+        descriptors = ", ".join(f"{name}.DESCRIPTOR" for name in needed)
+        lines.append(f"_IMPORTS = [{descriptors}]  # The pool needs these first, also with lazy imports.")
+    lines += [f"DESCRIPTOR = pool.add({serialized!r})", ""]
     for enum in file.enum_type:
         lines.append(f'{enum.name} = pool.enum("{file.package}.{enum.name}")')
         lines += [f"{value.name} = {value.number}" for value in enum.value]

@@ -7,6 +7,7 @@ So those functions are wrapped. The wrappers pass the URLs of all other brokers 
 import sys
 from contextlib import suppress
 from functools import wraps
+from importlib import import_module
 from typing import Any, Callable
 from urllib.parse import unquote
 
@@ -14,10 +15,12 @@ import kombu.connection
 import kombu.utils.url
 from kombu.transport import virtual
 
-import raftkv.integrations.celery.alias  # noqa: F401  # a failover finds the transport by its scheme
 from raftkv.client.process.private_names import require
 from raftkv.errors import ConfigError
 from raftkv.integrations.celery.address import NOT_ENCODED, parse, without_password
+
+# A failover finds the transport by its scheme. With lazy imports, a statement would not load that module.
+import_module("raftkv.integrations.celery.alias")
 
 
 class _Alternate(str):

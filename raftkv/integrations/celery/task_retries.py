@@ -37,7 +37,9 @@ def _on_shutdown(how: str = "Warm", **_: Any) -> None:
 def watch_for_shutdown() -> None:
     """In a worker, subscribe to Celery's shutdown signal. In other programs, do nothing."""
     if "celery.apps.worker" in sys.modules:
-        sys.modules["celery.signals"].worker_shutting_down.connect(_on_shutdown)
+        from celery.signals import worker_shutting_down
+
+        worker_shutting_down.connect(_on_shutdown)
 
 
 def is_stopping() -> bool:
