@@ -36,10 +36,10 @@ def hanging_loader():
     return batches
 
 
-def check_that_a_loader_and_a_pool_survive():
-    with multiprocessing.Pool(1) as pool:
+def check_that_a_loader_and_a_pool_survive(method):
+    with multiprocessing.get_context(method).Pool(1) as pool:
         worker = pool.apply(os.getpid)
-        batches = iter(DataLoader(range(20), num_workers=1))
+        batches = iter(DataLoader(range(20), num_workers=1, multiprocessing_context=method))
         next(batches)
         signal_from_outside(*(child.pid for child in multiprocessing.active_children()), os.getpid())
         assert [*map(int, batches)] == [*range(1, 20)]
@@ -109,7 +109,8 @@ if __name__ == "__main__":
     multiprocessing.set_start_method("fork")
     started = multiprocessing.Semaphore(0)
     with raftkv.torch.stoppable(save=lambda: None):
-        check_that_a_loader_and_a_pool_survive()
+        for method in ("fork", "spawn"):
+            check_that_a_loader_and_a_pool_survive(method)
         check_that_a_busy_pool_is_terminated()
         check_that_a_child_is_terminated_as_it_starts()
         check_that_a_loader_stops_a_hanging_worker()

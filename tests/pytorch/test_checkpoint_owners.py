@@ -101,14 +101,16 @@ def test_a_job_uses_the_checkpoint_of_another_training_only_if_it_says_so(tmp_pa
 )
 def test_another_start_of_a_training_resumes_and_deletes_its_checkpoints(tmp_path, opened_by, first, second):
     opened_by(first).save(5, write)
-    assert (checkpoints := opened_by(second, keep=1)).last_step == 5
+    checkpoints = opened_by(second, keep=1)
+    assert checkpoints.last_step == 5
     checkpoints.save(6, write)
     assert steps(tmp_path) == [6]
 
 
 def test_a_start_by_hand_resumes_the_checkpoint_of_a_job_and_does_not_delete_it(tmp_path, opened_by):
     opened_by(job()).save(5, write)
-    assert (checkpoints := opened_by(BY_HAND, keep=1)).last_step == 5
+    checkpoints = opened_by(BY_HAND, keep=1)
+    assert checkpoints.last_step == 5
     for step in (6, 7):
         checkpoints.save(step, write)
     assert steps(tmp_path) == [5, 7]
@@ -121,7 +123,8 @@ def test_a_folder_of_0_10_belongs_to_the_job_that_saves_next(tmp_path, opened_by
     if mark.startswith("jobs/"):
         with pytest.raises(RuntimeError, match=r"saved by the job 'lr\.81f1c0074e0c'"):
             opened_by(job("lr.32f69daf1677"))
-    assert (checkpoints := opened_by(job("lr.81f1c0074e0c"), keep=1)).last_step == 5
+    checkpoints = opened_by(job("lr.81f1c0074e0c"), keep=1)
+    assert checkpoints.last_step == 5
     checkpoints.save(6, write)
     assert steps(tmp_path) == [6]
     with pytest.raises(RuntimeError, match="any_training"):

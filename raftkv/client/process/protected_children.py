@@ -151,10 +151,10 @@ def _filter_signals(parent: int, is_parent_alive: Callable[[], bool], inherited:
 
 def _deliver(number: int, has_own_handler: bool, blocked: Collection[int]) -> None:
     """Do what the signal would have done if it were not blocked."""
-    if (data := sys.modules.get("torch.utils.data")) and not has_own_handler:
-        # The main thread of a new child may still be importing that module.
-        if getattr(data, "get_worker_info", lambda: None)():
-            os._exit(0)  # A DataLoader reports any other exit as an error.
+    # The main thread of a new child may still be importing that module.
+    get_worker_info = getattr(sys.modules.get("torch.utils.data"), "get_worker_info", None)
+    if get_worker_info and get_worker_info() and not has_own_handler:
+        os._exit(0)  # A DataLoader reports any other exit as an error.
     if callable(handler := signal.getsignal(number)):
         _thread.interrupt_main(signal.Signals(number))
         wake_main_thread()
