@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.version_info < (3, 15), r
         ("raftkv.api.base_client", "raftkv.client.process.at_exit"),
         ("raftkv.api.blocking.base_client", "raftkv.client.process.at_exit"),
         ("raftkv.integrations.celery.hooks", "raftkv.integrations.celery.alias"),
+        ("raftkv.server.protocols.etcd.translate.methods", "raftkv.wire.etcd.lock_pb2"),
         ("raftkv.wire.etcd.election_pb2", "raftkv.wire.etcd.rpc_pb2"),
         ("raftkv.wire.etcd.lock_pb2", "raftkv.wire.etcd.auth_pb2"),
     ],

@@ -4,6 +4,7 @@ LeaseKeepAlive is a stream in which each message maps to one command. Watch is i
 are not answers to commands.
 """
 
+from importlib import import_module
 from typing import Any, Callable, Final, NamedTuple
 
 from google.protobuf.message import Message
@@ -35,6 +36,8 @@ class Method(NamedTuple):
 
 def describe(path: str) -> tuple[Any, Any, Any]:
     """The classes of request and response, and the descriptor of a method, from the .proto file of its service."""
+    for name in ("rpc", "lock", "election"):  # With lazy imports, a statement would not register their services.
+        import_module(f"raftkv.wire.etcd.{name}_pb2")
     described = POOL.FindMethodByName(path[1:].replace("/", "."))
     return GetMessageClass(described.input_type), GetMessageClass(described.output_type), described
 
