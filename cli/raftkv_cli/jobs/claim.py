@@ -290,7 +290,7 @@ CLAIM = Action(
     description=(
         "COMMAND has RAFTKV_JOB (the payload, unless it has more than 100,000 bytes), RAFTKV_JOB_FILE (the path of a "
         "file with the payload), RAFTKV_JOB_ID, RAFTKV_JOB_QUEUE, RAFTKV_JOB_SUBMISSION, RAFTKV_JOB_TOKEN, "
-        "RAFTKV_JOB_ATTEMPT and RAFTKV_JOB_RANK in its environment. "
+        "RAFTKV_JOB_ATTEMPT, RAFTKV_JOB_START and RAFTKV_JOB_RANK in its environment. "
         "If it exits with 0, the job is completed, and with 75 it is queued again; "
         "otherwise the attempt has failed. What it writes to the file RAFTKV_JOB_RESULT_FILE is kept as the job's "
         "result, or with its error. If this process gets SIGTERM, SIGINT, SIGHUP or SIGQUIT, the job is queued again "

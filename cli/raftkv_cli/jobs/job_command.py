@@ -16,6 +16,7 @@ from raftkv.jobs.model.submission import SUBMISSION_VARIABLE, Submission
 from raftkv.jobs.model.verdict import Event, Stop, event_of_exit
 from raftkv_cli.call import Call
 from raftkv_cli.jobs.options import bytes_of, queue_of
+from raftkv_cli.jobs.start import start_of
 from raftkv_cli.supervision.exit_cause import Notes, Outcome
 from raftkv_cli.supervision.held_command import data_variables
 
@@ -56,6 +57,7 @@ def run_job(call: Call, held: JobClaim, start: Callable[[Mapping[str, str], Note
             SUBMISSION_VARIABLE: str(Submission.of(held.job)),
             "RAFTKV_JOB_TOKEN": str(held.token),
             "RAFTKV_JOB_ATTEMPT": str(held.job.attempt),
+            "RAFTKV_JOB_START": str(start_of(held.job)),
             "RAFTKV_JOB_RANK": str(held.rank),
             "RAFTKV_JOB_RESULT_FILE": str(result_file),
             SAVE_FILE_VARIABLE: str(save_file),

@@ -431,6 +431,17 @@ def test_with_the_rights_for_one_pool(make_cluster, tmp_path):
             site.close()
 
 
+def test_the_machines_of_an_attempt_share_its_start_and_no_other_attempt_has_it(site, tmp_path):
+    line = f"echo $RAFTKV_JOB_START >> {tmp_path}/starts"
+    for name in ("m1", "m2"):
+        site.worker(name=name)
+    for _ in range(2):
+        assert site.ended(site.submit(line, workers=2, job_id="again")).state == "succeeded"
+        site.jobs.remove("again")
+    first, same, second, also = map(int, (tmp_path / "starts").read_text().split())
+    assert first == same != second == also
+
+
 TORCH = Path(sys.prefix, "torch")
 """Where `make test-torch` installs it."""
 TORCHRUN = shutil.which("torchrun", path=f"{TORCH}/bin") or shutil.which("torchrun")

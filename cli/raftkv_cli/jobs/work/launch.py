@@ -9,6 +9,7 @@ from urllib.parse import quote, unquote
 
 from raftkv.jobs.model.submission import SUBMISSION_VARIABLE, Submission
 from raftkv_cli.connection.settings import Settings
+from raftkv_cli.jobs.start import start_of
 from raftkv_cli.jobs.work.gpus import CUDA_VARIABLE, HIP_VARIABLE
 from raftkv_cli.supervision.held_command import ENVIRONMENT_BYTES_MAX
 from raftkv_cli.supervision.supervisor import MARK_VARIABLE
@@ -103,6 +104,7 @@ def job_variables(started: "Started") -> dict[str, str]:
         "RAFTKV_JOB_QUEUE": started.queue,
         SUBMISSION_VARIABLE: Submission.of(job),
         "RAFTKV_JOB_ATTEMPT": job.attempt,
+        "RAFTKV_JOB_START": start_of(job),
         "RAFTKV_JOB_TOKEN": claim.token,
         "RAFTKV_JOB_RANK": claim.rank,
         "RAFTKV_JOB_WORKERS": job.workers,
