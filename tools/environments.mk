@@ -45,7 +45,7 @@ $(TORCH)/.installed: $(TORCH)/.unpacked $(DEV)
 	@PYTHONPATH=$(TORCH) nice $(BIN)/python -c "import torch._dynamo, torch.distributed.run"
 	@touch $@
 
-# torchft runs on the oldest Python, with the oldest torch that raftkv supports, and with an older opentelemetry: it cannot
+# torchft runs on the oldest Python, so it needs a torch of its own. It also needs an older opentelemetry: it cannot
 # be imported with 1.46. Nightly versions may be removed from PyPI. Without that Python, its tests are skipped.
 INTO_TORCHFT := nice $(OLDEST_BIN)/pip install $(PIP_OPTIONS) --no-compile --no-warn-conflicts --upgrade --target $(TORCHFT)
 $(TORCHFT)/.installed: | oldest
@@ -53,7 +53,7 @@ $(TORCHFT)/.installed: | oldest
 install-torchft:
 	$(INTO_TORCHFT)/torchft --no-deps torchft==0.2.0
 	-$(INTO_TORCHFT)/torchft-nightly --no-deps torchft-nightly==2026.10.26
-	$(INTO_TORCHFT)/torch torch==2.13.0 numpy opentelemetry-sdk==1.39.1 opentelemetry-exporter-otlp-proto-http==1.39.1
+	$(INTO_TORCHFT)/torch torch==2.16.0 numpy opentelemetry-sdk==1.39.1 opentelemetry-exporter-otlp-proto-http==1.39.1
 	@PYTHONPATH=$(TORCHFT)/torch:$(TORCHFT)/torchft nice $(OLDEST_BIN)/python -c "import torchft"
 	@touch $(TORCHFT)/.installed
 

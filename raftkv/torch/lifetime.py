@@ -23,9 +23,9 @@ def check_torch(caller: str) -> None:
     """Raise MissingExtra if torch lacks a private name that is needed for this function of it."""
     if caller == "init_process_group":
         wanted = {dist.distributed_c10d: "_get_default_store", dist.PrefixStore: "_underlying_non_prefix_store"}
-        require("torch", "2.13", wanted)
+        require("torch", "2.16", wanted)
     elif caller == "init_rpc":
-        require("torch", "2.13", {sys.modules["torch.distributed.rpc"]: "_init_counter _is_current_rpc_agent_set"})
+        require("torch", "2.16", {sys.modules["torch.distributed.rpc"]: "_init_counter _is_current_rpc_agent_set"})
 
 
 def release_after_process_group(store: dist.Store, release: Callable[[], None]) -> None:
