@@ -27,7 +27,8 @@ class Awaited(NamedTuple):
     """A key or a barrier of a store."""
 
     name: bytes
-    is_barrier: bool = False
+    gate: str = ""
+    """The last part of the key that opens the barrier. Empty if this is no barrier."""
 
     @property
     def writer(self) -> tuple[str, int] | None:
@@ -40,8 +41,8 @@ class Awaited(NamedTuple):
 
     def keys(self, prefix: bytes) -> list[bytes]:
         """The keys in the cluster (store.py), any of which ends the wait."""
-        if self.is_barrier:
-            return [prefix + b"b/" + self.name + b"/open"]
+        if self.gate:
+            return [prefix + b"b/" + self.name + b"/" + self.gate.encode()]
         return [prefix + b"k/" + self.name, prefix + b"e/" + self.name]
 
 
@@ -60,19 +61,21 @@ async def still_missing(kv: ClientOperations, prefix: bytes, awaited: Iterable[A
 
 
 def pack_note(missing: Sequence[Awaited]) -> str:
-    return json.dumps([{"name": one.name.decode("latin-1"), "is_barrier": one.is_barrier} for one in missing])
+    return json.dumps([{"name": one.name.decode("latin-1"), "gate": one.gate} for one in missing])
 
 
 async def read_awaited(kv: ClientOperations, prefix: bytes) -> list[Awaited]:
-    """Return what the clients of all proxies of a round have long been waiting for."""
+    """Return what the clients of a round's proxy have long been waiting for."""
     noted: set[Awaited] = set()
     async for notes in pages(kv, prefix + NOTES):
         for note in notes:
             with suppress(ValueError, TypeError, LookupError, AttributeError):  # another program has written the key
-                noted |= {
-                    Awaited(one["name"].encode("latin-1"), bool(one["is_barrier"])) for one in json.loads(note.value)
-                }
+                noted |= {Awaited(one["name"].encode("latin-1"), _gate_of(one)) for one in json.loads(note.value)}
     return await still_missing(kv, prefix, noted)
+
+
+def _gate_of(entry: Mapping[str, object]) -> str:
+    return "open" if entry.get("is_barrier") else str(entry.get("gate", ""))  # 0.10 has stored `is_barrier`.
 
 
 def describe(missing: Sequence[Awaited], hosts: Mapping[range, str]) -> str:
@@ -82,7 +85,7 @@ def describe(missing: Sequence[Awaited], hosts: Mapping[range, str]) -> str:
         host = next((host for ranks, host in hosts.items() if rank in ranks), None)
         return f"rank {rank}" if host is None else f"rank {rank} on {printable(host)}"
 
-    names = [f"{'barrier' if one.is_barrier else 'key'} {one.name.decode(errors='replace')!r}" for one in missing]
+    names = [f"{'barrier' if one.gate else 'key'} {one.name.decode(errors='replace')!r}" for one in missing]
     ranks = [
         # The store does not say which ranks of the job another group has.
         with_host(rank) if group == _DEFAULT_GROUP else f"rank {rank} of process group {group}"

@@ -8,6 +8,7 @@
 - The handler learns nothing of SIGTERM, and before the first round that signal kills the agent on the spot.
 - A third signal ends the agent's wait for workers that are saving.
 - Workers outlive an agent that is killed, or that gets a signal while it starts them.
+- Workers that a fork server starts inherit the variables of the first round.
 - A run id with a slash names a folder for logs that nobody creates.
 - A spare that was never needed exits with an AttributeError (pytorch#194710).
 
@@ -35,7 +36,7 @@ from raftkv.torch.handler import NAME, RaftKVRendezvousHandler
 from raftkv.torch.program import program_of
 from raftkv.torch.saved_marks import have_saved
 
-TORCH_VERSIONS: Final = "2.13 to 2.16"
+TORCH_VERSIONS: Final = "2.16"
 _MARK: Final = "_is_wrapped_by_raftkv"
 _USED: Final = (
     "_start_workers _stop_workers _shutdown ._worker_group ._shutdown_timeout ._exit_barrier_timeout ._in_exit_barrier"
@@ -50,6 +51,8 @@ def _run(handler: RaftKVRendezvousHandler, agent: Any, run: Callable[[], Any]) -
     handler.stop_s = max(STOP_S_MIN, agent._shutdown_timeout)
     _make_log_folder(agent, handler.get_run_id())
     agent._start_workers = partial(_start_workers, handler, agent)  # only subclasses have its code
+    if hasattr(agent, "_set_local_rank_env"):
+        agent._set_local_rank_env = partial(_set_variables, handler, agent)
     agent_exit.handle_sigusr1()
     try:
         with _signals_raise():
@@ -67,6 +70,11 @@ def _run(handler: RaftKVRendezvousHandler, agent: Any, run: Callable[[], Any]) -
         handler.leave()  # the workers have been stopped by now
     # The result is None for a spare that was never needed.
     return RunResult(WorkerState.SUCCEEDED) if result is None else result
+
+
+def _set_variables(handler: RaftKVRendezvousHandler, agent: Any, variables: dict[str, str], *args: Any) -> None:
+    type(agent)._set_local_rank_env(agent, variables, *args)
+    variables.update(handler.worker_variables)
 
 
 def _wait_for_workers(agent: Any, error: SignalException) -> None:
@@ -198,7 +206,7 @@ def install() -> None:
     if absent := lacking({**wanted, **rank_signals.PRIVATE_NAMES}):
         raise RendezvousStateError(
             f"{NAME} rendezvous: it supports torch {TORCH_VERSIONS}, and torch {torch.__version__} has no "
-            f"{', '.join(absent)}. Install one of those versions, or use the init method raftkv://"
+            f"{', '.join(absent)}. Install that version, or use the init method raftkv://"
         )
     rank_signals.install()
     agent_exit.install()

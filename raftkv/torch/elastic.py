@@ -20,10 +20,8 @@ from raftkv.rendezvous.torchrun.settings import Settings
 from raftkv.torch import agent_hooks, launcher
 from raftkv.torch.agent_exit import without_traceback
 from raftkv.torch.handler import NAME, RaftKVRendezvousHandler, log
-from raftkv.torch.rdzv_conf import WHERE, known_options, read_conf
+from raftkv.torch.rdzv_conf import WHERE, read_conf
 from raftkv.torch.url import ADDRESS_VARIABLE
-
-NO_RUN_ID: Final = "none"  # torchrun's default
 
 _handlers: Final[WeakSet[RaftKVRendezvousHandler]] = WeakSet()
 
@@ -38,10 +36,8 @@ def create(params: RendezvousParameters) -> RendezvousHandler:
         conf = read_conf(params.config, endpoints, base)
     except ConfigError as error:
         raise without_traceback(error) from None
-    if conf.unused:  # not refused: job templates pass the options of other backends, too
-        log(f"{WHERE}: {printable(', '.join(conf.unused))}: not used; the options are {', '.join(known_options())}")
-    if params.run_id == NO_RUN_ID and params.max_nodes > 1:
-        log("this job has no --rdzv-id, so any other job without one on this cluster joins it: give each job its own")
+    if conf.unused:
+        log(f"{WHERE}: {printable(', '.join(conf.unused))}: not used, because only other backends need that")
     if conf.is_on_etcd:
         _start_grpc_for_forks()
     try:

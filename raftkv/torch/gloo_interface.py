@@ -45,7 +45,7 @@ def choose_interface(world_size: int) -> None:
 
 def _is_one_host(world_size: int) -> bool:
     """Whether all ranks are known to be on this host. gloo must then stay on loopback, where nobody else reaches it."""
-    # MASTER_ADDR proves nothing: with a listener or a proxy on each host, it is a loopback address everywhere.
+    # MASTER_ADDR proves nothing: the init method does not use it, and a tunnel makes it a loopback address.
     is_local = os.environ.get(ADDRESS_VARIABLE) in ("localhost", "127.0.0.1", "::1")
     return is_local or os.environ.get("LOCAL_WORLD_SIZE") == str(world_size)
 

@@ -1,20 +1,21 @@
 """torch's RendezvousHandler, on top of an Agent (raftkv/rendezvous/torchrun/) in the client's background thread.
 
-The workers would use a TCPStore on the host of rank 0. In its place, the agents open listeners that serve a store in
-the cluster. The agent of rank 0 opens one for all workers, because scripts expect the host of rank 0 in MASTER_ADDR. If
-the cluster is protected by TLS or a login, that listener would let anyone in. Then each agent opens one on its own
-loopback interface.
+The workers would use a TCPStore on the host of rank 0. In its place, that host's agent opens a listener that serves a
+store in the cluster. All workers use this one listener, because only then do their writes keep their order. If
+strangers cannot use the cluster, the listener requires a key. The agents pass it through the cluster to their workers.
 """
 
 import atexit
+import json
 import os
 import threading
 import time
 from contextlib import contextmanager
 from functools import partial
 from socket import gethostname
-from typing import Any, Awaitable, Callable, Final, Iterator, TypeVar, cast
+from typing import Any, Awaitable, Callable, Final, Iterator, NamedTuple, TypeVar, cast
 
+import torch
 from torch.distributed import DistError
 from torch.distributed.elastic.rendezvous.api import (
     RendezvousClosedError,
@@ -35,6 +36,7 @@ from raftkv.client.process import fork
 from raftkv.client.recipes.base.adapter import blocking, run
 from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary
 from raftkv.client.recipes.base.waiting import Deadline
+from raftkv.common.printable import printable
 from raftkv.errors import LockLost, PermissionDenied, RaftKVError
 from raftkv.rendezvous.torchrun.agent import Agent, NoRound, NotNeeded, RunEnded, Unconfirmed
 from raftkv.rendezvous.torchrun.node import UNKNOWN_PROGRAM
@@ -43,19 +45,17 @@ from raftkv.rendezvous.torchrun.records import STOP_S_MIN, RunKeys
 from raftkv.rendezvous.torchrun.view import close_torchrun
 from raftkv.torch.agent_exit import without_traceback
 from raftkv.torch.listener import LOOPBACK, Listener, bind_address, why_unreachable
-from raftkv.torch.proxy_exposure import Exposure
+from raftkv.torch.proxy_sockets import is_loopback
+from raftkv.torch.proxy_tls import KEY_VARIABLE
 from raftkv.torch.rdzv_conf import Conf
 from raftkv.torch.store import RaftKVStore, translated
 from raftkv.torch.url import ROUND_VARIABLE, explained
 from raftkv.torch.watchdog import Watchdog
 
 NAME: Final = "raftkv"
-_SHARED_ON_KEY: Final = "raftkv/listener-shared-on/"
-"""Followed by a host name. The nodes on that host share a listener at 127.0.0.1, unlike with `master=loopback`."""
 _ADDRESS_KEY: Final = "raftkv/listener"
-_SHARE_LISTENER: Final = (
-    ", or set --rdzv-conf=master=rank0, which opens the store to the network without TLS or a login"
-)
+_KEY_BYTES: Final = 32
+_FIRST_TORCH_WITH_KEYS: Final = (2, 16)
 
 T = TypeVar("T")
 
@@ -64,6 +64,16 @@ logger = get_logger(f"torch.distributed.elastic.{NAME}")  # a child of torch's l
 
 def log(line: str) -> None:
     logger.warning("%s", line)  # torchrun shows no other level, unless LOGLEVEL is set
+
+
+class _Place(NamedTuple):
+    """What the agent of rank 0 tells the others about its listener."""
+
+    address: str
+    port: int
+    host_name: str
+    key: str
+    """The key that was drawn for this round. Empty if the listener needs none, or has the user's own."""
 
 
 class RaftKVRendezvousHandler(RendezvousHandler):
@@ -80,6 +90,8 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         """How long the workers may take to stop."""
         self.thread: threading.Thread | None = None
         """The thread in which torch's agent runs."""
+        self.worker_variables: dict[str, str] = {}
+        """The variables that the workers of the current round need."""
         self._client = client
         self._conf = conf
         self._agent = client.start(make_agent).result()
@@ -88,9 +100,7 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         self._shared_listener: Listener | None = None
         """The same listener, if the workers of other nodes were given its address."""
         self._agent.is_listener_used = self._is_listener_used
-        self._exposure = Exposure(
-            lambda text: log(f"run {self.get_run_id()!r}: {text}"), "" if conf.shares_address else _SHARE_LISTENER
-        )
+        self._has_set_key = False
         self._store: RaftKVStore | None = None
         self._watchdog: Watchdog | None = None
         self._has_workers = False
@@ -154,43 +164,72 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         rank, size = self._agent.rank, len(began.ids)
         if self._conf.rank0 and not began.has_chosen_rank_0:
             log(f"run {self.get_run_id()!r}: rank0={self._conf.rank0} names no node of this round")
-        os.environ[ROUND_VARIABLE] = str(began.round)  # workers inherit the agent's variables
-        store = self._store = RaftKVStore("", "", store=cast(Store, _AgentsStore(self._agent, self._call)))
-        if rank == 0:
-            is_shared = self._conf.shares_address and size > 1
-            address = self._conf.settings.address if is_shared else LOOPBACK
-            port = self._listen(bind_address(address), has_others=size > 1 and not is_shared)
-            self._shared_listener = self._listener if is_shared else None
-            if is_shared and address == LOOPBACK:
-                store.set(_SHARED_ON_KEY + gethostname(), "")
-            store.set(_ADDRESS_KEY, f"{address} {port}")
-        else:
-            address, port = self._find_listener(store)
-        return RendezvousInfo(store, rank, size, RendezvousStoreInfo(address, port))
-
-    def _find_listener(self, store: RaftKVStore) -> tuple[str, int]:
-        """Return the address of rank 0's listener if it is shared and reachable. Otherwise open a local listener."""
-        address, port = store.get(_ADDRESS_KEY).decode().split()
-        if address != LOOPBACK or store.check([_SHARED_ON_KEY + gethostname()]):
-            if (error := why_unreachable(address, int(port))) is None:
-                return address, int(port)
-            log(
-                f"the listener of rank 0 at {address} port {port} cannot be reached ({error}): workers of this node "
-                f"get MASTER_ADDR={LOOPBACK}; --local-addr on the host of rank 0 sets another address"
+        if began.mixed_scripts and self._conf.settings.has_default_id:
+            raise self._refusal(
+                f"its nodes run different scripts: {printable(began.mixed_scripts)}. They share this id only because "
+                "they are in one job. Give each training an --rdzv-id of its own, or all nodes of one the same"
             )
-        return LOOPBACK, self._listen(LOOPBACK, has_others=True)
+        store = self._store = RaftKVStore("", "", store=cast(Store, _AgentsStore(self._agent, self._call)))
+        place = self._listen(store, size) if rank == 0 else self._find_listener(store)
+        self._set_variables(began.round, place.key)
+        return RendezvousInfo(store, rank, size, RendezvousStoreInfo(place.address, place.port))
 
-    def _listen(self, host: str, *, has_others: bool) -> int:
-        """Open this agent's listener, and return its port. `has_others` says whether the job has further listeners."""
-        self._exposure.begin_round()
-        exposure = self._exposure if has_others else None
+    def _listen(self, store: RaftKVStore, nodes: int) -> _Place:
+        """Open the listener, and tell the other agents where it is."""
+        conf = self._conf
+        address = conf.settings.address if nodes > 1 else LOOPBACK
+        host = bind_address(address)
+        drawn = os.urandom(_KEY_BYTES).hex() if conf.needs_key and host != LOOPBACK and not conf.own_key else ""
         try:
-            self._listener = translated(
-                lambda: Listener(self._client, self._agent.workers_store, host, exposure, self._agent.hosts)
+            self._listener = listener = translated(
+                lambda: Listener(
+                    self._client, self._agent.workers_store, host, drawn or conf.own_key, self._agent.hosts
+                )
             )
         except OSError as error:
             raise RendezvousConnectionError(f"cannot start the listener for the workers: {error}") from error
-        return self._listener.port
+        self._shared_listener = listener if nodes > 1 else None
+        place = _Place(address, listener.port, gethostname(), drawn)
+        store.set(_ADDRESS_KEY, json.dumps(place))
+        return place
+
+    def _find_listener(self, store: RaftKVStore) -> _Place:
+        """Wait until the listener of rank 0 accepts a connection. Raises RendezvousStateError if it does not."""
+        # If rank 0 was lost just now, the round is over before this deadline. The read then fails, and this node joins
+        # again.
+        deadline = Deadline(2 * self._agent.lost_after_s)
+        while True:
+            place = _Place(*json.loads(store.get(_ADDRESS_KEY)))
+            # On this host, that port may be the listener of another training.
+            is_elsewhere = is_loopback(place.address) and place.host_name != gethostname()
+            problem = "that is a loopback address" if is_elsewhere else why_unreachable(place.address, place.port)
+            if problem is None:
+                return place
+            if is_elsewhere or deadline.has_passed:
+                raise self._refusal(
+                    f"this node cannot reach the listener of rank 0, on {printable(place.host_name)} at "
+                    f"{printable(place.address)} port {place.port} ({problem}). Give each node a --local-addr at which "
+                    "the others reach it, and open the ports between them"
+                )
+            time.sleep(PAUSE_S)
+
+    def _set_variables(self, round_: int, key: str) -> None:
+        if key and tuple(map(int, torch.__version__.split(".")[:2])) < _FIRST_TORCH_WITH_KEYS:
+            raise self._refusal(
+                f"torch {torch.__version__} cannot protect the ranks' store with a key. Install torch 2.16 or later, "
+                "or set --rdzv-conf=master=rank0, which opens the store to the network"
+            )
+        self.worker_variables[ROUND_VARIABLE] = str(round_)
+        if key or KEY_VARIABLE in self.worker_variables:  # An empty value replaces the key of an earlier round.
+            self.worker_variables[KEY_VARIABLE] = key or self._conf.own_key
+        # The workers of an agent that agent_hooks.py does not know can only inherit them.
+        os.environ[ROUND_VARIABLE] = str(round_)
+        if key:
+            os.environ[KEY_VARIABLE] = key
+            self._has_set_key = True
+
+    def _refusal(self, text: str) -> RendezvousStateError:
+        return without_traceback(RendezvousStateError(f"run {self.get_run_id()!r}: {text}"))
 
     def _is_listener_used(self) -> bool:
         listener = self._shared_listener
@@ -312,6 +351,9 @@ class RaftKVRendezvousHandler(RendezvousHandler):
     def _close_stores(self) -> None:
         listener, store, self._listener, self._store = self._listener, self._store, None, None
         self._shared_listener = None
+        if self._has_set_key:  # The next round, or the next training of this process, may have no key.
+            self._has_set_key = False
+            os.environ.pop(KEY_VARIABLE, None)
         if listener is not None:
             listener.close()
         if store is not None:
@@ -350,6 +392,8 @@ class RaftKVRendezvousHandler(RendezvousHandler):
             if isinstance(error, PermissionDenied):
                 keys = RunKeys(self.get_run_id())
                 text += f" (torchrun needs readwrite on {keys.record.decode()} and the prefix {keys.prefix.decode()})"
+                if self._conf.settings.has_default_id:
+                    text += ". Set an --rdzv-id that your rights cover"
             raise without_traceback(RendezvousConnectionError(text)) from error
 
 

@@ -1,4 +1,4 @@
-"""Where the workers of torchrun find their store: a proxy in their agent, which speaks TCPStore's protocol."""
+"""Where the workers of torchrun find their store: a proxy in the agent of rank 0, which speaks TCPStore's protocol."""
 
 import asyncio
 import socket
@@ -11,7 +11,6 @@ from raftkv.api.client import AsyncClient
 from raftkv.api.threads_client import Client
 from raftkv.rendezvous.store import AsyncStore
 from raftkv.torch.proxy import Proxy
-from raftkv.torch.proxy_exposure import Exposure
 
 LOOPBACK: Final = "127.0.0.1"
 CONNECT_TIMEOUT_S: Final = 5.0
@@ -21,7 +20,7 @@ CLOSE_TIMEOUT_S: Final = 10.0
 class Listener:
     """Runs a proxy in the client's background thread, because torch's agent blocks while its workers run.
 
-    `exposure` is None if it is the job's only listener. `read_hosts` returns the hosts by their ranks.
+    `key` is empty if anyone may connect. `read_hosts` returns the hosts by their ranks.
     The constructor raises RaftKVError or OSError if the proxy cannot start.
     """
 
@@ -30,16 +29,15 @@ class Listener:
         client: Client,
         open_store: Callable[[], AsyncStore],
         host: str,
-        exposure: Exposure | None,
+        key: str,
         read_hosts: Callable[[], Awaitable[dict[range, str]]],
     ) -> None:
         listening: Future[int] = Future()
         self._stop: Future[None] = Future()
 
         async def serve(kv: AsyncClient) -> None:
-            async with open_store() as store, Proxy(store, host) as proxy:
+            async with open_store() as store, Proxy(store, host, key=key) as proxy:
                 self._proxy = proxy
-                proxy._exposure = exposure
                 proxy._long_waits.read_hosts = read_hosts
                 listening.set_result(proxy.port)
                 await asyncio.wrap_future(self._stop)

@@ -1,15 +1,17 @@
 """TCPStore's wire protocol in front of a raftkv cluster, for scripts that expect a TCPStore.
 
-One listener serves one (run id, round). It belongs on the loopback interface of the workers' host, because the
-protocol has neither a login nor job names. The requests of a connection are executed in order; only a WAIT can be
-cancelled by the next request (CANCEL_WAIT), also while a write before it waits for the cluster (proxy_retries.py). The
-protocol cannot report errors. So when a request fails for good, the proxy closes the connection and logs the cause.
+One proxy serves all ranks of one (run id, round), because only then do their writes keep their order (proxy_claim.py).
+The protocol has no login, so a proxy that other hosts reach requires a key (proxy_tls.py).
+
+The requests of a connection are executed in order; only a WAIT can be cancelled by the next request (CANCEL_WAIT), also
+while a write before it waits for the cluster (proxy_retries.py). The protocol cannot report errors. So when a request
+fails for good, the proxy closes the connection and logs the cause.
 Most writes have no answer, and the client takes them as done. They are executed even if the client has disconnected,
 and later requests of all connections wait for them (proxy_order.py).
 
 A blocking pop of a queue is a WAIT and then a QUEUE_POP, which fails if the queue is empty. So the clients that wait
-for a queue, through any proxy, need a reservation: only one at a time learns that there is an item. A client's
-reservation is released by its next request.
+for a queue need a reservation: only one at a time learns that there is an item. A client's reservation is released by
+its next request.
 
 Each rank of a job waits for the addresses of all ranks, and then reads them. The proxy decodes such a list of keys
 once, and clients that ask for it at the same time share their requests to the cluster. NCCL's polls are
@@ -18,6 +20,7 @@ answered from memory (nccl.py), even ahead of writes that wait for the cluster.
 
 import asyncio
 import logging
+import os
 import socket
 import struct
 from collections import deque
@@ -25,17 +28,17 @@ from contextlib import suppress
 from typing import Any, Awaitable, Callable, Coroutine, Final, NamedTuple, Sequence, TypeVar
 from weakref import WeakValueDictionary
 
-from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.sansio.requests import SHORT_WAIT_S
-from raftkv.errors import LockLost, QueueEmpty, RaftKVError
-from raftkv.locks.lock import AsyncLock
+from raftkv.errors import ConfigError, QueueEmpty, RaftKVError
+from raftkv.rendezvous.round import Arrivals
 from raftkv.rendezvous.store import FOREVER_S, MANY_KEYS, AsyncStore
+from raftkv.torch import proxy_tls
 from raftkv.torch.nccl import SIGNAL_KEY, Signals
-from raftkv.torch.proxy_exposure import Exposure
+from raftkv.torch.proxy_claim import ProxyClaim
 from raftkv.torch.proxy_order import Change, PendingWrites, Write
 from raftkv.torch.proxy_retries import SLOW_S, ProxyRetries
-from raftkv.torch.proxy_sockets import Acceptor
+from raftkv.torch.proxy_sockets import Acceptor, is_loopback
 from raftkv.torch.proxy_waits import LongWaits, Slices
 from raftkv.torch.url import explained
 
@@ -50,8 +53,7 @@ KEY_LISTS_MAX: Final = 8  # several decoded lists are cached, because process gr
 KEY_LIST_BYTES_MAX: Final = 1024 * 1024
 BACKLOG_BYTES_MAX: Final = 8 * 1024 * 1024  # reading pauses while a connection's pending requests exceed this
 REQUEST_BYTES: Final = 1024  # what each request adds to the backlog besides its own bytes
-# The longest wait for a cancelled WAIT to leave the queue's lock, which is slow while the cluster has no majority.
-CANCEL_S: Final = 1.0
+CANCEL_S: Final = 1.0  # the longest that a step of a cancellation waits for the cluster
 FIRST_POLL_S: Final = 1.0  # how long a connection's first check of one of NCCL's signals waits for the cluster
 RESERVATION_S: Final = 5.0  # how long an item is reserved for a client that was told of it but does not pop it
 FLUSH_S: Final = 2.0  # how long a proxy that stops waits for pending writes
@@ -61,7 +63,6 @@ _TRACE: Final = b"/TRACE"  # the suffix of the keys by which torch's barrier fin
 
 (VALIDATE, SET, COMPARE_SET, GET, ADD, CHECK, WAIT, NUM_KEYS, DELETE_KEY, APPEND, MULTI_GET, MULTI_SET) = range(12)
 (CANCEL_WAIT, PING, QUEUE_PUSH, QUEUE_POP, QUEUE_LEN, LIST_KEYS, BARRIER) = range(12, 19)
-_TLS_HANDSHAKE: Final = 22  # the first byte of a TLS client
 _READY: Final = b"\0"
 _NOT_READY: Final = b"\1"
 _CANCELED: Final = b"\1"
@@ -172,13 +173,15 @@ def _encoded(strings: list[bytes]) -> bytes:
 class Proxy:
     """A server for scripts that expect a TCPStore. It speaks that protocol, and keeps the data in the cluster.
 
-    It listens for the duration of an `async with` block, and entering the block raises OSError if the port cannot be
-    opened. One proxy serves one round of one run. While the cluster is unavailable or full, requests wait without a
-    timeout. If a request fails for good, the proxy closes that connection and logs the cause. A read sees
-    every write that this proxy has received before it, on any connection.
+    It listens for the duration of an `async with` block. While the cluster is unavailable or full, requests wait
+    without a timeout. If a request fails for good, the proxy closes that connection and logs the cause. A read sees
+    every write that the proxy has received before it, on any connection.
+
+    All ranks of a round use one proxy. Entering the block raises InvalidRequest if the round has another one, and
+    OSError if the port cannot be opened. If an earlier proxy of the round has stopped, the round's keys are deleted.
 
     After a wait that was shorter than one read of the cluster, a retry within 5 seconds is answered from memory, even
-    if another proxy has deleted the key. A check of one of NCCL's signal keys can be a few seconds out of date. torch
+    if a `RaftKVStore` has deleted the key. A check of one of NCCL's signal keys can be a few seconds out of date. torch
     puts a slash before each key, so a `RaftKVStore` of the same round finds the proxy's key `n` as `/n`.
 
     Each connection needs a file. When they approach the process's soft limit of open files, it is raised until the end
@@ -186,21 +189,43 @@ class Proxy:
 
     Args:
         store: The store to serve, from `kv.rendezvous` of an asyncio client.
-        host: The address to listen on. The protocol has no login, so anyone who reaches the port can change the store.
+        host: The address to listen on. One that other hosts can reach needs a key.
         port: The port to listen on. 0 chooses a free port.
+        key: A secret of 32 to 256 bytes. Only ranks that have it in TORCH_TCPSTORE_TLS_PSK are served, through TLS.
+            None means the value of that variable, if it is set. With "", anyone who reaches the port is served.
         slow_s: After how many seconds without an answer from the cluster a warning is logged.
 
     Attributes:
         port: The port in use, once the block has been entered.
 
+    Raises:
+        ConfigError: The key is too short or too long, or `host` needs one.
+
     Examples:
         ```python
-        async with raftkv.connect() as kv, kv.rendezvous("run-8") as store, Proxy(store, port=29500):
+        async with raftkv.connect() as kv, kv.rendezvous("run-8", 1) as store, Proxy(store, port=29500):
             await asyncio.Event().wait()  # serve until cancelled
         ```
     """
 
-    def __init__(self, store: AsyncStore, host: str = "127.0.0.1", port: int = 0, *, slow_s: float = SLOW_S) -> None:
+    def __init__(
+        self,
+        store: AsyncStore,
+        host: str = "127.0.0.1",
+        port: int = 0,
+        *,
+        key: str | None = None,
+        slow_s: float = SLOW_S,
+    ) -> None:
+        if key is None:
+            key = os.environ.get(proxy_tls.KEY_VARIABLE, "")
+            if not key and not is_loopback(host):
+                raise ConfigError(
+                    f"other hosts could use a proxy on {host!r} without a login: set {proxy_tls.KEY_VARIABLE} to the "
+                    "same secret for the proxy and all ranks, such as one from `openssl rand -hex 32`"
+                )
+        self._tls = proxy_tls.context_for(key) if key else None
+        self._claim = ProxyClaim(store)
         self._store = store._patient(ProxyRetries(slow_s))
         self._host = host
         self.port = port
@@ -211,15 +236,20 @@ class Proxy:
         self._signals = Signals(lambda: self._start(self._signals.read(lambda: self._store)))
         self._pending = PendingWrites(self._store)
         self._pop_locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()  # by queue
-        self._exposure: Exposure | None = None  # an agent sets it if the job has other proxies
+        self._reservation_locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()  # by queue
         self._long_waits = LongWaits(store, self._start)
         self._timed_out: deque[int] = deque(maxlen=KEY_LISTS_MAX)  # hashes of the key lists whose timeout was logged
         # What a connection has read is out of date when these counts have changed.
         self._writes = self._deletions = 0
 
     async def __aenter__(self) -> "Proxy":
-        """Listen. Raises OSError."""
-        self.port = await self._acceptor.open(self._host, self.port)
+        """Claim the round, and listen. Raises RaftKVError and OSError."""
+        await self._claim.take()
+        try:
+            self.port = await self._acceptor.open(self._host, self.port)
+        except BaseException:
+            await self._claim.release(has_served=False)
+            raise
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
@@ -239,7 +269,7 @@ class Proxy:
                 await asyncio.gather(*self._tasks, return_exceptions=True)
             finally:
                 self._acceptor.close()
-        await self._long_waits.close()
+        await asyncio.gather(self._long_waits.close(), self._claim.release(has_served=True))
 
     def _start(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.get_running_loop().create_task(work)
@@ -247,16 +277,20 @@ class Proxy:
         task.add_done_callback(self._tasks.discard)
 
     async def _serve(self, connection: socket.socket) -> None:
+        try:
+            if self._tls is None:
+                reader, writer = await asyncio.open_connection(sock=connection)
+            else:
+                reader, writer = await proxy_tls.accept(connection, self._tls)
+        except OSError:
+            connection.close()  # The client has already disconnected, or lacks the key.
+            return
         self._connections += 1
         try:
-            reader, writer = await asyncio.open_connection(sock=connection)
-            try:
+            with suppress(OSError):
                 await _ProxyConnection(self, reader, writer).run()
-            finally:
-                writer.transport.abort()
-        except OSError:
-            connection.close()  # the client has already disconnected
         finally:
+            writer.transport.abort()
             self._connections -= 1
 
 
@@ -286,6 +320,7 @@ class _ProxyConnection:
         self._found_value: _FoundValue | None = None
         self._found_late: _FoundLate | None = None
         self._reservation: _PopReservation | None = None
+        self._arrivals = Arrivals()
 
     async def run(self) -> None:
         """Execute requests until the connection is closed and its writes are done, or until one fails."""
@@ -308,6 +343,9 @@ class _ProxyConnection:
             for request in self._backlog:
                 if request.write is not None:
                     self._pending.finish(request.write)
+            # The requests refer to this connection. In an agent, the garbage collector would find that cycle very late.
+            self._backlog.clear()
+            self._waiting = self._open_wait = None
 
     async def _execute(self, request: _Request) -> None:
         async def answer() -> None:
@@ -353,8 +391,11 @@ class _ProxyConnection:
                     await self._has_room.wait()
                 began = self._position
                 operation = (await self._read(1))[0]
-                if operation == _TLS_HANDSHAKE:
-                    raise _ProtocolError("the client speaks TLS, but the proxy does not: unset TORCH_TCPSTORE_TLS_*")
+                if operation == proxy_tls.HANDSHAKE:
+                    raise _ProtocolError(
+                        "the client speaks TLS, but the proxy has no key: unset TORCH_TCPSTORE_TLS_*, or give the "
+                        f"proxy or torchrun the same {proxy_tls.KEY_VARIABLE}"
+                    )
                 handler = _HANDLERS.get(operation)
                 if handler is None:
                     raise _ProtocolError(f"unknown operation {operation}")
@@ -434,14 +475,6 @@ class _ProxyConnection:
     def _has_pending_answer(self) -> bool:
         """torch awaits each answer before its next request. Other clients must get their answers in order."""
         return any(request.will_answer for request in self._backlog)
-
-    def _note_set(self, key: bytes, value: bytes) -> None:
-        if self._proxy._exposure is not None:
-            self._proxy._exposure.note_set(key, value)
-
-    def _note_exposed(self, action: str, key: bytes | None = None) -> None:
-        if self._proxy._exposure is not None:
-            self._proxy._exposure.note(action, key)
 
     def _end_reservation(self) -> None:
         reservation, self._reservation = self._reservation, None
@@ -554,7 +587,6 @@ class _ProxyConnection:
 
     async def _set(self) -> None:
         key, value = await self._key_to_write(), await self._value()
-        self._note_set(key, value)
         self._add_change(key, Change(value, is_append=False))
 
     async def _compare_set(self) -> None:
@@ -579,8 +611,6 @@ class _ProxyConnection:
         keys = (await self._key_list()).keys
 
         def encode(exist: bool) -> bytes:
-            if not exist:
-                self._note_exposed("checks for", keys[0])
             return _READY if exist else _NOT_READY
 
         if len(keys) == 1 and await self._is_absent_signal(keys[0]):
@@ -628,16 +658,8 @@ class _ProxyConnection:
 
     async def _reserve_pop(self, key: bytes) -> "_PopReservation":
         """Wait until this client has the reservation, and the queue has an item."""
-        while True:
-            lock = self._store._pop_lock(key)
-            try:
-                await lock.acquire()
-                break
-            except RaftKVError as error:
-                # LockLost is about the lock's own lease. The wait below notices if the round is gone.
-                if not (is_temporary(error) or isinstance(error, LockLost)):
-                    raise
-            await asyncio.sleep(PAUSE_S)
+        lock = self._proxy._reservation_locks.setdefault(key, asyncio.Lock())
+        await lock.acquire()
         reservation = _PopReservation(lock)
         try:
             await self._store._wait_for_value_or_item(key, FOREVER_S)
@@ -685,7 +707,6 @@ class _ProxyConnection:
             logger.warning("a rank's wait has ended: %s", (await self._store._timeout_error(keys)).message)
 
     async def _num_keys(self) -> None:
-        self._note_exposed("counts the keys")
         self._answer(None, self._store.num_keys, _I64.pack)
 
     async def _delete_key(self) -> None:
@@ -700,7 +721,6 @@ class _ProxyConnection:
 
     async def _append(self) -> None:
         key, value = await self._key_to_write(), await self._value()
-        self._note_exposed("appends to", key)
         self._add_change(key, Change(value, is_append=True))
 
     async def _multi_get(self) -> None:
@@ -714,8 +734,6 @@ class _ProxyConnection:
     async def _multi_set(self) -> None:
         pairs = [(await self._key_to_write(), await self._value()) for _ in range(await self._key_count())]
         keys, values = [key for key, _ in pairs], [value for _, value in pairs]
-        for key, value in pairs:
-            self._note_set(key, value)
         self._add_write(keys, lambda: self._store.multi_set(keys, values))
 
     async def _queue_push(self) -> None:
@@ -731,29 +749,29 @@ class _ProxyConnection:
                 async with self._proxy._pop_locks.setdefault(key, asyncio.Lock()):
                     return _I64.pack(1) + _encoded([await self._store.queue_pop(key, block=False)])
             except QueueEmpty:
-                self._note_exposed("pops from the empty queue", key)
                 return _I64.pack(0)
 
         self._add_request(_Request(pop, [key]))
 
     async def _queue_len(self) -> None:
         key = await self._key()
-        self._note_exposed("reads the length of the queue", key)
         self._answer([key], lambda: self._store.queue_len(key), _I64.pack)
 
     async def _list_keys(self) -> None:
-        self._note_exposed("lists the keys")
         self._answer(None, self._store.list_keys, lambda keys: _I64.pack(len(keys)) + _encoded(keys))
 
     async def _barrier(self) -> None:
         key, world_size = await self._key(), await self._i64()
 
+        gate = ""
+
         async def arrive() -> None:
-            await self._store._arrive(key, world_size)
+            nonlocal gate
+            _, gate = await self._store._arrive(key, world_size, self._arrivals)
 
         async def wait() -> bytes:
-            with self._proxy._long_waits.waiting([key], is_barrier=True):
-                await self._store._wait_until_open(key, Deadline(None))
+            with self._proxy._long_waits.waiting([key], gate=gate):
+                await self._store._wait_until_open(key, gate, Deadline(None))
             return _READY
 
         # Two requests, because a cancellation must not come between the last arrival and the opening.
@@ -766,11 +784,9 @@ def _log_closed(cause: str) -> None:
 
 
 class _PopReservation:
-    """A client's exclusive right to pop the next item of a queue, held as a lock in the cluster."""
+    """A client's exclusive right to pop the next item of a queue. It holds `lock` until it ends."""
 
-    _releases: Final[set[asyncio.Task[None]]] = set()  # the event loop keeps only weak references to tasks
-
-    def __init__(self, lock: AsyncLock) -> None:
+    def __init__(self, lock: asyncio.Lock) -> None:
         self._lock = lock
         self._timer: asyncio.TimerHandle | None = None
         self._has_ended = False
@@ -785,15 +801,7 @@ class _PopReservation:
             self._timer.cancel()
         if not self._has_ended:
             self._has_ended = True
-            task = asyncio.get_running_loop().create_task(self._release())
-            self._releases.add(task)
-            task.add_done_callback(self._releases.discard)
-
-    async def _release(self) -> None:
-        try:
-            await self._lock.release()
-        except RaftKVError:
-            pass  # the lock expires with its lease
+            self._lock.release()
 
 
 _HANDLERS: Final[dict[int, Callable[[Any], Awaitable[None]]]] = {

@@ -12,6 +12,7 @@ import socket
 import sys
 import threading
 from contextlib import suppress
+from ipaddress import ip_address
 from typing import Callable, Final
 
 if sys.platform != "win32":
@@ -23,6 +24,14 @@ RAISE_MARGIN_FILES: Final = 128  # the limit is raised when fewer are left
 RESERVED_FILES: Final = 8  # without them, the process could not reconnect to the cluster
 PAUSE_S: Final = 1.0  # before the next attempt, if the system has no file or memory for a connection
 _EXHAUSTED: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
+
+
+def is_loopback(host: str) -> bool:
+    """Whether this name or address means the own host everywhere."""
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
 
 
 class _FileLimit:
@@ -142,7 +151,6 @@ class Acceptor:
             self._has_logged = True
             logger.error(
                 "the ranks' store accepts no more connections: %s. Each rank needs at least one file here. Raise the "
-                "hard limit of open files (`ulimit -Hn`, or LimitNOFILE under systemd), or run one proxy on each host "
-                "(torchrun: --rdzv-conf=master=loopback)",
+                "hard limit of open files (`ulimit -Hn`, or LimitNOFILE under systemd)",
                 cause,
             )

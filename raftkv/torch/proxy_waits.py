@@ -33,7 +33,7 @@ NOTICES_MAX: Final = 10  # about process groups
 class _Wait(NamedTuple):
     began_at: float
     keys: Sequence[bytes]
-    is_barrier: bool
+    gate: str
 
 
 class Slices:
@@ -78,13 +78,11 @@ class LongWaits:
         """Returns the hosts by their ranks. Only an agent of torchrun knows them."""
 
     @contextmanager
-    def waiting(
-        self, keys: Sequence[bytes], *, is_barrier: bool = False, slices: Slices | None = None
-    ) -> Iterator[None]:
-        """Count the block as a wait of a client. `slices` belongs to that client."""
+    def waiting(self, keys: Sequence[bytes], *, gate: str = "", slices: Slices | None = None) -> Iterator[None]:
+        """Count the block as a wait of a client. `slices` belongs to that client. Only a barrier has a `gate`."""
         handle = object()
         now = asyncio.get_running_loop().time()
-        self._waits[handle] = _Wait(now if slices is None else slices.begin(keys, now), keys, is_barrier)
+        self._waits[handle] = _Wait(now if slices is None else slices.begin(keys, now), keys, gate)
         if not self._is_running:
             self._is_running = True
             self._start(self._run())
@@ -98,7 +96,7 @@ class LongWaits:
             del self._waits[handle]
 
     async def close(self) -> None:
-        """Delete the note, because other proxies may keep the round alive. The background task has been cancelled."""
+        """Delete the note, because the round outlasts the proxy. The background task has been cancelled."""
         with suppress(RaftKVError, TimeoutError):
             async with asyncio.timeout(CLOSE_S):
                 await self._note([])
@@ -124,7 +122,7 @@ class LongWaits:
         """Log and note what these waits lack. Returns whether the note has all of it. Raises RaftKVError."""
         store = self._store
         distinct = {id(wait.keys): wait for wait in waits}.values()  # clients share their long lists of keys
-        awaited = (Awaited(store._prefix + key, wait.is_barrier) for wait in distinct for key in wait.keys)
+        awaited = (Awaited(store._prefix + key, wait.gate) for wait in distinct for key in wait.keys)
         missing = await still_missing(store._kv, store._round.prefix, awaited)
         if missing:
             await self._log(missing)

@@ -21,7 +21,7 @@ from raftkv.client.recipes.base.adapter import run
 from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.base.waiting import CONFIRM_S, Deadline
 from raftkv.client.sansio.requests import as_bytes, check_list
-from raftkv.errors import DeadlineExceeded, QueueEmpty, RaftKVError
+from raftkv.errors import DeadlineExceeded, InvalidRequest, QueueEmpty, RaftKVError
 from raftkv.rendezvous.round import round_prefix
 from raftkv.torch import nccl
 from raftkv.torch.meeting import wait_for_cluster
@@ -29,7 +29,6 @@ from raftkv.torch.url import CALL_TIMEOUT_S, explained, with_variables
 
 T = TypeVar("T")
 
-_QueueEmptyError: Final = getattr(dist, "QueueEmptyError", dist.DistStoreError)  # older versions of torch lack it
 _open_stores: Final[set["RaftKVStore"]] = set()
 
 
@@ -47,7 +46,8 @@ class RaftKVStore(dist.Store):
     Args:
         endpoints: The members of the cluster, as `HOST:PORT,HOST:PORT`.
         run_id: The id of the run, without a slash. It is the same for all ranks.
-        round_: The round of the run. A round never sees the keys of another round.
+        round_: The round of the run, which is required. All ranks give the same number, and each start needs a new one,
+            such as RAFTKV_JOB_START in a job of raftkv, or RAFTKV_ROUND under torchrun's backend `raftkv`.
         ttl: The seconds after which the round expires once no participant keeps it alive.
         store: A store from `kv.rendezvous` to wrap, which the caller closes. With it, `endpoints`, `run_id`, `round_`,
             `ttl` and the client's arguments are ignored. None opens a new client.
@@ -57,12 +57,12 @@ class RaftKVStore(dist.Store):
             RAFTKV_CACERT and the related variables, unless RAFTKV_ENDPOINTS names only other addresses.
 
     Raises:
-        InvalidRequest: The run id, the round or the TTL is invalid.
+        InvalidRequest: The round is missing, or the run id, the round or the TTL is invalid.
         ConfigError: An argument of the client or a variable is invalid.
 
     Examples:
         ```python
-        store = RaftKVStore("a:2379,b:2379", "run-7")
+        store = RaftKVStore("a:2379,b:2379", "run-7", 1)
         dist.init_process_group("gloo", store=store, rank=0, world_size=2)
         ```
     """
@@ -71,7 +71,7 @@ class RaftKVStore(dist.Store):
         self,
         endpoints: str,
         run_id: str,
-        round_: int = 0,
+        round_: int | None = None,
         *,
         ttl: float | timedelta = 30.0,
         store: Store | None = None,
@@ -81,13 +81,17 @@ class RaftKVStore(dist.Store):
         if isinstance(client.get("timeout"), timedelta):
             self.set_timeout(client.pop("timeout"))
         self._client: Client | None = None
-        self._run = run_id, round_
+        self._run = run_id, round_ or 0
         self._has_read = self._has_entered = False
         if store is None:
             self._client = Client(
                 endpoints, **with_variables({"timeout": CALL_TIMEOUT_S, **client}, os.environ, endpoints)
             )
-            store = self._client.rendezvous(run_id, round_, ttl=ttl)
+            try:
+                store = self._client.rendezvous(run_id, round_, ttl=ttl)
+            except InvalidRequest:
+                self._client.close()
+                raise
         self._opened = store
         self._clones: list[RaftKVStore] = []
         self._nccl_signals = nccl.Signals(self._start_reading_signals)
@@ -142,7 +146,7 @@ class RaftKVStore(dist.Store):
         self._call(lambda: self._store.wait(keys, seconds), wait_s=seconds)
 
     def delete_key(self, key: str | bytes) -> bool:
-        """Delete a key, and return whether it existed."""
+        """Delete a key or reset a barrier, and return whether it existed."""
         return self._call(lambda: self._store.delete_key(key), writes=True)
 
     def num_keys(self) -> int:
@@ -201,7 +205,7 @@ class RaftKVStore(dist.Store):
         return [key.decode() for key in self._call(lambda: self._store.list_keys())]
 
     def barrier(self, key: str, world_size: int, timeout: timedelta | None = None) -> None:
-        """Wait until `world_size` ranks have called this with the same key. Use a new key for each barrier.
+        """Wait until `world_size` ranks have called this with the same key. It stays open until `delete_key`.
 
         `timeout` limits the wait. None means the store's timeout.
         """
@@ -284,7 +288,7 @@ def translated(call: Callable[[], T]) -> T:
     try:
         return call()
     except QueueEmpty as error:
-        raise _QueueEmptyError(error.message) from error
+        raise dist.QueueEmptyError(error.message) from error
     except DeadlineExceeded as error:
         raise dist.DistStoreError(error.message) from error
     except RaftKVError as error:

@@ -15,6 +15,7 @@ from raftkv.client.sansio.endpoints import parse_endpoints, split_endpoints
 from raftkv.client.tls import Tls
 from raftkv.common.input_text import without_login
 from raftkv.errors import ConfigError, RaftKVError, UserEmpty
+from raftkv.torch.run_id import NO_RUN_ID, default_id
 from raftkv.wire import causes
 
 TTL_S = 30.0
@@ -56,6 +57,10 @@ def read_url(url: str, environment: Mapping[str, str]) -> RendezvousTarget:
     is_cut = "@" in url and "@" not in parts.netloc
     url = without_login(url)
     run_id = unquote(parts.path.strip("/")) or environment.get("TORCHELASTIC_RUN_ID", "")
+    if run_id == NO_RUN_ID and not parts.path.strip("/"):
+        run_id = default_id(environment, is_alone=environment.get("WORLD_SIZE") == "1")
+        if not run_id:
+            raise ConfigError(f"{url}: the run needs an id: end the URL with /RUN_ID, or give torchrun an --rdzv-id")
     # A run id may contain an @, too. But then addresses come before it, and not NAME:PASSWORD.
     has_login_as_host = is_cut and not re.fullmatch(r"(?:(?:\[[^\]]*\]|[^:,]*)(?::\d+)?(?:,|$))+", parts.netloc)
     if not parts.netloc or not run_id or "/" in run_id or has_login_as_host:
@@ -184,7 +189,7 @@ def explained(error: RaftKVError) -> str:
     if causes.cause_of(error) == causes.ROUND_EXPIRED:
         text += (
             ". A round's keys are deleted when none of its participants reaches the cluster for `ttl` seconds. Start "
-            "the job and its proxies again, and set `ttl` (torch-proxy: --ttl) to the longest outage to survive. "
+            "the job and its proxy again, and set `ttl` (torch-proxy: --ttl) to the longest outage to survive. "
             "A call that keeps the GIL counts as an outage, unless RAFTKV_LEASE_PROCESS=true is set"
         )
     return text

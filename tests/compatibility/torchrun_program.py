@@ -83,7 +83,7 @@ async def preempt_finished_nodes(kv):
     await asyncio.gather(training.join(program=TRAIN), first.join(program=EVALUATE), second.join(program=EVALUATE))
     store = training.workers_store()
     await store.set("0//cpu//0/0", "address")
-    note = pack_note([Awaited(b"0//cpu//0/1"), Awaited(b"epoch", is_barrier=True)])
+    note = pack_note([Awaited(b"0//cpu//0/1"), Awaited(b"epoch", "open")])
     await kv.put(store._round.prefix + NOTES + b"proxy", note, lease=store._lease_id)
     await preempt(first)
     _, joining = await replace(kv, 8, by=10)

@@ -261,7 +261,7 @@ def test_a_watch_goes_on_in_parent_and_child(kv):
 
 
 def test_a_rendezvous_goes_on_in_a_child(kv):
-    with kv.rendezvous("forked", ttl=TTL_S, timeout=60) as store:
+    with kv.rendezvous("forked", 0, ttl=TTL_S, timeout=60) as store:
         store.set("parent", "1")
 
         def take_part():

@@ -157,7 +157,7 @@ def pool(kv: Client, name: str) -> None:
 
 
 def rendezvous(kv: Client, name: str) -> None:
-    with kv.rendezvous(name, ttl=TTL_S) as store:
+    with kv.rendezvous(name, 0, ttl=TTL_S) as store:
         store.set("a", "1")
         assert store.get("a", 5) == b"1"
 

@@ -29,7 +29,7 @@ TIMEOUT_S = 60
 
 @pytest.fixture
 def store(kv, request):
-    with kv.rendezvous(request.node.name, timeout=TIMEOUT_S) as made:
+    with kv.rendezvous(request.node.name, 0, timeout=TIMEOUT_S) as made:
         yield made
 
 
@@ -95,7 +95,7 @@ def test_numbers_are_decimal_text(store):
     ],
 )
 def test_compare_set(kv, before, expected, desired, answer, after):
-    with kv.rendezvous(f"cas {before} {expected}") as store:
+    with kv.rendezvous(f"cas {before} {expected}", 0) as store:
         if before is not None:
             store.set("k", before)
         assert store.compare_set("k", expected, desired) == answer
@@ -286,7 +286,7 @@ def test_waits_end_with_the_life_that_they_are_in(kv, healthy):
 @pytest.mark.long
 def test_a_round_goes_on_after_an_outage_that_was_longer_than_its_ttl(real_cluster):
     """Nothing expires without a leader, and a new one gives each lease its full time."""
-    with raftkv.Client(real_cluster.endpoints, timeout=60) as kv, kv.rendezvous("outage", ttl=6) as store:
+    with raftkv.Client(real_cluster.endpoints, timeout=60) as kv, kv.rendezvous("outage", 0, ttl=6) as store:
         store.set("before", "1")
         token = store.token
         with kv.lease(7) as lease:
@@ -323,7 +323,7 @@ async def test_three_hundred_ranks_meet_while_leaders_die(real_cluster):
             group.create_task(take_part(place))
         await kill_and_pause_leaders(real_cluster, between_s=0.5)
     assert sorted(numbers) == list(range(ranks))
-    assert await opened[0].rendezvous("big").num_keys() == ranks + 1
+    assert await opened[0].rendezvous("big", 0).num_keys() == ranks + 1
     for kv in opened:
         await kv.close()
 
@@ -354,7 +354,7 @@ async def test_the_proxy_does_each_write_once_although_the_answers_stay_away(hea
     """Stopped members have the attempts in their sockets, and get all of them when they go on."""
     async with (
         raftkv.connect(healthy.endpoints, timeout=1) as kv,
-        kv.rendezvous(request.node.name) as store,
+        kv.rendezvous(request.node.name, 0) as store,
         Proxy(store, slow_s=3) as proxy,
         asyncio.timeout(TIMEOUT_S),
     ):
@@ -380,12 +380,12 @@ def test_a_dropped_store_keeps_its_round_only_as_long_as_its_client(kv):
     def in_use():
         return {*threading.enumerate(), *os.listdir("/dev/fd")}
 
-    kv.rendezvous("kept", ttl=3).set("master", "a")
+    kv.rendezvous("kept", 0, ttl=3).set("master", "a")
     before = in_use()
     for _ in range(10):
-        pickle.loads(pickle.dumps(kv.rendezvous("dropped", ttl=4))).add("done", 1)
+        pickle.loads(pickle.dumps(kv.rendezvous("dropped", 0, ttl=4))).add("done", 1)
     gc.collect()
     wait_until(lambda: not kv.count("rdzv/dropped/"), "the round to expire")
     gc.collect()
     assert len(in_use() - before) < 10
-    assert kv.rendezvous("kept").get("master", timeout=0) == b"a"
+    assert kv.rendezvous("kept", 0).get("master", timeout=0) == b"a"

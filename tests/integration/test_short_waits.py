@@ -14,15 +14,15 @@ WAITS = {
     "wait": lambda kv, key, timeout: kv.wait(key, timeout=timeout),
     "wait_for": lambda kv, key, timeout: kv.wait_for([key, "none"], until="changed", any=True, timeout=timeout),
     "wait_prefix": lambda kv, key, timeout: kv.wait_prefix(key, timeout=timeout),
-    "get": lambda kv, key, timeout: kv.rendezvous("short").get(key, timeout),
-    "store.wait": lambda kv, key, timeout: kv.rendezvous("short").wait([key], timeout) or True,
+    "get": lambda kv, key, timeout: kv.rendezvous("short", 0).get(key, timeout),
+    "store.wait": lambda kv, key, timeout: kv.rendezvous("short", 0).wait([key], timeout) or True,
 }
 
 
 @pytest.mark.parametrize("timeout", [0, 1e-5, 0.05])
 def test_a_short_wait(healthy, kv, timeout):
     kv.put("present", "")
-    kv.rendezvous("short").set("present", "1")
+    kv.rendezvous("short", 0).set("present", "1")
     for wait in WAITS.values():
         with raftkv.Client(healthy.endpoints) as new:  # it has to connect first
             assert wait(new, "present", timeout)

@@ -46,20 +46,18 @@ def test_the_node_of_rank_0_stays_while_its_listener_is_used(node, end, is_preem
 
 
 @long
-@pytest.mark.parametrize(("master", "program"), [("loopback", late_rank), ("rank0", without_store)])
-def test_it_leaves_if_no_rank_uses_its_listener(node, end, master, program):
-    first, late = (node(host, f"--rdzv-conf=master={master}", *program(end)) for host in (2, 3))
+def test_it_leaves_if_no_rank_uses_its_listener(node, end):
+    first, late = (node(host, *without_store(end)) for host in (2, 3))
     succeed(first)
     end.touch()
     succeed(late)
 
 
 @long
-@pytest.mark.parametrize(("master", "listeners"), [("rank0", 1), ("loopback", 2)])
-def test_nodes_at_the_loopback_address_share_a_listener(node, tmp_path, master, listeners):
-    words = f"--rdzv-conf=master={master}", "--no-python", "sh", "-c", f"touch {tmp_path}/port-$MASTER_PORT"
+def test_nodes_at_the_loopback_address_share_a_listener(node, tmp_path):
+    words = "--no-python", "sh", "-c", f"touch {tmp_path}/port-$MASTER_PORT"
     succeed(node(1, *words), node(1, *words))
-    assert len([*tmp_path.glob("port-*")]) == listeners
+    assert len([*tmp_path.glob("port-*")]) == 1
 
 
 @long

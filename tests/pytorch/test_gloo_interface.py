@@ -23,8 +23,7 @@ def ranks(site, tmp_path, **environment):
 
 
 def test_torchrun_names_the_address(site, tmp_path):
-    """With a listener on each host, MASTER_ADDR says nothing."""
-    options = {"nodes": "2", "conf": "master=loopback", "script": SCRIPT}
+    options = {"nodes": "2", "script": SCRIPT}
     for node in [agent(site, host, tmp_path.name, tmp_path, **options) for host in HOSTS[:2]]:
         assert "interface eth0;" in finish(node)
 

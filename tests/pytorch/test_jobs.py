@@ -6,10 +6,13 @@ import sys
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
 from datetime import timedelta
+from functools import partial
 
 import pytest
 
-from .programs import SCRIPTS, finish, output_of, script, start_proxy
+from raftkv_jepsen.machines.process import RAFTKV
+
+from .programs import SCRIPTS, finish, output_of, script, start_proxy, tcp_store
 
 RANKS = 4
 
@@ -61,13 +64,11 @@ def test_rpc_workers_read_all_names_and_addresses_at_once(shared_cluster, start)
 
 
 def test_an_unmodified_script_meets_through_the_proxy(shared_cluster, ports, start, fork):
-    """Two hosts, each with a proxy of its own."""
-    common = {"MASTER_ADDR": "127.0.0.1", "TORCHELASTIC_USE_AGENT_STORE": "True"}
-    hosts = []
-    for ranks in ("0,2", "1,3"):
-        port = ports.take()
-        start_proxy(start, shared_cluster.endpoints, "job-3", port)
-        hosts.append(fork(SCRIPTS / "ranks.py", "env://", ranks, RANKS, **common, MASTER_PORT=str(port)))
+    """Two hosts share it, with a key."""
+    key, port = {"TORCH_TCPSTORE_TLS_PSK": "k" * 32}, ports.take()
+    start_proxy(partial(start, **key), shared_cluster.endpoints, "job-3", port)
+    common = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "TORCHELASTIC_USE_AGENT_STORE": "True", **key}
+    hosts = [fork(SCRIPTS / "ranks.py", "env://", ranks, RANKS, **common) for ranks in ("0,2", "1,3")]
     expect_ranks(*hosts)
 
 
@@ -92,6 +93,21 @@ def test_torchrun_forms_a_new_group_when_a_worker_dies(shared_cluster, start, tm
     finished = {line for text in said for line in text.splitlines() if "has finished" in line}
     assert finished == {"rank 0 has finished", "rank 1 has finished"}, said
     assert all("at 127.0.0.1, restart" in text for text in said), "workers meet at the address of rank 0"
+
+
+def test_a_second_proxy_is_refused_until_the_first_has_stopped(shared_cluster, ports, start):
+    first = start_proxy(start, shared_cluster.endpoints, "job-8", port := ports.take())
+    assert tcp_store(port).add("ranks", 1) == 1
+    words = *RAFTKV, "torch-proxy", "--endpoints", shared_cluster.endpoints, "--run-id=job-8"
+    for place, advice in (("127.0.0.1:0", "already has a proxy"), ("0.0.0.0:0", "set TORCH_TCPSTORE_TLS_PSK")):
+        refused = start(*words, f"--listen={place}")
+        assert refused.wait(60) in (1, 2)
+        (line,) = output_of(refused).splitlines()
+        assert advice in line
+    first.terminate()
+    finish(first)
+    start_proxy(start, shared_cluster.endpoints, "job-8", port)
+    assert tcp_store(port).add("ranks", 1) == 1
 
 
 def test_a_proxy_ends_when_it_is_told_to(shared_cluster, ports, start):

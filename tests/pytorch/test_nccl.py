@@ -45,7 +45,7 @@ def test_a_python_store_outlasts_an_outage(make_cluster, way):
 
     cluster = make_cluster(size=1).start()
     if way == "store":
-        store = RaftKVStore(cluster.endpoints, "job", timeout=3)
+        store = RaftKVStore(cluster.endpoints, "job", 0, timeout=3)
     else:
         store, *_ = next(dist.rendezvous(f"raftkv://{cluster.endpoints}/job?client_timeout=3", 0, 1))
     with ThreadPoolExecutor(1) as pool, closing(store):
@@ -97,7 +97,7 @@ def replay(many_files, real_cluster, monkeypatch):
             for node in real_cluster.nodes:
                 node.start()
             await asyncio.to_thread(real_cluster.wait_ready, 60)
-            async with raftkv.connect(real_cluster.endpoints, timeout=60) as kv, kv.rendezvous("job") as store:
+            async with raftkv.connect(real_cluster.endpoints, timeout=60) as kv, kv.rendezvous("job", 0) as store:
                 await store.multi_set([prefix + key for key in SIGNALS], ["7", "7"])
                 while not all(await poll_all()):
                     await asyncio.sleep(1)
@@ -106,8 +106,7 @@ def replay(many_files, real_cluster, monkeypatch):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("proxies", [1, RANKS // 8], ids=["one listener", "a listener on each node"])
-async def test_1024_ranks_behind_proxies(replay, real_cluster, proxies):
+async def test_1024_ranks_behind_a_proxy(replay, real_cluster):
     async def poll_all():
         answers = []
         for key in SIGNALS:
@@ -118,13 +117,12 @@ async def test_1024_ranks_behind_proxies(replay, real_cluster, proxies):
 
     async with AsyncExitStack() as stack:
         ranks = []
-        for _ in range(proxies):
-            kv = await stack.enter_async_context(raftkv.connect(real_cluster.endpoints, timeout=30))
-            proxy = await stack.enter_async_context(Proxy(kv.rendezvous("job")))
-            for _ in range(RANKS // proxies):
-                ranks.append(await asyncio.open_connection("127.0.0.1", proxy.port))
-                stack.callback(ranks[-1][1].close)
-        await replay(poll_all, proxies, "/")
+        kv = await stack.enter_async_context(raftkv.connect(real_cluster.endpoints, timeout=30))
+        proxy = await stack.enter_async_context(Proxy(kv.rendezvous("job", 0)))
+        for _ in range(RANKS):
+            ranks.append(await asyncio.open_connection("127.0.0.1", proxy.port))
+            stack.callback(ranks[-1][1].close)
+        await replay(poll_all, 1, "/")
 
 
 @pytest.mark.long
@@ -135,5 +133,5 @@ def test_many_ranks_with_python_stores(replay, real_cluster):
         return without_frames([partial(store.check, [key]) for store in stores for key in SIGNALS])
 
     with ExitStack() as stack:
-        stores = [stack.enter_context(closing(RaftKVStore(real_cluster.endpoints, "job"))) for _ in range(STORES)]
+        stores = [stack.enter_context(closing(RaftKVStore(real_cluster.endpoints, "job", 0))) for _ in range(STORES)]
         asyncio.run(replay(lambda: asyncio.to_thread(poll_all), STORES, ""))

@@ -31,7 +31,7 @@ def test_the_same_command_five_times_of_which_the_third_fails(site, end, fault):
     end.touch()
     for number in range(5):
         code = 3 * (number == 2)
-        nodes = [agent(site, host, "", end, code, nodes="2") for host in HOSTS[:2]]
+        nodes = [agent(site, host, "again", end, code, nodes="2") for host in HOSTS[:2]]
         site.strike(fault)
         for node in nodes:
             fails(node) if code else finish(node)
@@ -174,7 +174,7 @@ def test_a_script_of_accelerate_on_hosts_that_run_a_member(site):
 @pytest.mark.long
 @pytest.mark.parametrize("names", ["known", "unknown"])
 def test_master_addr_is_the_name_of_the_host_of_rank_0(site, start, tmp_path, names):
-    """Without --local-addr, torch uses the host's name. A host that cannot resolve it uses a listener of its own."""
+    """Without --local-addr, torch uses the host's name. A host that cannot resolve it is refused."""
     (tmp_path / "nobody-dies").touch()
 
     def torchrun(host):
@@ -190,9 +190,11 @@ def test_master_addr_is_the_name_of_the_host_of_rank_0(site, start, tmp_path, na
             GLOO_SOCKET_IFNAME="eth0",
         )
 
-    said = [finish(node) for node in [torchrun(host) for host in HOSTS[:2]]]
-    masters = {re.search(r"rank (\d) of 2 at (\S+),", text).groups() for text in said}
-    (master,) = (address for rank, address in masters if rank == "0")
-    assert master in HOSTS
-    assert ("1", master if names == "known" else "127.0.0.1") in masters
-    assert ("cannot be reached" in "".join(said)) == (names == "unknown")
+    nodes = [torchrun(host) for host in HOSTS[:2]]
+    if names == "unknown":
+        wait_until(lambda: any(node.poll() == 1 for node in nodes), "a node to give up", deadline_s=180)
+        (said,) = (output_of(node) for node in nodes if node.poll() == 1)
+        assert "cannot reach the listener of rank 0" in said and "--local-addr" in said
+    else:
+        (master,) = {re.search(r"rank \d of 2 at (\S+),", finish(node))[1] for node in nodes}
+        assert master in HOSTS

@@ -151,7 +151,7 @@ def test_a_rank_of_the_init_method_waits_for_the_cluster_and_is_shown_while_it_r
 def test_the_store_refuses_what_torch_refuses():
     from raftkv.torch import RaftKVStore
 
-    store = RaftKVStore("127.0.0.1:1", "refuses")
+    store = RaftKVStore("127.0.0.1:1", "refuses", 0)
     for call in (
         lambda: store.check("ready"),
         lambda: store.wait("ready"),

@@ -97,6 +97,15 @@ def test_every_method_and_its_errors(stores):
     same("list", lambda s: sorted(key for key in s.list_keys() if not key.startswith("init")))
 
 
+def test_barriers(stores):
+    def passes(size):
+        return stores.same(f"barrier of {size}", lambda s: s.barrier("b", size, LONG if size == 1 else SHORT)) is None
+
+    assert [passes(1), passes(1), passes(4)] == [True, True, False]
+    assert [stores.same("delete", lambda s: s.delete_key("b")) for _ in range(2)] == [True, False]
+    assert not passes(2)
+
+
 def test_queues(stores):
     same = stores.same
     assert same("length of none", lambda s: s.queue_len("q")) == 0
@@ -112,16 +121,11 @@ def test_queues(stores):
 
 
 def test_one_item_wakes_one_of_the_clients_that_wait(shared_cluster, ports, start):
-    """On all hosts together.
-
-    TCPStore does so too, but there a client that asks at that moment may take the item first.
-    """
+    """TCPStore does so too, but there a client that asks at that moment may take the item first."""
     import torch.distributed as dist
 
-    hosts = [ports.take(), ports.take()]
-    for port in hosts:
-        start_proxy(start, shared_cluster.endpoints, "waking", port)
-    store, *clients = [tcp_store(port) for port in [hosts[0], *hosts * 4]]
+    start_proxy(start, shared_cluster.endpoints, "waking", port := ports.take())
+    store, *clients = [tcp_store(port) for _ in range(9)]
     with pytest.raises(dist.DistStoreError):
         in_vain(lambda s: s.queue_pop("q"))(clients[0])  # it leaves its place to others
     values = [b"%d" % number for number in range(len(clients))]

@@ -4,6 +4,7 @@ import os
 import re
 import signal
 import subprocess
+import sys
 from unittest import mock
 
 import pytest
@@ -14,6 +15,13 @@ from tests.support.waiting import wait_until
 
 from .agents import fails, states, wait_for
 from .programs import finish, output_of
+
+SUCCEEDS_IN_ROUND_2 = """
+import os, torch.distributed as dist
+store, _, size = next(dist.rendezvous("env://"))
+store.barrier("here", size)
+assert os.environ["RAFTKV_ROUND"] == "2"
+"""
 
 
 def test_the_same_command_runs_again_at_once_after_an_interrupt(agent, end):
@@ -48,20 +56,12 @@ def test_a_node_joins_a_running_job(agent, end):
     assert "run 'grows', round 2: this node is" in said and "cause: nodes joined" in said
 
 
-@pytest.mark.parametrize(
-    ("conf", "masters"),
-    [
-        ("", {"127.0.0.2"}),
-        pytest.param("master=loopback", {"127.0.0.1"}, marks=pytest.mark.long),
-    ],
-)
-def test_master_addr_is_the_host_of_rank_0(agent, end, conf, masters):
+def test_master_addr_is_the_host_of_rank_0(agent, end):
     """Hosts are addresses of the loopback interface; the script connects to a socket that its rank 0 opens there."""
     end.touch()
-    run_id = f"master-{len(conf)}"
-    hosts = [agent(run_id, end, nodes="2", conf=conf, address=f"127.0.0.{number}") for number in (3, 2)]
+    hosts = [agent("master", end, nodes="2", address=f"127.0.0.{number}") for number in (3, 2)]
     said = "".join(map(finish, hosts))
-    assert set(re.findall(r"at ([\d.]+)", said)) == masters
+    assert set(re.findall(r"at ([\d.]+)", said)) == {"127.0.0.2"}
     assert "rank 1 has finished" in said
 
 
@@ -218,3 +218,40 @@ def test_a_spare_waits_for_a_place(agent, end):
     wait_for(spare, "rank 0 of 1")
     end.touch()
     assert "rank 0 has finished" in finish(spare)
+
+
+def test_single_nodes_without_an_id_stay_apart_and_leave_no_keys(agent, end, real_cluster):
+    nodes = [agent("", end, conf="ttl=2", endpoints=real_cluster.endpoints) for _ in range(2)]
+    for node in nodes:
+        wait_for(node, "rank 0 of 1")
+    end.touch()
+    for node in nodes:
+        finish(node)
+    with raftkv.Client(real_cluster.endpoints) as kv:
+        wait_until(lambda: not kv.count("rdzv"), "all keys to be deleted", deadline_s=60)
+
+
+@pytest.mark.parametrize(
+    ("run_id", "conf", "advice"), [("", "", "--rdzv-id=NAME"), ("typo", "spare=1", "write spares instead")]
+)
+def test_a_command_that_could_go_wrong_is_refused_at_once(agent, end, run_id, conf, advice):
+    said = fails(agent(run_id, end, nodes="1:2", conf=conf))
+    assert advice in said and "Traceback" not in said
+
+
+@pytest.mark.long
+def test_different_scripts_of_one_job_do_not_form_a_group(fork, shared_cluster):
+    job = {"RAFTKV_JOB_QUEUE": "q", "RAFTKV_JOB_ID": "two", "RAFTKV_JOB_START": "17"}
+    words = "--rdzv-backend=raftkv", f"--rdzv-endpoint={shared_cluster.endpoints}", "--local-addr=127.0.0.1"
+    options = "--nnodes=2", "--rdzv-conf=join_timeout=30", "--no-python"
+    nodes = [fork("torchrun", *words, *options, script, **job) for script in ("true", "echo")]
+    assert "an --rdzv-id of its own" in "".join(map(fails, nodes))
+
+
+@pytest.mark.long
+def test_workers_of_a_fork_server_get_the_key_of_their_round(start, shared_cluster, tmp_path):
+    (script := tmp_path / "second.py").write_text(SUCCEEDS_IN_ROUND_2)
+    words = sys.executable, "-m", "torch.distributed.run", "--rdzv-backend=raftkv", "--rdzv-id=served", "--nnodes=2"
+    options = f"--rdzv-endpoint={shared_cluster.endpoints}", "--max-restarts=1", "--start-method=forkserver"
+    for node in [start(*words, *options, f"--local-addr=127.0.0.{host}", "--run-path", str(script)) for host in (2, 3)]:
+        finish(node, 200)

@@ -15,7 +15,7 @@ from raftkv_jepsen.machines.process import RAFTKV
 from tests.support.in_process import run_in_process
 
 from .agents import fails, wait_for
-from .programs import SCRIPTS, output_of
+from .programs import SCRIPTS, finish, output_of
 
 SCRIPT = SCRIPTS / "way_in.py"
 WAYS = {
@@ -148,10 +148,31 @@ def test_a_wait_of_the_store_keeps_its_timeout_and_names_an_outage(guarded, monk
 
     for name, value in guarded.variables.items():
         monkeypatch.setenv(name, value)
-    used, new = (RaftKVStore(guarded.endpoints, "run-1") for _ in range(2))
+    used, new = (RaftKVStore(guarded.endpoints, "run-1", 0) for _ in range(2))
     assert used.num_keys() == 0
     guarded.member.kill()
     for store in (used, new):
         with pytest.raises(DistStoreError, match=r"timed out.*connection refused"):
             store.clone().wait(["never"], timedelta(seconds=1))
         store.close()
+
+
+@pytest.mark.parametrize(
+    ("conf", "variables", "stranger"),
+    [
+        ("ttl=30", {}, "is refused: .*TORCH_TCPSTORE_TLS"),
+        pytest.param("ttl=30", {"TORCH_TCPSTORE_TLS_PSK": "k" * 32}, "is refused", marks=pytest.mark.long),
+        pytest.param("master=rank0", {}, "has read", marks=pytest.mark.long),
+    ],
+    ids=["default", "own key", "open"],
+)
+def test_the_nodes_of_a_job_meet_with_a_teams_rights_and_keep_their_order(guarded, fork, conf, variables, stranger):
+    with guarded.client(user="root", password="first") as kv:
+        for prefix in ("rdzv/vision_", "rdzv-state/vision_"):
+            kv.role_grant_permission("team", "readwrite", prefix=prefix)
+    job = {"RAFTKV_JOB_QUEUE": "vision/train", "RAFTKV_JOB_ID": "big", "RAFTKV_JOB_START": "17"}
+    words = "torchrun", "--rdzv-backend=raftkv", f"--rdzv-endpoint={guarded.endpoints}", f"--rdzv-conf={conf}"
+    script = "--nnodes=2", "--run-path", "--start-method=fork", SCRIPTS / "ordered.py"
+    variables = guarded.variables | job | variables
+    for node in [fork(*words, f"--local-addr=127.0.0.{host}", *script, **variables) for host in (2, 3)]:
+        assert re.search(f"run 'vision_train_big-17'.*a stranger {stranger}", finish(node), re.DOTALL)

@@ -1,8 +1,10 @@
-"""`raftkv torch-proxy`: serves PyTorch's TCPStore protocol to unmodified local scripts, backed by the cluster."""
+"""`raftkv torch-proxy`: serves PyTorch's TCPStore protocol to unmodified scripts, backed by the cluster."""
 
 import asyncio
+import os
 import signal
 import sys
+from contextlib import AsyncExitStack
 from typing import Any
 
 from raftkv.client.sansio.endpoints import split_address
@@ -40,6 +42,7 @@ def listen_address(text: str) -> tuple[str, int]:
 async def serve(call: Call, host: str, port: int, run_id: str, arguments: dict[str, Any]) -> None:
     """Serves until SIGINT or SIGTERM. Raises ClusterMismatch if another cluster replaces its own."""
     import raftkv
+    from raftkv.client.options import Target
     from raftkv.client.recipes.base.outages import raise_if_replaced
     from raftkv.client.recipes.base.waiting import Deadline
     from raftkv.jobs.fleet.loops import side_by_side
@@ -50,6 +53,8 @@ async def serve(call: Call, host: str, port: int, run_id: str, arguments: dict[s
     # method, and which takes seconds.
     sys.modules.setdefault("torch", None)  # type: ignore[arg-type]
     from raftkv.torch.proxy import Proxy
+    from raftkv.torch.proxy_tls import KEY_VARIABLE
+    from raftkv.torch.rdzv_conf import is_closed
     from raftkv.torch.url import CALL_TIMEOUT_S
 
     loop, end = asyncio.get_running_loop(), asyncio.Event()
@@ -68,10 +73,16 @@ async def serve(call: Call, host: str, port: int, run_id: str, arguments: dict[s
     async def start_and_serve() -> None:
         round_ = call.number("--round")
         store = kv.rendezvous(run_id, round_, ttl=call.seconds("--ttl", 30.0))
+        # Without a key, a proxy that other hosts reach is refused, unless they can use the cluster itself, too.
+        target = Target(arguments["endpoints"], None, arguments["user"], "", arguments["tls"])
+        proxy = Proxy(store, host, port, key=None if is_closed(target) else os.environ.get(KEY_VARIABLE, ""))
         title = f"run {run_id!r}, round {round_}"
         start = Deadline(call.seconds("--timeout", START_S))
-        await when_available(kv, start, title, round_prefix(run_id, round_), store.__aenter__)
-        async with store, Proxy(store, host, port) as proxy:
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(store.close)
+            await when_available(
+                kv, start, title, round_prefix(run_id, round_), lambda: stack.enter_async_context(proxy)
+            )
             print(f"ready: MASTER_ADDR={host} MASTER_PORT={proxy.port}", flush=True)
             await check_cluster()
 
@@ -83,18 +94,19 @@ VERB = Verb(
     run=run,
     options=(
         Option("--listen", f"address to listen on (default {DEFAULT_LISTEN}); port 0 selects a free port", "HOST:PORT"),
-        Option("--run-id", "id of the job; required, and the same for all its proxies", "RUN", is_required=True),
-        Option("--round", "number of the job's restart (default 0)", "NUMBER", convert=integer_at_least(0)),
+        Option("--run-id", "id of the training; required", "RUN", is_required=True),
+        Option("--round", "number of the round (default 0)", "NUMBER", convert=integer_at_least(0)),
         Option(
             "--ttl",
-            "time until the job's keys are deleted when none of its proxies runs and reaches the cluster (default 30)",
+            "time until the job's keys are deleted once the proxy has stopped or is cut off (default 30)",
             "SECONDS",
             convert=positive_seconds,
         ),
     ),
     description=(
-        "The TCPStore protocol has no authentication and no job names. So listen on a loopback address, "
-        "and run one proxy per job and machine."
+        "All ranks of a training use one proxy, so a second one for the same round is refused. A proxy deletes the "
+        "keys that an earlier one has left in its round, so start it anew with the ranks. For ranks on other hosts, "
+        "set TORCH_TCPSTORE_TLS_PSK to the same secret of 32 to 256 bytes for the proxy and the ranks."
     ),
     examples=(
         ("raftkv torch-proxy --run-id job-7", "then start the ranks with MASTER_ADDR=127.0.0.1 MASTER_PORT=29500"),

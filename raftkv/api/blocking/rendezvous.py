@@ -22,7 +22,7 @@ class Store(PickledByArguments, BlockingHold):
     timeout.
 
     Examples:
-        >>> with kv.rendezvous("run-7") as store:
+        >>> with kv.rendezvous("run-7", 1) as store:
         ...     store.set("master", "10.0.0.7:29500")
         ...     print(store.get("master"))
         b'10.0.0.7:29500'
@@ -101,7 +101,7 @@ class Store(PickledByArguments, BlockingHold):
             RaftKVError: The cluster is unavailable, or has refused the call.
 
         Examples:
-            >>> with kv.rendezvous("run-7") as store:
+            >>> with kv.rendezvous("run-7", 1) as store:
             ...     print(store.add("arrived", 1), store.add("arrived", 1))
             1 2
         """
@@ -137,7 +137,7 @@ class Store(PickledByArguments, BlockingHold):
             RaftKVError: The cluster is unavailable, or has refused the call.
 
         Examples:
-            >>> with kv.rendezvous("run-7") as store:
+            >>> with kv.rendezvous("run-7", 1) as store:
             ...     print(store.compare_set("first", "", "rank 3"))
             ...     print(store.compare_set("first", "", "rank 5"))
             b'rank 3'
@@ -191,7 +191,7 @@ class Store(PickledByArguments, BlockingHold):
             RaftKVError: The cluster has refused the call.
 
         Examples:
-            >>> with kv.rendezvous("run-7") as store:
+            >>> with kv.rendezvous("run-7", 1) as store:
             ...     store.multi_set(["rank/0", "rank/1"], ["host-a", "host-b"])
             ...     print(store.multi_get(["rank/0", "rank/1"]))
             [b'host-a', b'host-b']
@@ -216,13 +216,13 @@ class Store(PickledByArguments, BlockingHold):
         run(self._async.multi_set(keys, values))
 
     def delete_key(self, key: Bytes) -> bool:
-        """Delete a key. A queue of the same name is not affected.
+        """Delete a key, and reset the barrier of that name, so that it waits again. A queue is not affected.
 
         Args:
             key: The key.
 
         Returns:
-            Whether the key existed.
+            Whether the key existed, or a rank had arrived at the barrier.
 
         Raises:
             LockLost: The round has expired or was closed.
@@ -283,7 +283,7 @@ class Store(PickledByArguments, BlockingHold):
             RaftKVError: The cluster is unavailable, or has refused the call.
 
         Examples:
-            >>> with kv.rendezvous("run-7") as store:
+            >>> with kv.rendezvous("run-7", 1) as store:
             ...     store.queue_push("shards", "shard-1")
             ...     print(store.queue_pop("shards"))
             b'shard-1'
@@ -307,8 +307,8 @@ class Store(PickledByArguments, BlockingHold):
     def barrier(self, key: Bytes, world_size: int, timeout: float | None = None) -> None:
         """Wait until `world_size` ranks have reached this barrier.
 
-        A barrier opens once and stays open, so use a new key for each barrier. Every call counts as an arrival, even a
-        call that times out.
+        A barrier stays open until `delete_key` resets it, so use a new key for each barrier, or delete the old one.
+        Every call counts as an arrival, even a call that times out.
 
         Args:
             key: The name of the barrier.
@@ -317,6 +317,8 @@ class Store(PickledByArguments, BlockingHold):
 
         Raises:
             DeadlineExceeded: The other ranks did not arrive in time.
+            InvalidRequest: `world_size` other ranks had arrived before this one came for the first time. That happens
+                when ranks start again in the round of an earlier start.
             LockLost: The round has expired or was closed.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """

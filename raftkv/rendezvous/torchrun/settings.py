@@ -27,3 +27,5 @@ class Settings(NamedTuple):
     """Whether the node stops its workers as soon as the other nodes may count it as lost."""
     finish_s: float | None = None
     """The longest time for which a finished node waits for nodes that still work. None sets no limit."""
+    has_default_id: bool = False
+    """Whether raftkv has chosen `run_id`, because the command has named none."""

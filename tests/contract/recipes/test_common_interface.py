@@ -140,10 +140,10 @@ MISTAKES = {
     "needs as jobs": lambda kv: kv.jobs("j").submit("x", needs=[kv.jobs("j").submit("y")]),
     "needs as a generator": lambda kv: kv.jobs("j").submit("x", needs=(each for each in "ab")),
     "a job for its id": lambda kv: kv.jobs("j").wait(kv.jobs("j").submit("y")),
-    "check": lambda kv: kv.rendezvous("r").check("ready"),
-    "wait": lambda kv: kv.rendezvous("r").wait("ready"),
-    "multi_get": lambda kv: kv.rendezvous("r").multi_get(b"ready"),
-    "multi_set": lambda kv: kv.rendezvous("r").multi_set(["a", "b"], "12"),
+    "check": lambda kv: kv.rendezvous("r", 0).check("ready"),
+    "wait": lambda kv: kv.rendezvous("r", 0).wait("ready"),
+    "multi_get": lambda kv: kv.rendezvous("r", 0).multi_get(b"ready"),
+    "multi_set": lambda kv: kv.rendezvous("r", 0).multi_set(["a", "b"], "12"),
 }
 
 

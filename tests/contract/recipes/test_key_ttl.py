@@ -71,7 +71,7 @@ HOLDS = {
     "jobs": lambda kv, ttl: kv.jobs("jobs", ttl=ttl).claim(),
     "detach": lambda kv, ttl: kv.jobs("jobs").claim().detach(ttl),
     "pool": lambda kv, ttl: kv.pool("pool").acquire({"gpu": 1}, ttl=ttl),
-    "rendezvous": lambda kv, ttl: kv.rendezvous("x", ttl=ttl).set("k", "v"),
+    "rendezvous": lambda kv, ttl: kv.rendezvous("x", 0, ttl=ttl).set("k", "v"),
 }
 
 

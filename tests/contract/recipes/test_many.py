@@ -131,7 +131,7 @@ async def test_pool(kv, lease):
 
 
 async def test_store(kv):
-    ranks = kv.rendezvous("run")
+    ranks = kv.rendezvous("run", 0)
     names = [b"key/%s/%03d" % (b"x" * 40, number) for number in range(COUNT)]
     await ranks.multi_set(names, [LARGE] * COUNT)
     assert sorted(await ranks.list_keys()) == names

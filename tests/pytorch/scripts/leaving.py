@@ -7,7 +7,7 @@ from raftkv.torch import RaftKVStore
 
 
 def main(endpoints: str, run_id: str) -> None:
-    store = RaftKVStore(endpoints, run_id)
+    store = RaftKVStore(endpoints, run_id, 0)
     store.set("here", "1")
     # One that waits for what nobody writes, as threads of torch do.
     threading.Thread(target=store.get, args=("never",), daemon=True).start()

@@ -35,7 +35,7 @@ class Scaled(Dataset):
 
 
 def open_store(endpoints, run_id, ttl_s):
-    return RaftKVStore(endpoints, run_id, ttl=ttl_s)
+    return RaftKVStore(endpoints, run_id, 0, ttl=ttl_s)
 
 
 def main(endpoints, run_id, method, ttl="2"):

@@ -11,7 +11,7 @@ if way == "Lighthouse":
         lighthouse.lost.wait()
 else:
     if way == "RaftKVStore":
-        store = RaftKVStore(endpoints, run_id, ttl=6)
+        store = RaftKVStore(endpoints, run_id, 0, ttl=6)
     else:
         store, _, _ = next(rendezvous(f"raftkv://{endpoints}/{run_id}?rank=0&world_size=1&ttl=6"))
     store.set("here", "")

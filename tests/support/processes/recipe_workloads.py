@@ -101,7 +101,7 @@ async def check_jobs(kv, name):
 
 async def meet(kv, round_, order):
     """One round of one of RANKS clients. Returns its number from the counter, its rank, and the item that it popped."""
-    group, store = kv.group("group", ttl=PATIENT_S), kv.rendezvous("run", ttl=PATIENT_S, timeout=PATIENT_S)
+    group, store = kv.group("group", ttl=PATIENT_S), kv.rendezvous("run", 0, ttl=PATIENT_S, timeout=PATIENT_S)
     await group.join("new")
     await group.update(str(round_))
     async with store:

@@ -41,8 +41,8 @@ def with_ranks(monkeypatch, count, scenario):
     async def run(world):
         await world.settle()
         async with (
-            world.victim.rendezvous("job", ttl=600) as store,
-            world.connect().rendezvous("job", ttl=600) as other,
+            world.victim.rendezvous("job", 0, ttl=600) as store,
+            world.connect().rendezvous("job", 0, ttl=600) as other,
         ):
             server = proxy.Proxy(store)
             ranks = [Rank(server) for _ in range(count)]

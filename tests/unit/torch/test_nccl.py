@@ -21,7 +21,7 @@ def play(monkeypatch):
 
 async def settled(world, scenario):
     await world.settle()
-    await scenario(world, world.victim.rendezvous("job", ttl=600), world.connect().rendezvous("job", ttl=600))
+    await scenario(world, world.victim.rendezvous("job", 0, ttl=600), world.connect().rendezvous("job", 0, ttl=600))
 
 
 async def poll(ranks, seconds):

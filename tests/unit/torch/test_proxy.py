@@ -5,6 +5,7 @@ cluster.
 import asyncio
 import socket
 import struct
+from types import SimpleNamespace
 from typing import Any, Sequence, cast
 
 import pytest
@@ -32,6 +33,7 @@ class DictStore:
 
     def __init__(self) -> None:
         self.values: dict[bytes, bytes] = {}
+        self._round = SimpleNamespace(is_of_one_start=True)
 
     def _patient(self, repeater: Any) -> "DictStore":
         return self
@@ -51,10 +53,11 @@ class DictStore:
     async def list_keys(self) -> list[bytes]:
         return list(self.values)
 
-    async def _arrive(self, key: bytes, world_size: int) -> None:
+    async def _arrive(self, key: bytes, world_size: int, earlier: Any) -> tuple[int, str]:
         assert world_size == 1
+        return 1, "gate"
 
-    async def _wait_until_open(self, key: bytes, deadline: Any) -> bool:
+    async def _wait_until_open(self, key: bytes, gate: str, deadline: Any) -> bool:
         return True
 
 

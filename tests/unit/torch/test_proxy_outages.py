@@ -26,7 +26,7 @@ NO_FAULT = Fault("none")
 def test_each_write_is_done_once_wherever_an_outage_begins(monkeypatch, caplog, fault):
     async def scenario(world):
         caplog.clear()
-        rank = Rank(world.victim.rendezvous("job", ttl=600))
+        rank = Rank(world.victim.rendezvous("job", 0, ttl=600))
         for sent, answer in WRITES:
             await rank.expect(sent, answer)
         await rank.leave()
@@ -52,7 +52,7 @@ def once(monkeypatch, scenario):
 
 def test_a_wait_behind_a_stuck_write_is_cancelled_and_the_write_outlives_its_rank(monkeypatch):
     async def scenario(world):
-        async with world.connect().rendezvous("job") as other, world.victim.rendezvous("job") as store:
+        async with world.connect().rendezvous("job", 0) as other, world.victim.rendezvous("job", 0) as store:
             rank = Rank(store)
             world.cluster.disconnect(world.victim)
             rank.requests.feed_data(request(proxy.APPEND, b"a", b"x") + wait_for(b"never"))
@@ -71,7 +71,7 @@ def test_a_wait_behind_a_stuck_write_is_cancelled_and_the_write_outlives_its_ran
 @pytest.mark.parametrize("is_queue", [False, True])
 def test_a_wait_outlives_the_ttl_while_others_keep_the_round(monkeypatch, is_queue):
     async def scenario(world):
-        async with world.connect().rendezvous("job") as other, world.victim.rendezvous("job") as store:
+        async with world.connect().rendezvous("job", 0) as other, world.victim.rendezvous("job", 0) as store:
             rank = Rank(store)
             rank.requests.feed_data(wait_for(b"late"))
             await asyncio.sleep(1)
@@ -87,7 +87,7 @@ def test_a_wait_outlives_the_ttl_while_others_keep_the_round(monkeypatch, is_que
 
 def test_an_expired_round_is_not_started_again_and_the_log_names_the_option(monkeypatch, caplog):
     async def scenario(world):
-        rank = Rank(world.victim.rendezvous("job"))
+        rank = Rank(world.victim.rendezvous("job", 0))
         await rank.expect(request(proxy.ADD, b"n", 1), number(1))
         world.cluster.disconnect(world.victim)
         await asyncio.sleep(45)
@@ -107,7 +107,7 @@ def test_an_expired_round_is_not_started_again_and_the_log_names_the_option(monk
 )
 def test_the_log_says_why_a_rank_has_lost_its_store(monkeypatch, caplog, sent, cause):
     async def scenario(world):
-        rank = Rank(world.victim.rendezvous("job"))
+        rank = Rank(world.victim.rendezvous("job", 0))
         rank.requests.feed_data(sent)
         await rank.served
 
@@ -118,7 +118,7 @@ def test_the_log_says_why_a_rank_has_lost_its_store(monkeypatch, caplog, sent, c
 
 def test_a_timeout_names_the_missing_keys(monkeypatch, caplog):
     async def scenario(world):
-        store, keys = world.victim.rendezvous("job"), [b"%d" % place for place in range(100)]
+        store, keys = world.victim.rendezvous("job", 0), [b"%d" % place for place in range(100)]
         await store.multi_set(keys[:40] + keys[41:99], [""] * 98)
         for call in (store.wait, store.multi_get):
             with pytest.raises(DeadlineExceeded, match=r"^timeout.* for b'40', b'99' \(of 100 keys\)"):
@@ -136,7 +136,7 @@ def test_a_timeout_names_the_missing_keys(monkeypatch, caplog):
 def test_the_requests_for_many_waiters_grow_linearly(monkeypatch):
     async def scenario(world):
         for count in (16, 128):
-            store, before = world.victim.rendezvous(f"job-{count}"), world.requests
+            store, before = world.victim.rendezvous(f"job-{count}", 0), world.requests
             ranks, keys = [Rank(store) for _ in range(count)], [b"%d" % place for place in range(count)]
             waits = asyncio.gather(*(rank.expect(wait_for(key), b"\0") for rank, key in zip(ranks, keys, strict=True)))
             for key in keys:

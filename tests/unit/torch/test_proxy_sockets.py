@@ -26,7 +26,8 @@ def show_limit():
 
 async def main():
     await asyncio.to_thread(int)
-    async with Proxy(SimpleNamespace(_patient=lambda retries: None)) as proxy:
+    store = SimpleNamespace(_patient=lambda retries: None, _round=SimpleNamespace(is_of_one_start=True))
+    async with Proxy(store) as proxy:
         with suppress(OSError):
             while sys.argv[3] == "has no files":
                 os.dup(0)
@@ -72,4 +73,4 @@ def test_the_limit_is_raised_only_while_ranks_need_it(ranks, condition):
 def test_ranks_beyond_the_limit_are_refused_with_one_error(hard, condition):
     served, _, (error,) = serve(SOFT + 50, hard, condition)
     assert SOFT - 20 < served < SOFT
-    assert "ulimit -Hn" in error and "master=loopback" in error
+    assert "ulimit -Hn" in error

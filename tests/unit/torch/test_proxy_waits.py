@@ -158,7 +158,7 @@ def test_a_wait_in_slices_is_shown_but_a_poll_is_not(monkeypatch, slice_s, work_
     with_ranks(monkeypatch, 1, scenario)
 
 
-def test_the_waits_of_all_proxies_are_shown_also_after_an_outage(monkeypatch):
+def test_the_waits_are_shown_also_after_an_outage(monkeypatch):
     async def scenario(world, other, a):
         await world.connect().put("rdzv/job/0/awaited/foreign", "[1]")
         async with proxy.Proxy(other) as second:

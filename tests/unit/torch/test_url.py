@@ -19,6 +19,16 @@ def test_torchrun_gives_the_rest_in_the_environment():
     assert (target.run_id, target.round, target.rank, target.world_size) == ("run-8", 3, 0, 2)
 
 
+def test_the_default_id_of_torchrun_names_no_run():
+    environment = {"TORCHELASTIC_RUN_ID": "none", "WORLD_SIZE": "2"}
+    with pytest.raises(ConfigError, match="needs an id"):
+        read_url("raftkv://a:2379", environment)
+    job = {"RAFTKV_JOB_QUEUE": "speech", "RAFTKV_JOB_ID": "big", "RAFTKV_JOB_START": "17"}
+    assert read_url("raftkv://a:2379", environment | job).run_id == "speech_big-17"
+    assert read_url("raftkv://a:2379/none", environment).run_id == "none"
+    assert len({read_url("raftkv://a:2379", environment | {"WORLD_SIZE": "1"}).run_id for _ in range(2)}) == 2
+
+
 @pytest.mark.parametrize(
     ("rest", "message"),
     [

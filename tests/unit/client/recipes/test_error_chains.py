@@ -15,7 +15,7 @@ CALLS = {
     "pool": lambda kv: kv.pool("x").acquire({"gpu": 1}),
     "queue": lambda kv: kv.queue("x").claim(1),
     "jobs": lambda kv: kv.jobs("x").claim(1),
-    "rendezvous": lambda kv: kv.rendezvous("x").add("n", 1),
+    "rendezvous": lambda kv: kv.rendezvous("x", 0).add("n", 1),
 }
 
 

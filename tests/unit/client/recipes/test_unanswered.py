@@ -158,7 +158,7 @@ async def test_a_failed_join_removes_no_other_group_member(kv, error):
 
 
 async def test_concurrent_first_calls_of_a_recipe_keep_one_session(kv):
-    queue, jobs, store = kv.queue("twice"), kv.jobs("twice.jobs"), kv.rendezvous("twice", ttl=2)
+    queue, jobs, store = kv.queue("twice"), kv.jobs("twice.jobs"), kv.rendezvous("twice", 0, ttl=2)
     for number in range(4):
         await queue.put(str(number))
         await jobs.submit("x", job_id=str(number))
