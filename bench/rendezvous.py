@@ -13,7 +13,8 @@ answer. `rpc` and `gloo`: real workers of torch call `init_rpc` or `init_process
 (drivers/torch_workers.py).
 
 The sides alternate, each with fresh servers. TCPStore (libuv) is one process without anything else in it; raftkv is
-three members that write to disk; torch-proxy has one proxy in front of them, as torchrun has. Ranks are bare clients
+three members that write to disk; torch-proxy has one proxy in front of them, as torchrun has. torch-proxy-key is
+the same with TLS and a key, as in front of a cluster with a login; it takes no part in `wake`. Ranks are bare clients
 with a connection each (drivers/ranks.py), in a few processes on the same cores: their share of the time is told by its
 CPU. `raftkv-library` is raftkv's own client, one connection per process.
 """
@@ -37,7 +38,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent))
 sys.path.append(str(Path(__file__).resolve().parent.parent))  # last, so that an installed raftkv is measured
 
 from drivers.rank_worker import GO, GO_VALUE, Job
-from drivers.ranks import RaftkvRank, TcpStoreRank
+from drivers.ranks import KEY_VARIABLE, RaftkvRank, TcpStoreRank
 from machine import machine
 from processes import BenchError, Cluster, cpu_seconds_of, die_with_parent, raise_open_files, wait_until
 from raftkv_cluster import RaftkvKind
@@ -45,9 +46,15 @@ from raftkv_cluster import RaftkvKind
 Row = dict[str, Any]
 
 HERE = Path(__file__).resolve().parent
-SIDES = ("tcpstore", "raftkv", "raftkv-library", "torch-proxy")
+SIDES = ("tcpstore", "raftkv", "raftkv-library", "torch-proxy", "torch-proxy-key")
 OF_TORCH = ("rpc", "gloo")
 SIDES_OF_TORCH = ("tcpstore", "raftkv-library")
+OPTIONAL_COLUMNS = {
+    "clients_cpu_seconds": "s",
+    "proxy_cpu_seconds": "s",
+    "proxy_connecting_cpu_seconds": "s",
+    "proxy_peak_mib": "MiB",
+}
 CONNECTIONS_MAX = "19000"
 REST_SECONDS, REST_CPU_SECONDS = 1.0, 0.03
 SECONDS_MAX = 600
@@ -68,6 +75,8 @@ class Side:
         self.endpoints: list[str] = []
         self.pids: list[int] = []
         self.leader_pid = 0
+        self.proxy_pid = 0
+        self.variables = {**NO_DNS, KEY_VARIABLE: os.urandom(32).hex()} if name == "torch-proxy-key" else NO_DNS
         self._clients = clients
         self._stack = ExitStack()
 
@@ -92,11 +101,12 @@ class Side:
         leader = cluster.leader()
         self.pids, self.leader_pid = [member.pid for member in cluster.running()], leader.pid
         endpoints = ",".join(member.endpoint for member in cluster.running())
-        if self.name == "torch-proxy":
+        if self.name.startswith("torch-proxy"):
             words = ("torch-proxy", "--endpoints", endpoints, "--run-id", self.run, "--listen", "127.0.0.1:0")
             line, pid = self._start(sys.executable, "-m", "raftkv_cli", *words, "--ttl=600", "--timeout=120")
             self.endpoints = ["127.0.0.1:" + line.rpartition("=")[2]] * self._clients
             self.pids.append(pid)
+            self.proxy_pid = pid
         else:
             self.endpoints = [leader.endpoint if self.kind == "raw" else endpoints] * self._clients
         if self.kind == "raw":
@@ -110,7 +120,7 @@ class Side:
     def _start(self, *words: str) -> tuple[str, int]:
         process = subprocess.Popen(
             words,
-            env={**os.environ, **NO_DNS},
+            env={**os.environ, **self.variables},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL
@@ -177,11 +187,12 @@ def measure(side: Side, what: str, count: int) -> Row:
     """One kind of work by so many ranks."""
     workers: list[subprocess.Popen[str]] = []
     signal.alarm(SECONDS_MAX)  # ends us, and with us all that we started
+    idle_cpu_s = cpu_seconds_of(side.proxy_pid) if side.proxy_pid else 0.0
     with ExitStack() as stack:
         for driver, *words in worker_commands(side, what, count):
             worker = subprocess.Popen(
                 [sys.executable, str(HERE / "drivers" / driver), *words],
-                env={**os.environ, **NO_DNS, **TORCH_WORKERS, **QUIET},
+                env={**os.environ, **side.variables, **TORCH_WORKERS, **QUIET},
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 text=True,
@@ -193,6 +204,7 @@ def measure(side: Side, what: str, count: int) -> Row:
         hear(workers, "ready")
         side.rest()
         cpu_s, leader_cpu_s, began_s = side.cpu_seconds(), cpu_seconds_of(side.leader_pid), time.monotonic()
+        proxy_cpu_s = cpu_seconds_of(side.proxy_pid) if side.proxy_pid else 0.0
         if what == "wake":
             side.write()
         else:
@@ -206,6 +218,9 @@ def measure(side: Side, what: str, count: int) -> Row:
             "seconds": took_s,
             "server_cpu_seconds": side.cpu_seconds() - cpu_s,
             "leader_cpu_seconds": cpu_seconds_of(side.leader_pid) - leader_cpu_s,
+            "proxy_cpu_seconds": cpu_seconds_of(side.proxy_pid) - proxy_cpu_s if side.proxy_pid else None,
+            "proxy_connecting_cpu_seconds": proxy_cpu_s - idle_cpu_s if side.proxy_pid else None,
+            "proxy_peak_mib": peak_mib_of(side.proxy_pid) if side.proxy_pid else None,
             "clients_cpu_seconds": sum(one["cpu_seconds"] for one in said) if what != "wake" else None,
         }
     print(
@@ -213,6 +228,10 @@ def measure(side: Side, what: str, count: int) -> Row:
         flush=True,
     )
     return row
+
+
+def peak_mib_of(pid: int) -> float:
+    return int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]) / 1024
 
 
 def tell(workers: "list[subprocess.Popen[str]]") -> None:
@@ -250,8 +269,9 @@ def plan(arguments: argparse.Namespace) -> Iterator[tuple[str, int]]:
 def table(rows: list[Row], sides: list[str]) -> str:
     """Medians over the rounds, and how much of TCPStore's time and CPU the others take, round by round."""
     lines = [
-        "| | side | time | ratio | servers' CPU | ratio | leader's CPU | clients' CPU |",
-        "|---|---|---|---|---|---|---|---|",
+        "| | side | time | ratio | servers' CPU | ratio | leader's CPU | clients' CPU "
+        "| proxy's CPU | proxy's CPU for connecting | proxy's peak |",
+        "|---" * 11 + "|",
     ]
     for what, count in dict.fromkeys((row["what"], row["count"]) for row in rows):
         mine = {side: [r for r in rows if (r["what"], r["count"], r["side"]) == (what, count, side)] for side in sides}
@@ -263,8 +283,9 @@ def table(rows: list[Row], sides: list[str]) -> str:
                 found = [ours[name] / theirs[name] for ours, theirs in pairs if theirs[name]]
                 cells.append(f"{statistics.median(found):.1f}" if found and side != "tcpstore" else "")
             cells.append(f"{statistics.median(row['leader_cpu_seconds'] for row in mine[side]):.2f} s")
-            told = [row["clients_cpu_seconds"] for row in mine[side] if row["clients_cpu_seconds"] is not None]
-            cells.append(f"{statistics.median(told):.2f} s" if told else "")
+            for name, unit in OPTIONAL_COLUMNS.items():
+                told = [row[name] for row in mine[side] if row[name] is not None]
+                cells.append(f"{statistics.median(told):.2f} {unit}" if told else "")
             lines.append("| " + " | ".join(cells) + " |")
     return "\n".join(lines)
 
@@ -288,7 +309,7 @@ def main() -> None:
     for round_number in range(arguments.rounds):
         for place, (what, count) in enumerate(plan(arguments)):
             for name in arguments.sides:
-                if what in OF_TORCH and name not in SIDES_OF_TORCH:
+                if (what in OF_TORCH and name not in SIDES_OF_TORCH) or (what, name) == ("wake", "torch-proxy-key"):
                     continue
                 with Side(name, arguments.clients, f"bench-{round_number}-{place}") as side:
                     rows.append({**measure(side, what, count), "round": round_number})

@@ -24,7 +24,7 @@ from drivers.ranks import Rank, connect
 
 GO = b"go"
 GO_VALUE = b"now"
-# As gloo in torch 2.13: an address grows with the size of its group, and the addresses are read in lists.
+# As gloo in torch 2.16: an address grows with the size of its group, and the addresses are read in lists.
 ADDRESS_BYTES = 154
 ADDRESS_BYTES_PER_RANK = 8
 ADDRESSES_PER_READ = 128

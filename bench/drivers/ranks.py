@@ -7,7 +7,10 @@ apart, where its length is known beforehand.
 """
 
 import asyncio
+import os
+import ssl
 import struct
+from functools import cache
 from typing import Any, Protocol, Sequence, cast
 
 import raftkv
@@ -17,6 +20,7 @@ from raftkv.wire import commands, protocol
 from raftkv.wire.watching import UNTIL_EXISTS
 
 VALIDATE, SET, GET, ADD, WAIT, MULTI_GET, PING, BARRIER = 0, 1, 3, 4, 6, 10, 13, 18
+KEY_VARIABLE = "TORCH_TCPSTORE_TLS_PSK"
 MAGIC = 0x3C85F7CE
 KEYS_PER_WAIT = 1_000
 CONNECTING_MAX = 100  # at once: a listener has a backlog
@@ -86,6 +90,17 @@ def _count(keys: Sequence[bytes]) -> bytes:
     return _U64.pack(len(keys)) + b"".join(map(_text, keys))
 
 
+@cache
+def _tls() -> ssl.SSLContext | None:
+    """As torch's client, a rank speaks TLS if the variable has a key."""
+    if not (key := os.environ.get(KEY_VARIABLE)):
+        return None
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.set_psk_client_callback(lambda _: ("rank", key.encode()))
+    return context
+
+
 class TcpStoreRank:
     """As torch's client: what reads waits first."""
 
@@ -95,7 +110,7 @@ class TcpStoreRank:
     @classmethod
     async def connect(cls, endpoint: str) -> "TcpStoreRank":
         host, _, port = endpoint.rpartition(":")
-        _, stream = await asyncio.get_running_loop().create_connection(_Stream, host, int(port))
+        _, stream = await asyncio.get_running_loop().create_connection(_Stream, host, int(port), ssl=_tls())
         stream.write(bytes((VALIDATE,)) + struct.pack("<I", MAGIC) + bytes((PING,)) + b"here")
         assert await stream.read(4) == b"here", "it was let in"
         return cls(stream)
