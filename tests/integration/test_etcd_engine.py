@@ -12,7 +12,7 @@ import grpc.aio
 import pytest
 
 import raftkv
-from raftkv.client.sansio.txn import Delete, Get, Put, Value
+from raftkv.client.sansio.txn import Delete, Get, Put, Range, Value
 from raftkv.errors import (
     AuthFailed,
     ClientClosed,
@@ -25,6 +25,7 @@ from raftkv.errors import (
     PoolNotFound,
     RaftKVError,
     RequestTooLarge,
+    TooManyOperations,
     Unreachable,
     Unsupported,
     UserNotFound,
@@ -32,7 +33,7 @@ from raftkv.errors import (
 )
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.etcd_program import binary
-from tests.support.etcd import EtcdCluster, OverEtcd
+from tests.support.etcd import EtcdCluster, OverEtcd, OverStrictEtcd
 from tests.support.in_process import raftkv_
 from tests.support.processes.users import ENVIRONMENT
 from tests.support.real_cluster import StartCluster
@@ -50,11 +51,18 @@ def one_etcd() -> Iterator[OverEtcd]:
         yield cluster
 
 
-@pytest.fixture(params=["etcd", "raftkv's etcd API"])
+@pytest.fixture(scope="module")
+def strict_etcd() -> Iterator[OverStrictEtcd]:
+    with OverStrictEtcd() as cluster:
+        cluster.start()
+        yield cluster
+
+
+@pytest.fixture(params=["etcd", "strict etcd", "raftkv's etcd API"])
 def endpoints(request: pytest.FixtureRequest) -> str:
     """Of a cluster in which each test uses keys of its own."""
-    if request.param == "etcd":
-        return str(request.getfixturevalue("one_etcd").endpoints)
+    if request.param in ("etcd", "strict etcd"):
+        return str(request.getfixturevalue("one_etcd" if request.param == "etcd" else "strict_etcd").endpoints)
     healthy: Cluster = request.getfixturevalue("healthy")
     return healthy.endpoints if request.param == "raftkv" else "etcd://" + healthy.endpoints
 
@@ -131,6 +139,39 @@ def test_keys(kv: raftkv.Client) -> None:
     other = kv.txn().if_(Value("keys/a") == b"4").then(Put("keys/a", "7")).else_(Get("keys/a")).commit()
     assert not other.succeeded and other.responses[0].kvs[0].value == b"6"
     assert (kv.delete("keys/c"), kv.delete("keys/c"), kv.delete_prefix("keys/")) == (1, 0, 3)
+
+
+def test_keys_only_leaves_out_nothing_but_the_values(kv):
+    with kv.lease(60) as lease:
+        kv.txn().then(*(Put(f"listed/{number:03}", "v", lease=lease.id) for number in range(100))).commit()
+        then = kv.put("listed/050", "changed").revision
+        for options in [{}, {"limit": 32}, {"limit": 33}, {"limit": 100}, {"sort_by": "mod"}, {"revision": then - 1}]:
+            whole = kv.range(prefix="listed/", **options)
+            expected = whole._replace(kvs=[pair._replace(value=b"") for pair in whole.kvs])
+            assert whole.kvs[0].lease == lease.id
+            assert kv.range(prefix="listed/", keys_only=True, **options)[1:] == expected[1:]
+            (nested,) = kv.txn().then(Range(prefix="listed/", keys_only=True, **options)).commit().responses
+            assert nested.kvs == expected.kvs
+
+
+def test_a_waiter_that_gives_up_does_not_let_the_next_one_pass_the_holder(kv):
+    holder, impatient, patient = (kv.lock("passed") for _ in range(3))
+    with holder, ThreadPoolExecutor(2) as threads:
+        giving_up = threads.submit(impatient.acquire, 1)
+        wait_until(lambda: giving_up.done() or kv.count(prefix="passed/") == 2, "the first waiter has queued")
+        waiting = threads.submit(patient.acquire, 2)
+        for attempt in (giving_up, waiting):
+            assert isinstance(attempt.exception(), raftkv.NotAcquired)
+        assert not holder.lost.is_set()
+
+
+@pytest.mark.parametrize("operations", [129, 20_000, 200_000])
+@pytest.mark.parametrize("endpoints", ["etcd", "raftkv's etcd API"], indirect=True)
+def test_a_transaction_above_the_limit_is_refused_and_not_applied(endpoints, operations):
+    with raftkv.Client(endpoints, timeout=60, attempt_timeout=20) as kv:
+        with pytest.raises((TooManyOperations, RequestTooLarge)) as refusal:
+            kv.txn().then(*(Put(f"far/{number}", "x") for number in range(operations))).commit()
+        assert not refusal.value.may_have_happened and kv.count(prefix="far/") == 0
 
 
 def test_the_expiry_and_the_revision_of_a_key(kv: raftkv.Client) -> None:
@@ -310,6 +351,19 @@ def test_the_cluster(one_etcd: OverEtcd) -> None:
         assert kv.compact(revision) >= revision
         with pytest.raises(WatchCompacted), kv.watch("old", start_revision=1) as watch:
             next(watch)
+
+
+def test_a_new_member_gets_no_vote_before_it_runs(one_etcd, closed_address):
+    with raftkv.Client(one_etcd.endpoints, timeout=30) as kv:
+        with pytest.raises(Unsupported, match="learner=True"):
+            kv.member_add("n2", closed_address)
+        assert len(kv.members()) == 1
+        added = kv.member_add("n2", closed_address, learner=True)
+        (member,) = (member for member in kv.members() if member.id == added)
+        assert member.learner and member.peer_address == closed_address
+        kv.put("still/served", "yes")
+        kv.member_remove(str(added))  # etcd knows no name for it yet
+        assert len(kv.members()) == 1
 
 
 def test_calls_to_a_closed_port_raise_unreachable(closed_address: str) -> None:

@@ -1,9 +1,11 @@
 """The recipes on an etcd cluster: their own tests, word for word, with a client that was given etcd://.
 
 The same recipe has to behave the same, so no test is repeated here: the tests of the five files run against one member
-of etcd 3.5.1, and those in which leaders die against three. `make test-all` runs those that are IN_CI.
+of etcd 3.5.1, and those in which leaders die against three. Those on one member run again with reads of keys that
+lack the leases, as on etcd 3.7. `make test-all` runs those that are IN_CI.
 """
 
+from functools import partial
 from types import FunctionType, ModuleType
 from typing import Any
 
@@ -18,7 +20,7 @@ from tests.contract.processes import (
     test_recipes_jobs,
     test_recipes_lock,
 )
-from tests.support.etcd import OverEtcd
+from tests.support.etcd import OverEtcd, OverStrictEtcd
 
 from . import test_recipes_rendezvous
 
@@ -41,9 +43,9 @@ store = test_recipes_rendezvous.store
 thing, training = held.thing, held.training
 
 
-@pytest.fixture(scope="module")
-def one_etcd():
-    with OverEtcd(1) as cluster:
+@pytest.fixture(scope="module", params=[partial(OverEtcd, 1), OverStrictEtcd], ids=["etcd", "strict etcd"])
+def one_etcd(request):
+    with request.param() as cluster:
         cluster.start()
         yield cluster
 

@@ -1,6 +1,9 @@
 """Clusters of a real etcd for tests: the fault harness's Cluster, with members that are cheap to run."""
 
+import subprocess
+import sys
 from functools import partial
+from pathlib import Path
 from typing import Mapping, Sequence
 
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions, Place
@@ -43,3 +46,23 @@ class OverEtcd(EtcdCluster):
     @property
     def endpoints(self) -> str:
         return "etcd://" + super().endpoints
+
+
+class OverStrictEtcd(OverEtcd):
+    """One member behind etcd_relay.py, so that a read with `keys_only` gives no more than etcd promises."""
+
+    def __init__(self) -> None:
+        super().__init__(1)
+        command = [sys.executable, "-P", str(Path(__file__).with_name("etcd_relay.py")), self.nodes[0].client_endpoint]
+        self._relay = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        self.at_close(self._end_relay)
+        assert self._relay.stdout is not None
+        self._relay_address = self._relay.stdout.readline().strip()
+
+    @property
+    def endpoints(self) -> str:
+        return "etcd://" + self._relay_address
+
+    def _end_relay(self) -> None:
+        self._relay.kill()
+        self._relay.communicate()

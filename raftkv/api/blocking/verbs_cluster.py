@@ -128,7 +128,8 @@ class ClusterVerbs(VerbsBase):
         Args:
             name: The name of the new member.
             peer_address: The address at which the other members reach it, as HOST:PORT.
-            learner: Keep the member without a vote. Otherwise it becomes a voter once it has caught up.
+            learner: Keep the member without a vote. Otherwise it becomes a voter once it has caught up. etcd cannot
+                do that, so there this must be True.
             timeout: The deadline of the call in seconds. None uses the client's timeout.
 
         Returns:

@@ -4,12 +4,13 @@
 lists those commands. In the programs, `again` means that an earlier attempt got no answer and may have been applied.
 """
 
+import sys
 from time import monotonic
 from typing import Any, Callable, Final
 
 from raftkv.client.etcd import rpcs, users
 from raftkv.client.etcd.idempotency import EtcdSessions, draw_lease_id, is_session
-from raftkv.client.etcd.messages import kv_items, range_items, range_request, read
+from raftkv.client.etcd.messages import kv_items, range_items, range_kvs, range_request, read
 from raftkv.client.etcd.retry import Uncertain
 from raftkv.client.etcd.rpcs import Program, Rpc, Steps
 from raftkv.client.etcd.writes import is_write_of_keys, write
@@ -25,6 +26,7 @@ from raftkv.errors import (
 from raftkv.wire.commands import (
     COMPACT,
     GET,
+    KEYS_ONLY,
     LEASE_GRANT,
     LEASE_REVOKE,
     LEASE_TTL,
@@ -33,6 +35,7 @@ from raftkv.wire.commands import (
     RANGE,
     READ_TXN,
     SERIALIZABLE,
+    SORT_NONE,
     TXN,
     WITH_KEYS,
     Command,
@@ -45,6 +48,8 @@ from raftkv.wire.layouts import (
     LeaseGrantCommand,
     LeaseRevokeCommand,
     LeaseTtlCommand,
+    RangeCommand,
+    view,
 )
 from raftkv.wire.pools import POOL_READS, POOL_WRITES
 from raftkv.wire.protocol import (
@@ -62,6 +67,10 @@ NO_POOLS: Final = (
     "pools are scheduled inside raftkv's own state machine, by its replicated clock: an etcd cluster has neither; "
     "use a raftkv cluster"
 )
+# The pages of `_list_keys`. The size of each page's values decides how many keys the next page has.
+FIRST_PAGE_KEYS: Final = 32
+PAGE_BYTES: Final = 4 * 1024 * 1024
+PAGE_GROWTH_MAX: Final = 32  # as a factor, because later values may be larger
 
 
 def program(sessions: EtcdSessions | None, command: Command, address: str, draw: Callable[[], float]) -> Program:
@@ -94,8 +103,31 @@ def _get(command: Command) -> Program:
 
 
 def _range(command: Command) -> Program:
-    response = yield read(range_request(command))
-    return [OK, *range_items(response, response.header.revision)]
+    asked, request = view(RangeCommand, command), range_request(command)
+    if asked.flags & KEYS_ONLY and asked.sort_order == SORT_NONE:
+        return (yield from _list_keys(command, request))
+    response = yield read(request)
+    return [OK, *range_items(command, response, response.header.revision)]
+
+
+def _list_keys(command: Command, request: Any) -> Program:
+    """Read a range with KEYS_ONLY in pages, all at one revision.
+
+    etcd also sends the values (see `range_request`), which the caller does not expect to cost anything. In one
+    response, they could fill the memory, or take longer than an attempt may.
+    """
+    limit = request.limit or sys.maxsize
+    request.limit = min(limit, FIRST_PAGE_KEYS)
+    response = yield read(request)
+    revision, count, kvs = response.header.revision, response.count, range_kvs(command, response)
+    request.revision = request.revision or revision
+    while response.more and len(kvs) < limit:
+        fitting_keys = max(1, len(response.kvs) * PAGE_BYTES // response.ByteSize())
+        request.limit = min(limit - len(kvs), fitting_keys, PAGE_GROWTH_MAX * request.limit)
+        request.key = response.kvs[-1].key + b"\0"
+        response = yield read(request)
+        kvs += range_kvs(command, response)
+    return [OK, revision, kvs, response.more, count]
 
 
 def _ping(command: Command) -> Program:
@@ -205,11 +237,14 @@ def _member_list() -> Steps:
 
 
 def _named(members: list[Any], name: str) -> Any:
-    """Return the member with this name. Raises MemberNotFound."""
-    for member in members:
-        if member.name == name:
-            return member
-    raise MemberNotFound(f"there is no member {name!r}")
+    """Return the member with this name or id. On etcd, a member has no name until it has started.
+
+    Raises MemberNotFound.
+    """
+    by_name = {str(member.ID): member for member in members} | {member.name: member for member in members}
+    if not name or name not in by_name:
+        raise MemberNotFound(f"there is no member {name!r}")
+    return by_name[name]
 
 
 def _members(command: Command) -> Program:
@@ -238,15 +273,32 @@ def _change_members(command: Command) -> Program:
     ((kind, item),) = changes
     if kind == "add":
         name, peer_address, learner, _ = item
-        request = rpc.MemberAddRequest(peerURLs=[f"http://{peer_address}"], isLearner=learner)
-        response = yield Rpc(rpcs.MEMBER_ADD, request, safe=False)
-        return [OK, {"ids": {name: response.member.ID}}]
+        return (yield from _add_member(name, peer_address, learner))
     member = _named((yield from _member_list()), item)
     if kind == "promote":
         yield Rpc(rpcs.MEMBER_PROMOTE, rpc.MemberPromoteRequest(ID=member.ID), safe=False)
     else:
         yield Rpc(rpcs.MEMBER_REMOVE, rpc.MemberRemoveRequest(ID=member.ID), safe=False)
     return [OK, {"ids": {}}]
+
+
+def _add_member(name: str, peer_address: str, is_learner: bool) -> Program:
+    """Add a learner. Its peer URL gets the scheme of the other members, which says whether they use TLS."""
+    # raftkv gives a new member its vote once it has caught up. etcd counts a new voter at once, and promotes nobody.
+    if not is_learner:
+        raise Unsupported(
+            "etcd would give the new member a vote before it runs, which can cost the quorum: add it with "
+            f"learner=True (--learner), start it, and then promote it (`raftkv member promote {name}`)"
+        )
+    schemes = {url.partition("://")[0] for member in (yield from _member_list()) for url in member.peerURLs}
+    if len(schemes) != 1:
+        raise Unsupported(
+            f"the peer URLs of the members have different schemes ({', '.join(sorted(schemes))}): "
+            f"write `etcdctl member add {name} --learner --peer-urls=SCHEME://{peer_address}`"
+        )
+    request = rpc.MemberAddRequest(peerURLs=[f"{schemes.pop()}://{peer_address}"], isLearner=True)
+    response = yield Rpc(rpcs.MEMBER_ADD, request, safe=False)
+    return [OK, {"ids": {name: response.member.ID}}]
 
 
 def _move_leader(command: Command) -> Program:

@@ -149,7 +149,7 @@ def _outer(session: EtcdSession | None, idempotency_key: IdempotencyKey | None, 
         branches = [operation(one) for one in request.success], [operation(one) for one in request.failure]
         return rpc.TxnRequest(compare=request.compares, success=branches[0], failure=branches[1])
     compares = [equals(COMPARE_CREATE, key, revision) for key, revision in request.guards]
-    failure = [rpc.RequestOp(request_range=rpc.RangeRequest(key=key, keys_only=True)) for key, _ in request.guards]
+    failure = [rpc.RequestOp(request_range=rpc.RangeRequest(key=key)) for key, _ in request.guards]
     if request.unchanged is not None:
         key, revision = request.unchanged
         compares.append(equals(COMPARE_MOD, key, revision))

@@ -75,11 +75,7 @@ def _holds(compare: CompareFields, revision: Revision) -> Steps:
     start = compare.key
     while True:
         request = rpc.RangeRequest(
-            key=start,
-            range_end=compare.range_end,
-            revision=revision,
-            limit=COMPARED_KEYS_PER_READ,
-            keys_only=not is_of_value,
+            key=start, range_end=compare.range_end, revision=revision, limit=COMPARED_KEYS_PER_READ
         )
         response = yield read(request)
         if not response.kvs:
@@ -100,7 +96,7 @@ def _result(command: Command, earlier: Sequence[Command], later: Sequence[Comman
         if not request.revision and is_changed_before and any(_changes(other, command) for other in later):
             raise _not_in_history()
         request.revision = request.revision or (revision if is_changed_before else revision - 1)
-        return range_items((yield read(request)), revision)
+        return range_items(command, (yield read(request)), revision)
     # The revision before shows what a write has found, except for what the transaction itself had changed by then.
     deletes = [other for other in earlier if other[0] == DELETE_RANGE]
     if command[0] == PUT:
@@ -113,6 +109,7 @@ def _result(command: Command, earlier: Sequence[Command], later: Sequence[Comman
         raise _not_in_history()
     own = DeleteCommand(*command)
     has_values = bool(own.flags & PREV_KV)
+    # Without PREV_KV, the keys are only counted. So etcd's `keys_only`, which promises no other field, is enough.
     request = rpc.RangeRequest(key=own.key, range_end=own.range_end, revision=revision - 1, keys_only=not has_values)
     response = yield read(request)
     kvs = [kv_items(kv) for kv in response.kvs if not any(_covers(delete, kv.key) for delete in deletes)]

@@ -47,6 +47,11 @@ def kv_items(kv: Any) -> KeyValueItems:
 
 
 def range_request(command: Command) -> Any:
+    """Translate a RANGE. `range_items` translates its response.
+
+    KEYS_ONLY is not passed on. On raftkv, it leaves out only the values. etcd's `keys_only` promises nothing but the
+    keys, and since 3.7 it leaves out the leases, by which the recipes recognize their holders.
+    """
     # RangeCommand
     _, flags, key, range_end, limit, revision, sort_order, sort_target, min_mod, max_mod, min_create, max_create = (
         command[:HINTS_FIELD]  # etcd knows no hints, so its answer has all values.
@@ -59,7 +64,6 @@ def range_request(command: Command) -> Any:
         sort_order=sort_order,
         sort_target=sort_target,
         serializable=bool(flags & SERIALIZABLE),
-        keys_only=bool(flags & KEYS_ONLY),
         count_only=bool(flags & COUNT_ONLY),
         min_mod_revision=min_mod,
         max_mod_revision=max_mod,
@@ -73,8 +77,16 @@ def read(request: Any) -> Rpc:
     return Rpc(rpcs.RANGE, request, safe=True, leaderless=request.serializable)
 
 
-def range_items(response: Any, revision: int) -> list[Any]:
-    return [revision, [kv_items(kv) for kv in response.kvs], response.more, response.count]
+def range_kvs(command: Command, response: Any) -> list[KeyValueItems]:
+    """The keys in the response to a RANGE, with empty values if the command has KEYS_ONLY."""
+    _, flags, *_ = command  # RangeCommand
+    if flags & KEYS_ONLY:
+        return [[kv.key, kv.create_revision, kv.mod_revision, kv.version, kv.lease, b""] for kv in response.kvs]
+    return [kv_items(kv) for kv in response.kvs]
+
+
+def range_items(command: Command, response: Any, revision: int) -> list[Any]:
+    return [revision, range_kvs(command, response), response.more, response.count]
 
 
 def operation(command: Command) -> Any:
@@ -129,7 +141,7 @@ def operation_items(command: Command, response: Any, revision: int) -> list[Any]
         deleted = response.response_delete_range
         return [DELETE_RANGE, revision, deleted.deleted, [kv_items(kv) for kv in deleted.prev_kvs]]
     if kind == RANGE:
-        return [RANGE, *range_items(response.response_range, revision)]
+        return [RANGE, *range_items(command, response.response_range, revision)]
     return [TXN, *txn_items(command, response.response_txn, revision)]
 
 

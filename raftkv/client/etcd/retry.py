@@ -77,6 +77,7 @@ _TEXTS: Final = {
     "Peer URLs already exists": "peer_address_taken",
     "can only promote a learner member": "not_a_learner",
     "can only promote a learner member which is in sync with leader": "learner_not_ready",
+    "too many learner members in cluster": "membership_refused",
     "re-configuration failed due to not enough started members": "quorum_would_be_lost",
     "bad leader transferee": "transfer_refused",
     "cluster ID mismatch": "cluster_mismatch",
