@@ -295,12 +295,14 @@ class Connection(MemberConnection):
         except Exception as error:  # msgpack cannot encode the request: only this call fails, not the connection
             call.fail(error)
             return
-        if len(frame) > wire.request_bytes_max:
+        if len(frame) > wire.unchecked_bytes_max and (refusal := oversize(command, len(frame), self.handshake)):
             # A connection that is older than the call may have outdated limits, so the call gets a new connection.
             if self._opened_at < call.started_at and wire.may_fit_now(command):
                 self._link.on_outdated_limits(self, call)
             else:
-                call.fail(oversize(command, len(frame), self.handshake))
+                # An earlier attempt may have been sent before the limit was lowered.
+                refusal.may_have_happened = retry is not None and retry.uncertain
+                call.fail(refusal)
             return
         wire.last_id = request_id
         call.sent_at = now

@@ -12,10 +12,18 @@ import msgpack
 
 from raftkv.client.sansio.endpoints import Handshake, peer_or_none
 from raftkv.client.sansio.session import DEFAULT_TTL_S, ClientSession
-from raftkv.errors import ClusterMismatch, KeyTooLarge, ProtocolError, RaftKVError, RequestTooLarge, ValueTooLarge
+from raftkv.errors import (
+    ClusterMismatch,
+    KeyTooLarge,
+    ProtocolError,
+    RaftKVError,
+    RequestTooLarge,
+    TooManyOperations,
+    ValueTooLarge,
+)
 from raftkv.errors.base import how_to_raise
 from raftkv.wire import builders, causes
-from raftkv.wire.commands import FAILED, OK, PUT, Answer, Command, error_of
+from raftkv.wire.commands import FAILED, OK, PUT, READ_TXN, TXN, Answer, Command, error_of, unwrap
 from raftkv.wire.layouts import PutCommand
 from raftkv.wire.protocol import (
     ACK,
@@ -29,6 +37,7 @@ from raftkv.wire.protocol import (
     hello_options,
     new_packer,
 )
+from raftkv.wire.request_items import ITEMS_PER_OPERATION, NATIVE_ITEMS_MIN, SMALL_REQUEST_BYTES, excess_of_items
 from raftkv.wire.status import Greeting
 
 ANSWER_BYTES_MAX: Final = 64 * 1024 * 1024
@@ -63,8 +72,8 @@ class ClientProtocol:
         "last_id",
         "on_members",
         "pack",
-        "request_bytes_max",
         "session",
+        "unchecked_bytes_max",
     )
 
     def __init__(
@@ -94,7 +103,8 @@ class ClientProtocol:
         self.pack = new_packer().pack
         self._cluster_name = cluster_name
         self._cluster_id = cluster_id
-        self.request_bytes_max = 0
+        self.unchecked_bytes_max = 0
+        """A frame of up to this size is within all limits that `oversize` checks."""
         self._acked_below = 0
         self._acked_register: bool | None = None
         self._unpacker = msgpack.Unpacker(
@@ -113,16 +123,12 @@ class ClientProtocol:
         return PREFACE + bytes(self.pack((HELLO_ID, timeout_ms(timeout_s), builders.hello(options))))
 
     def request(self, command: Command, timeout_s: float) -> tuple[int, bytes]:
-        """Number and encode a request. Raises KeyTooLarge, ValueTooLarge or RequestTooLarge before anything is sent.
-
-        The size is checked here because a member answers an oversized frame by closing the connection, which would
-        fail all other requests on it.
-        """
+        """Number and encode a request. Raises the error of `oversize` before anything is sent."""
         assert self.handshake is not None, "requests follow the greeting"
         request_id = self.last_id + 1
         frame: bytes = self.pack((request_id, timeout_ms(timeout_s), command))
-        if len(frame) > self.request_bytes_max:
-            raise oversize(command, len(frame), self.handshake)
+        if len(frame) > self.unchecked_bytes_max and (error := oversize(command, len(frame), self.handshake)):
+            raise error
         self.last_id = request_id
         return request_id, frame
 
@@ -248,7 +254,7 @@ class ClientProtocol:
                 return False
             self.broken = self._check(handshake, answer[1].get("protocol"))
             if self.broken is None:
-                self.request_bytes_max = handshake.request_bytes_max
+                self.unchecked_bytes_max = min(handshake.request_bytes_max, SMALL_REQUEST_BYTES)
                 # The cluster view refuses the handshake of another cluster with the same name.
                 if self._login is None or (self._cluster_id and handshake.cluster_id not in (0, self._cluster_id)):
                     self.handshake = handshake
@@ -297,6 +303,9 @@ def parse_handshake(mapping: Greeting) -> Handshake:
     """Parse a member's greeting. Raises KeyError, TypeError or ValueError if it is malformed."""
     limits = mapping.get("limits") or {}
     request_bytes_max = int(limits.get("request_bytes_max", ANSWER_BYTES_MAX))
+    operations_max = int(limits.get("txn_operations_max", 128))
+    # A member of 0.10 has this limit on items, but does not report it.
+    items_max = int(limits.get("request_items_max", max(NATIVE_ITEMS_MIN, ITEMS_PER_OPERATION * operations_max)))
     peers = [peer_or_none(member) for member in mapping.get("members") or ()]
     return Handshake(
         member_id=int(mapping["member_id"]),
@@ -314,6 +323,8 @@ def parse_handshake(mapping: Greeting) -> Handshake:
         is_slow=mapping.get("slow") is True,
         applied_index=int(mapping.get("applied_index") or 0),
         predecessor_ids=tuple(map(int, mapping.get("predecessor_ids") or ())),
+        txn_operations_max=operations_max,
+        request_items_max=items_max,
     )
 
 
@@ -327,9 +338,26 @@ def failure_of(answer: Answer) -> RaftKVError:
         return ProtocolError(f"the member sent a malformed answer: {error}", may_have_happened=True)
 
 
-def oversize(command: Command, frame_bytes: int, handshake: Handshake) -> RaftKVError:
-    """The error of a request that is too large. It names the key or the value if that is the cause."""
+def oversize(command: Command, frame_bytes: int, handshake: Handshake) -> RaftKVError | None:
+    """The error of a request that has too many bytes or items, or None. It names the cause.
+
+    The client checks this because a member answers such a request by closing the connection. That would fail all other
+    requests on the connection, and leave the outcome of this one unknown.
+    """
     inner = command[-1] if command[0] == FORWARD else command
+    if frame_bytes > handshake.request_bytes_max:
+        return _too_many_bytes(inner, frame_bytes, handshake)
+    if not (excess := excess_of_items((0, 0, command), handshake.request_items_max)):
+        return None
+    if unwrap(inner)[0] in (TXN, READ_TXN):
+        return TooManyOperations(
+            f"the transaction has more operations than the limit of {handshake.txn_operations_max} "
+            f"(txn_operations_max): split it; {how_to_raise('txn_operations_max')}"
+        )
+    return RequestTooLarge(f"the request has {excess}: split it")
+
+
+def _too_many_bytes(inner: Command, frame_bytes: int, handshake: Handshake) -> RaftKVError:
     put = PutCommand(*inner) if inner[0] == PUT else None
     if put is not None and len(put.key) > handshake.key_bytes_max:
         return KeyTooLarge(

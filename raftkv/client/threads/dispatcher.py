@@ -61,6 +61,7 @@ from raftkv.errors import (
     RaftKVError,
     RequestTooLarge,
     SessionExpired,
+    TooManyOperations,
     ValueTooLarge,
 )
 from raftkv.wire.commands import OK, Answer, Command
@@ -425,9 +426,11 @@ class NativeDispatcher:
             request_id = connection.send(command, call.deadline - sent_at, middle)
             answer = connection.receive(request_id, middle)
             outcome = answer or self._await_late_answer(call, connection, request_id, sent_at, attempt_deadline)
-        except (KeyTooLarge, ValueTooLarge, RequestTooLarge):
+        except (KeyTooLarge, ValueTooLarge, RequestTooLarge, TooManyOperations) as refusal:
             # A connection that is older than the call may have outdated limits, so the call gets a new connection.
             if connection.opened_at >= call.started_at or not connection.wire.may_fit_now(command):
+                # An earlier attempt may have been sent before the limit was lowered.
+                refusal.may_have_happened = call.retry is not None and call.retry.uncertain
                 raise
             connection.close()
             with self._lock:

@@ -9,12 +9,9 @@ from typing import Final
 from raftkv.common.limits import KIB, Limits
 from raftkv.errors import ProtocolError, RequestTooLarge
 from raftkv.errors.base import how_to_raise
-from raftkv.wire.pools import RESOURCES_MAX
+from raftkv.wire.request_items import native_items_max
 
 OVERHEAD_BYTES: Final = 64 * KIB  # Room for the msgpack envelope of a request, which request_bytes_max does not count.
-_ITEMS_MIN: Final = 8_192
-# The settings of a pool can have two maps of 1,024 entries (machines and quotas), each entry with all resources.
-NATIVE_ITEMS_MIN: Final = _ITEMS_MIN + 2 * 1_024 * (2 + 2 * RESOURCES_MAX)
 
 # The tables map msgpack's type bytes from 0xc0 to 0xdf to a size. In _FIXED it is the size of the value after the type
 # byte. In the others it is the size of the length field.
@@ -38,11 +35,6 @@ _ARRAYS: Final = {0xDC: 2, 0xDD: 4}
 _MAPS: Final = {0xDE: 2, 0xDF: 4}
 
 
-def request_items_max(limits: Limits) -> int:
-    """The most items (fields and list elements) of a request. The native protocol allows NATIVE_ITEMS_MIN too."""
-    return max(_ITEMS_MIN, 2 * limits.keep_alive_leases_max, 2 * limits.wait_keys_max, 64 * limits.txn_operations_max)
-
-
 class RequestPart:
     """The received bytes of one request. `add` finds the end of the request without decoding it."""
 
@@ -52,7 +44,7 @@ class RequestPart:
         self.data = bytearray()
         self._limits = limits
         self._bytes_max = limits.frame_bytes_max + OVERHEAD_BYTES
-        self._items_max = max(request_items_max(limits), NATIVE_ITEMS_MIN)
+        self._items_max = native_items_max(limits)
         self._items_left = 1  # The number of msgpack items still to scan. An array or map header adds to it.
         self._position = 0  # The offset of the next item. It may lie beyond the received bytes.
 

@@ -11,8 +11,8 @@ from google.protobuf.descriptor import FieldDescriptor
 
 from raftkv.common.limits import KIB, Limits
 from raftkv.errors import RaftKVError, RequestTooLarge, TooManyOperations
-from raftkv.server.protocols.budgets.request_part import request_items_max
 from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.request_items import request_items_max
 
 SMALL_BYTES: Final = 32 * KIB  # A message up to this size is not checked, because it is cheap to decode.
 _DEPTH_MAX: Final = 100  # The decoder refuses deeper nesting.

@@ -7,7 +7,8 @@ import pytest
 
 from raftkv.common.limits import Limits
 from raftkv.errors import ProtocolError, RequestTooLarge
-from raftkv.server.protocols.budgets.request_part import OVERHEAD_BYTES, RequestPart, request_items_max
+from raftkv.server.protocols.budgets.request_part import OVERHEAD_BYTES, RequestPart
+from raftkv.wire.request_items import request_items_max
 
 LIMITS = Limits()
 
