@@ -210,13 +210,17 @@ class WatchService:
         self._is_barrier_pending = True
         latest_ms = self._deadline(BARRIER_TIMEOUT_MS)
         deadline_ms = min(latest_ms, max((opening.deadline_ms for opening in openings), default=latest_ms))
+        # The periodic check must not be displaced by barriers with short deadlines, which can cancel no watch.
+        if self._hub.is_active and latest_ms - BARRIER_TIMEOUT_MS >= self._next_barrier_ms:
+            deadline_ms = latest_ms
         self._has_full_timeout = deadline_ms == latest_ms
         self._submit_reads(Group(_Barrier(self, openings), [0], [BARRIER], deadline_ms=deadline_ms, caller=MEMBER))
 
     def on_barrier_ended(self, openings: "list[_Opening]", error: RaftKVError | None) -> None:
         """Start the watches and waits in `openings` if their barrier read succeeded, or refuse them with `error`."""
         self._is_barrier_pending = False
-        self._next_barrier_ms = self._deadline(BARRIER_INTERVAL_MS)
+        if error is None or self._has_full_timeout:
+            self._next_barrier_ms = self._deadline(BARRIER_INTERVAL_MS)
         if error is None:
             self.openings.extend(openings)
             self._schedule()

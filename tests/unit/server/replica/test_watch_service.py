@@ -6,7 +6,7 @@ from raftkv.common.limits import Limits
 from raftkv.errors import RaftKVError
 from raftkv.server.replica.watch_service import Waiter
 from raftkv.wire.commands import Answer
-from raftkv.wire.protocol import WAIT
+from raftkv.wire.protocol import WAIT, WATCH_CREATE
 from raftkv.wire.watching import UNTIL_EXISTS
 from tests.unit.server.replica.minicluster import MiniCluster
 from tests.unit.server.replica.watching import NO_ROOM, Sink, watch, write
@@ -127,3 +127,19 @@ def test_a_wait_without_a_deadline_does_not_delay_the_end_of_others():
     cluster.pass_time(12_000)
     assert [answer[1] for answer in answers] == ["deadline_exceeded"]
     assert sink.canceled[1].code == "deadline_exceeded"
+
+
+@pytest.mark.slow
+def test_starts_with_short_deadlines_do_not_keep_watches_on_a_member_that_is_behind():
+    cluster = MiniCluster()
+    leader = cluster.elect()
+    cluster.pass_time(500)
+    stuck, sink = cluster.followers()[0], Sink()
+    watch(stuck, sink)
+    cluster.settle()
+    stuck.storage.store._limits = NO_ROOM
+    write(cluster, leader, "a")
+    for tag in range(40):
+        stuck.service.watch_service.open([WATCH_CREATE, b"k", b"", 0, 0], Sink(), tag, stuck.service.deadline(500))
+        cluster.pass_time(300)
+    assert sink.created and sink.canceled[1].code == "deadline_exceeded"
