@@ -4,11 +4,11 @@ import asyncio
 import threading
 import time as machine
 from collections import deque
-from contextlib import contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from time import sleep, time
 from types import BuiltinFunctionType
-from typing import Any, Callable, Final, Iterator, Sequence
+from typing import Any, AsyncIterator, Callable, Final, Iterator, Sequence
 
 import raftkv
 from raftkv.api.client import AsyncClient
@@ -737,6 +737,11 @@ class _MemoryWatches(Watches):
         limit = asyncio.timeout(None)
         self._limits[limit] = self._line.cluster.now_s + seconds
         return limit
+
+    @asynccontextmanager
+    async def start_limit(self, watch: Feed, seconds: float) -> AsyncIterator[None]:
+        async with self.time_limit(seconds):  # Starting other watches takes no virtual time.
+            yield
 
     async def _tick(self) -> None:
         """Let time pass while a task waits for a watch."""

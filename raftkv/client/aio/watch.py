@@ -3,14 +3,18 @@
 All watches of a client share one connection. When its member fails or is slow, they continue on another member. A
 silent member is pinged, and counts as failed if it does not answer.
 
+A member may serve some watches and refuse others, for example at its limit of watches. Then the running watches stay
+where they are, and the refused ones move to another group, which has a connection of its own.
+
 When a slow consumer's queue is full, its watch is cancelled at the member, and created again once the queue is empty.
 This bounds the memory, and keeps a slow consumer from delaying the other watches.
 """
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections import deque
-from contextlib import suppress
+from collections import OrderedDict, deque
+from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import Any, AsyncIterator, Callable, Final, Iterator
 
 from raftkv.client.aio.connection import MemberConnection
@@ -36,7 +40,7 @@ from raftkv.client.sansio.watch_state import (
 from raftkv.common.guesses import advises_on_names
 from raftkv.common.shielded import shielded
 from raftkv.common.units import Revision
-from raftkv.errors import ClientClosed, RaftKVError
+from raftkv.errors import ClientClosed, DeadlineExceeded, Overloaded, RaftKVError
 from raftkv.wire.commands import Answer, Command
 from raftkv.wire.protocol import SLOW_ID, WATCH_CANCEL
 
@@ -44,6 +48,9 @@ QUEUE_EVENTS_MAX: Final = 10_000
 QUEUE_BYTES_MAX: Final = 16 * 1024 * 1024
 CLOSE_TIMEOUT_S: Final = 1.0
 RESTART_S: Final = 0.1
+STALL_S: Final = 1.0  # a timer that is later than this shows a stall of the event loop
+STARTS_IN_FLIGHT_MAX: Final = 512
+"""Further watches wait for their turn. A member refuses more than `connection_in_flight_requests_max` at once."""
 
 
 @advises_on_names("watch")
@@ -124,7 +131,7 @@ class AsyncWatch:
         if feed.state.began:
             return
         try:
-            async with self._owner.time_limit(self._timeout_s):
+            async with self._owner.start_limit(feed, self._timeout_s):
                 await shielded(feed.began)
         except TimeoutError:
             error = self._owner.start_error(self._timeout_s)
@@ -240,10 +247,12 @@ class Feed:
         self.wake: asyncio.Future[None] | None = None
         """The future on which the consumer waits for the next batch."""
         self.began: asyncio.Future[None] | None = None
-        # Used by AsyncWatches.
+        # Used by the subclasses of Watches.
         self.request_id = 0
         self.lost_at: float | None = None
         self.suspended = False
+        self.was_refused = False
+        """Whether a member has refused to start the watch."""
 
     def command(self) -> Command:
         """Return the request that starts or continues this watch on a member."""
@@ -294,16 +303,24 @@ def _bytes_of(batch: WatchBatch) -> int:
 
 
 class _WatchConnection(MemberConnection):
-    """The connection to one member that all watches of a client share."""
+    """The connection to one member that the watches of a group share."""
 
-    def __init__(self, owner: "AsyncWatches", options: Options, cluster_view: ClusterView) -> None:
+    def __init__(self, owner: "_WatchGroup", options: Options, cluster_view: ClusterView) -> None:
         super().__init__(options.new_wire(None, cluster_view), options)
+        self.unsent: OrderedDict[Feed, None] = OrderedDict()
+        """The watches that wait for their turn to start."""
         self.watches: dict[int, Feed] = {}
+        """The watches that start or run at the member, by request id."""
+        self.starting: set[int] = set()
+        """The ids of those that the member has not confirmed yet."""
+        self.refused: dict[Feed, RaftKVError] = {}
+        """The watches that this member has refused to start, and another one may serve."""
+        self.start_timeout_s = options.attempt_timeout_s
         self._owner = owner
 
     def send(self, command: Command) -> int:
         """Send a request and return its id. Raises RaftKVError when it is too large."""
-        request_id, frame = self.wire.request(command, 0)
+        request_id, frame = self.wire.request(command, self.start_timeout_s)
         self._write(frame)
         return request_id
 
@@ -325,6 +342,7 @@ class Watches(ABC):
     home: object
     """The event loop that the watches belong to (home_loop.py)."""
     _last_error: RaftKVError | None = None
+    _busy_at = float("-inf")
     _closed = False
 
     @abstractmethod
@@ -347,6 +365,41 @@ class Watches(ABC):
         """Return the timeout for a waiting consumer. The cluster in memory overrides this to use virtual time."""
         return asyncio.timeout(seconds)
 
+    def on_started(self) -> None:
+        """A member has confirmed the first start of a watch."""
+        self._busy_at = asyncio.get_running_loop().time()
+
+    def on_error(self, error: RaftKVError) -> None:
+        """A member has failed, or has refused a watch. `start_error` reports the last such error."""
+        self._last_error = error
+
+    @asynccontextmanager
+    async def start_limit(self, watch: Feed, seconds: float) -> AsyncIterator[None]:
+        """The timeout for the start of a watch. The time that the client needs for its other watches does not count.
+
+        So the timeout begins again whenever one of them starts, unless a member has refused this watch. It also begins
+        again after a stall of the event loop, such as a `gather` of 100,000 watches causes.
+        """
+        loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
+
+        def check(due_at: float) -> None:
+            nonlocal timer
+            now = loop.time()
+            if now > due_at + STALL_S:
+                self._busy_at = now
+            if watch.closed or watch.was_refused or now >= self._busy_at + seconds:
+                limit.reschedule(now)
+            else:
+                timer = loop.call_at(self._busy_at + seconds, check, self._busy_at + seconds)
+
+        async with asyncio.timeout(None) as limit:
+            timer = loop.call_later(seconds, check, loop.time() + seconds)
+            try:
+                yield
+            finally:
+                timer.cancel()
+
     def start_error(self, timeout_s: float) -> RaftKVError:
         """Return the error for a watch that no member served in time."""
         error = self._last_error or no_answer_error(False)
@@ -356,62 +409,109 @@ class Watches(ABC):
 
 
 class AsyncWatches(Watches):
-    """The watches on a raftkv cluster. A task keeps a connection open for as long as there is a watch."""
+    """The watches on a raftkv cluster. All are in the first group, until a member refuses some of them."""
 
     def __init__(self, cluster_view: ClusterView, options: Options, start_probes: Callable[[], None]) -> None:
-        self._start_probes = start_probes
         self._cluster_view = cluster_view
-        self._options = options
-        self._loop = asyncio.get_running_loop()
-        self.home = self._loop
-        self._watches: dict[Feed, None] = {}
-        self._connection: _WatchConnection | None = None
-        self._task: asyncio.Task[None] | None = None
+        self._new_group = partial(_WatchGroup, self, cluster_view, options, start_probes)
+        self._groups = [self._new_group()]
+        self.home = asyncio.get_running_loop()
         fork.register(self)
 
     def on_forked(self) -> None:
-        """In a forked child: stop using the event loop and the socket, which belong to the parent."""
+        """In a forked child: stop using the event loop and the sockets, which belong to the parent."""
         self.home = PARENT_LOOP
         self._closed = True
-        self._watches.clear()
-        if self._connection is not None:
-            self._connection.detach_from_parent()
+        for group in self._groups:
+            group.detach_from_parent()
 
     def add(self, watch: Feed) -> None:
         if self._closed:
             watch.fail(ClientClosed())
             return
-        self._watches[watch] = None
-        watch.lost_at = self._loop.time()
-        if self._connection is not None:
-            self._create(self._connection, watch)
-        elif self._task is None:
-            self._task = self._loop.create_task(self._run())
-            self._task.add_done_callback(self._on_task_done)
+        watch.lost_at = asyncio.get_running_loop().time()
+        self._groups[0].add(watch)
 
     def remove(self, watch: Feed) -> None:
-        if watch in self._watches:
-            del self._watches[watch]
-            self._cancel(watch)
-            if not self._watches and self._connection is not None:
-                self._connection.close(ClientClosed())
+        for group in self._groups:
+            group.remove(watch)
 
     def resume(self, watch: Feed) -> None:
         super().resume(watch)
-        if watch in self._watches and self._connection is not None:
-            self._create(self._connection, watch)
+        for group in self._groups:
+            group.resume(watch)
 
     async def close(self) -> None:
         self._closed = True
-        for watch in list(self._watches):
+        for group in self._groups:
+            group.stop()
+        for group in self._groups:
+            await group.wait_stopped()
+
+    def group_after(self, group: "_WatchGroup") -> "_WatchGroup":
+        """The group that gets the refused watches of `group`. The groups form a ring, with at most one per address."""
+        addresses = self._cluster_view.candidates(asyncio.get_running_loop().time())
+        if group is self._groups[-1] and len(self._groups) < len(addresses):
+            self._groups.append(self._new_group())
+        return self._groups[(self._groups.index(group) + 1) % len(self._groups)]
+
+
+class _WatchGroup:
+    """Watches that share a connection. A task keeps the connection open for as long as there is a watch."""
+
+    def __init__(
+        self, owner: AsyncWatches, cluster_view: ClusterView, options: Options, start_probes: Callable[[], None]
+    ) -> None:
+        self._owner = owner
+        self._start_probes = start_probes
+        self._cluster_view = cluster_view
+        self._options = options
+        self._loop = asyncio.get_running_loop()
+        self._watches: dict[Feed, None] = {}
+        self._connection: _WatchConnection | None = None
+        self._last_connection: _WatchConnection | None = None  # the one that was open at `stop`
+        self._task: asyncio.Task[None] | None = None
+
+    def detach_from_parent(self) -> None:
+        self._watches.clear()
+        if self._connection is not None:
+            self._connection.detach_from_parent()
+
+    def add(self, watch: Feed) -> None:
+        self._watches[watch] = None
+        if self._connection is not None:
+            self._create(self._connection, watch)
+        else:
+            self._restart()
+
+    def remove(self, watch: Feed) -> None:
+        """Stop serving the watch, if it is in this group."""
+        if watch in self._watches:
+            del self._watches[watch]
+            if self._connection is not None and not self._watches:
+                self._connection.close(ClientClosed())
+            self._cancel(watch)
+
+    def resume(self, watch: Feed) -> None:
+        """Continue a suspended watch, if it is in this group."""
+        if watch in self._watches:
+            watch.lost_at = self._loop.time()
+            if self._connection is not None:
+                self._create(self._connection, watch)
+
+    def stop(self) -> None:
+        for watch in self._watches:
             watch.fail(ClientClosed())
         self._watches.clear()
-        connection = self._connection
+        self._last_connection = self._connection
         if self._task is not None:
             self._task.cancel()
+
+    async def wait_stopped(self) -> None:
+        if self._task is not None:
             await asyncio.wait([self._task])
-        if connection is not None:
-            await asyncio.wait([connection.closed], timeout=CLOSE_TIMEOUT_S)
+        if self._last_connection is not None:
+            await asyncio.wait([self._last_connection.closed], timeout=CLOSE_TIMEOUT_S)
 
     # The connection.
 
@@ -434,6 +534,7 @@ class AsyncWatches(Watches):
             if selector.leaves_slow(address, self._loop.time()):
                 connection.close()
                 continue
+            connection.start_timeout_s = selector.start_timeout_s()
             self._connection = connection
             try:
                 for watch in [each for each in self._watches if not each.suspended]:
@@ -467,6 +568,8 @@ class AsyncWatches(Watches):
                 connection.close(no_answer_error(False))
             elif now - connection.received_at >= every_s:
                 connection.ping()
+            if connection.refused and not connection.closed.done():
+                self._pass_on_refused(connection)
         return connection.closed.result()
 
     def on_slow(self, connection: _WatchConnection, notice: Answer) -> None:
@@ -476,11 +579,11 @@ class AsyncWatches(Watches):
 
     def _on_failed(self, selector: MemberSelector, address: str, error: RaftKVError) -> None:
         now = self._loop.time()
-        self._last_error = error
+        self._owner.on_error(error)
         fatal = selector.on_failed(address, now, error)
         for watch in list(self._watches):
             watch.lost_at = now if watch.lost_at is None else watch.lost_at
-            if fatal is not None or watch.is_lost_too_long(now):
+            if fatal is not None or (watch.is_lost_too_long(now) and not watch.suspended):
                 del self._watches[watch]
                 watch.fail(fatal or error)
 
@@ -488,7 +591,7 @@ class AsyncWatches(Watches):
         self._task = None
         if not task.cancelled() and (error := task.exception()) is not None:
             self._loop.call_exception_handler({"message": "raftkv client: the watches failed", "exception": error})
-        elif task.cancelled() and not self._closed:
+        elif task.cancelled() and self._watches:
             # This client did not cancel the task. Most likely asyncio.run is shutting down. It cancels each task only
             # once, so a task that was started right now would be left pending.
             self._loop.call_later(RESTART_S, self._restart)
@@ -496,40 +599,84 @@ class AsyncWatches(Watches):
             self._restart()  # a watch may have been added while the task was finishing
 
     def _restart(self) -> None:
-        if self._task is None and self._watches and not self._closed:
-            self.add(next(iter(self._watches)))
+        if self._task is None and self._watches:
+            self._task = self._loop.create_task(self._run())
+            self._task.add_done_callback(self._on_task_done)
 
-    # One watch.
+    # Single watches.
 
     def _create(self, connection: _WatchConnection, watch: Feed) -> None:
-        try:
-            watch.request_id = connection.send(watch.command())
-        except RaftKVError as error:
-            self._end(watch, error)
-        else:
-            connection.watches[watch.request_id] = watch
+        connection.unsent[watch] = None
+        self._send_starts(connection)
+
+    def _send_starts(self, connection: _WatchConnection) -> None:
+        """Start the watches whose turn it is. Leave a member that has refused watches, and serves none."""
+        if connection.refused and len(connection.starting) == len(connection.watches):
+            if not connection.starting:
+                connection.close(next(iter(connection.refused.values())))
+            return
+        while connection.unsent and len(connection.starting) < STARTS_IN_FLIGHT_MAX:
+            watch, _ = connection.unsent.popitem(last=False)
+            try:
+                watch.request_id = connection.send(watch.command())
+            except RaftKVError as error:
+                self._end(watch, error)
+            else:
+                connection.watches[watch.request_id] = watch
+                connection.starting.add(watch.request_id)
 
     def _cancel(self, watch: Feed) -> None:
-        connection = self._connection
-        if connection is not None and connection.watches.pop(watch.request_id, None) is not None:
-            connection.send([WATCH_CANCEL, watch.request_id])
+        if (connection := self._connection) is None:
+            return
+        request_id, watch.request_id = watch.request_id, 0
+        connection.unsent.pop(watch, None)
+        connection.refused.pop(watch, None)
+        connection.starting.discard(request_id)
+        if connection.watches.pop(request_id, None) is not None:
+            connection.send([WATCH_CANCEL, request_id])
+            self._send_starts(connection)
 
     def _end(self, watch: Feed, error: RaftKVError) -> None:
         self.remove(watch)
         watch.fail(error)
 
+    def _pass_on_refused(self, connection: _WatchConnection) -> None:
+        """Give the refused watches to the next group. This happens at intervals, because it may refuse them too."""
+        refused, connection.refused = connection.refused, {}
+        successor, now = self._owner.group_after(self), self._loop.time()
+        for watch, error in refused.items():
+            if watch.is_lost_too_long(now):
+                self._end(watch, error)
+                continue
+            if successor is not self:
+                self.remove(watch)
+            successor.add(watch)
+        self._send_starts(connection)
+
     def on_answer(self, connection: _WatchConnection, watch: Feed, answer: Answer) -> None:
         """Pass an answer to its watch, and suspend the watch if its queue is full."""
+        is_new = not watch.state.began
+        is_start = watch.request_id in connection.starting
+        connection.starting.discard(watch.request_id)
         try:
             watch.receive(answer)
         except RaftKVError as error:
             del connection.watches[watch.request_id]
-            if is_transient(error, self._options.login):
-                connection.close(error)
-            else:
+            if not is_transient(error, self._options.login):
                 self._end(watch, error)
-            return
-        watch.lost_at = None
-        if watch.is_full:
-            self._cancel(watch)
-            watch.suspended = True
+            elif is_start and isinstance(error, (Overloaded, DeadlineExceeded)):
+                self._owner.on_error(error)
+                watch.was_refused = True
+                connection.refused[watch] = error
+            else:
+                # This concerns all watches of the connection: for example, the member has no leader, or shuts down.
+                connection.close(error)
+                return
+        else:
+            watch.lost_at = None
+            if is_new:
+                self._owner.on_started()
+            if watch.is_full:
+                self._cancel(watch)
+                watch.suspended = True
+        self._send_starts(connection)

@@ -5,7 +5,8 @@ stream is not read, so gRPC's flow control slows etcd down.
 """
 
 import asyncio
-from typing import NoReturn
+from contextlib import ExitStack
+from typing import Callable, Final, NoReturn
 
 import grpc
 
@@ -16,6 +17,9 @@ from raftkv.client.etcd.retry import WatchRetry
 from raftkv.client.etcd.rpcs import log_in
 from raftkv.errors import ClientClosed, RaftKVError, Unreachable
 
+STARTS_IN_FLIGHT_MAX: Final = 64
+"""Further watches wait for their turn. If thousands opened their streams at once, none would be answered in time."""
+
 
 class EtcdWatches(Watches):
     """All watches of one client on etcd."""
@@ -25,6 +29,7 @@ class EtcdWatches(Watches):
         self.home = dispatcher.home
         self._tasks: dict[Feed, asyncio.Task[None]] = {}
         self._caught_up: dict[Feed, asyncio.Event] = {}
+        self._starts = asyncio.Semaphore(STARTS_IN_FLIGHT_MAX)
 
     def add(self, watch: Feed) -> None:
         if self._closed:
@@ -58,11 +63,14 @@ class EtcdWatches(Watches):
         retry = WatchRetry(rotation)
         watch.lost_at = loop.time()
         while True:
-            address = rotation.current
-            try:
-                await self._stream(watch, address, retry)
-            except (grpc.RpcError, RaftKVError) as cause:
-                self._last_error, pause_s = retry.on_failed(address, cause)
+            await self._starts.acquire()
+            with ExitStack() as turn:
+                turn.callback(self._starts.release)
+                address = rotation.current
+                try:
+                    await self._stream(watch, address, retry, on_answered=turn.close)
+                except (grpc.RpcError, RaftKVError) as cause:
+                    self._last_error, pause_s = retry.on_failed(address, cause)
             watch.lost_at = watch.lost_at or loop.time()
             if pause_s is None or watch.is_lost_too_long(loop.time()):
                 self._tasks.pop(watch, None)
@@ -70,7 +78,7 @@ class EtcdWatches(Watches):
                 return
             await asyncio.sleep(pause_s)
 
-    async def _stream(self, watch: Feed, address: str, retry: WatchRetry) -> NoReturn:
+    async def _stream(self, watch: Feed, address: str, retry: WatchRetry, on_answered: Callable[[], None]) -> NoReturn:
         """Serve a watch until its stream is closed. Raises grpc.RpcError or RaftKVError."""
         dispatcher = self._dispatcher
         if dispatcher.rotation.needs_login:
@@ -82,7 +90,11 @@ class EtcdWatches(Watches):
                     async for response in stream:
                         # Only the first response has a time limit. Later, the keys may simply not change.
                         timeout.reschedule(None)
+                        on_answered()
+                        is_new = not watch.state.began
                         watch.receive(watch_answer(response))
+                        if is_new:
+                            self.on_started()
                         watch.lost_at = None
                         retry.on_served()
                         if watch.is_full:

@@ -34,6 +34,8 @@ Only = Literal["put", "delete"]
 
 SILENCE_ATTEMPTS: Final = 3
 """A watch leaves a member that has sent nothing for this many attempt timeouts."""
+START_TIMEOUT_S_MAX: Final = 5.0
+"""A member that cannot confirm within this time that it is current cancels all its watches."""
 FOREVER_S: Final = 1e9
 
 
@@ -256,6 +258,14 @@ class MemberSelector:
         """The time to connect to the chosen address, and then again to be greeted."""
         timeouts = self._connect_timeouts.get(address, 0)
         return self._cluster_view.connect_timeout_s(address, self._attempt_timeout_s / 2, timeouts)
+
+    def start_timeout_s(self) -> float:
+        """The time that a member gets to confirm that it is current, before it starts a watch.
+
+        At first it is short, so that the watch soon leaves a member that is cut off. It doubles with each round in
+        which no member has served the watch, because all of them may be slow.
+        """
+        return min(self._attempt_timeout_s * (1 << min(self._rounds, 8)), START_TIMEOUT_S_MAX)
 
     def leaves_slow(self, address: str, now: float) -> bool:
         """Whether the watches move on now, because the member is slow and another is reachable. That is no failure."""

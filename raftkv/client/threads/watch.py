@@ -317,7 +317,8 @@ class NativeWatch(Watch):
         try:
             with self._dispatcher.lock:
                 self._dispatcher.cluster_view.on_handshake(address, connection.handshake, connection.route.round_trip_s)
-            self._request_id = connection.send(self._state.command(), 0, monotonic() + options.attempt_timeout_s)
+            sent_by = monotonic() + options.attempt_timeout_s
+            self._request_id = connection.send(self._state.command(), self._selector.start_timeout_s(), sent_by)
         except RaftKVError as error:
             if error.code != "cluster_mismatch":
                 raise
