@@ -181,6 +181,13 @@ def test_a_long_pull_goes_on_after_a_volume_that_came_late(kubectl, seconds_late
     assert launch.state == "starting" and "Pulling" in launch.text
 
 
+def test_a_pod_whose_device_cannot_be_prepared_is_stuck(kubectl):
+    pod = copy.deepcopy(RECORDED["no Secret"])
+    pod["events"][-1]["reason"] = "FailedPrepareDynamicResources"
+    launch = launch_in(kubectl, pod)
+    assert launch.state == "stuck" and "FailedPrepareDynamicResources" in launch.text
+
+
 @pytest.mark.parametrize("code", [1, 75, 137, 143])
 def test_a_failed_probe_is_the_cause_of_any_exit_with_an_error(kubectl, code):
     pod = copy.deepcopy(RECORDED["failed probe"])

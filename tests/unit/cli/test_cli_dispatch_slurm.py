@@ -144,6 +144,13 @@ def test_the_run_that_holds_a_claim_has_ended_once_its_requeue_is_complete(
     assert listed(HOLDERS) == launches
 
 
+def test_a_requeued_run_names_its_own_output_and_not_that_of_the_next(fake_slurm: FakeSlurm) -> None:
+    fake_slurm.add("RUNNING", run=1)
+    fake_slurm.rows[0]["StdOut"] = "/logs/%j-%r"
+    killed, _ = executor(TEMPLATE).launches(SCOPE, HOLDERS)
+    assert killed.log == "/logs/12-0" and killed.text.endswith(killed.log)
+
+
 def test_a_batch_job_with_a_claim_is_listed_although_its_comment_was_changed(fake_slurm: FakeSlurm) -> None:
     fake_slurm.add("RUNNING", comment="notes of an administrator")
     assert listed(HOLDERS) == [("12/0", "running", "")]

@@ -13,7 +13,13 @@ INTERVAL_S: Final = 15.0
 """The events of a pod are read when it has been starting for so long, and then at this interval."""
 READS_MAX: Final = 5
 """For so many starting pods in one pass."""
-_BLOCKING: Final = ("FailedMount", "FailedAttachVolume", "FailedMapVolume", "FailedCreatePodSandBox")
+_BLOCKING: Final = (
+    "FailedMount",
+    "FailedAttachVolume",
+    "FailedMapVolume",
+    "FailedCreatePodSandBox",
+    "FailedPrepareDynamicResources",
+)
 
 
 class PodEvents:

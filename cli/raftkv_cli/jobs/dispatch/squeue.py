@@ -19,13 +19,16 @@ OUT_OF_TIME: Final = "out of time"
 OUT_OF_MEMORY: Final = "out of memory"
 LOST_NODE: Final = "lost its node"
 _NO_ARRAY_INDEX: Final = "4294967294"
+_SYMBOL: Final = re.compile(r"%(\d{0,2})(.)")  # in the pattern of a file name, with the width of a number
+_PADDING_MAX: Final = 10
 _COLUMNS: Final = "JobID RestartCnt State Reason exit_code PreemptTime BatchHost UserName Name WorkDir StdOut Comment"
+_SLUID_COLUMNS: Final = "JobID RestartCnt SLUID"
 _SEPARATOR: Final = "\x1f"
 """Names, paths and comments can have any printable character."""
 
 
 class BatchJob(NamedTuple):
-    """The texts of _COLUMNS."""
+    """The texts of _COLUMNS, and the SLUID."""
 
     id: str
     run: str
@@ -39,6 +42,8 @@ class BatchJob(NamedTuple):
     folder: str
     output: str
     comment: str
+    sluid: str = ""
+    """Slurm's unique id of this run. It is read only if `output` contains it."""
 
     @property
     def has_run(self) -> bool:
@@ -66,15 +71,17 @@ class BatchJob(NamedTuple):
     @property
     def log(self) -> str:
         """The path of the output. Most versions of squeue print its pattern."""
-        values = {"j": self.id, "J": self.id, "A": self.id, "x": self.name, "u": self.user, "N": self.host}
-        values |= {"%": "%", "n": "0", "t": "0", "s": "batch", "a": _NO_ARRAY_INDEX}
+        numbers = {"j": self.id, "J": self.id, "A": self.id, "r": self.run, "n": "0", "t": "0"}
+        numbers |= {"a": _NO_ARRAY_INDEX, "b": _NO_ARRAY_INDEX[-1]}
+        texts = {"%": "%", "x": self.name, "u": self.user, "N": self.host, "s": "batch", "S": self.sluid}
 
         def expand(found: re.Match[str]) -> str:
-            value = values.get(found[2], found[0])
-            return value.zfill(int(found[1] or 0)) if value.isdigit() else value
+            if found[2] in numbers:
+                return numbers[found[2]].zfill(min(int(found[1] or 0), _PADDING_MAX))
+            return texts.get(found[2]) or found[0]
 
         pattern = "slurm-%j.out" if self.output in ("", "N/A", "(null)") else self.output
-        return os.path.join(self.folder, re.sub(r"%(\d{0,2})(.)", expand, pattern))
+        return os.path.join(self.folder, _SYMBOL.sub(expand, pattern))
 
 
 def slurm(*words: str) -> str:
@@ -85,14 +92,25 @@ def slurm(*words: str) -> str:
 
 def batch_jobs(selection: str) -> list[BatchJob]:
     """Those that an option of squeue selects, oldest first. Slurm lists those that have ended for MinJobAge."""
-    columns = ",".join(f"{name}:{_SEPARATOR}" for name in _COLUMNS.split())
-    output = slurm("squeue", selection, "--all", "--states=all", "--sort=i", "--noheader", f"--Format={columns}")
+    found = [BatchJob(*row) for row in _rows(selection, _COLUMNS.split())]
+    # Older versions of squeue refuse this column, and their Slurm does not expand %S.
+    if any(symbol == "S" for batch in found for _, symbol in _SYMBOL.findall(batch.output)):
+        with suppress(ExecutorError):
+            sluids = {(batch_id, run): sluid for batch_id, run, sluid in _rows(selection, _SLUID_COLUMNS.split())}
+            return [batch._replace(sluid=sluids.get((batch.id, batch.run), "")) for batch in found]
+    return found
+
+
+def _rows(selection: str, columns: list[str]) -> list[list[str]]:
+    """The texts of these columns, which begin with JobID and RestartCnt, for each batch job. Raises ExecutorError."""
+    format_ = ",".join(f"{name}:{_SEPARATOR}" for name in columns)
+    output = slurm("squeue", selection, "--all", "--states=all", "--sort=i", "--noheader", f"--Format={format_}")
     found = []
     for row in output.split(f"{_SEPARATOR}\n")[:-1]:
-        first, *others = row.split(_SEPARATOR, len(BatchJob._fields) - 1)
-        if len(others) != len(BatchJob._fields) - 1 or not others[0].strip().isdigit():
+        first, *others = row.split(_SEPARATOR, len(columns) - 1)
+        if len(others) != len(columns) - 1 or not others[0].strip().isdigit():
             raise ExecutorError(f"the output of squeue has an unknown format: {row[:200]!r}")
-        found.append(BatchJob(first.rpartition("\n")[2].strip(), *map(str.strip, others)))  # A banner may come first.
+        found.append([first.rpartition("\n")[2].strip(), *map(str.strip, others)])  # A banner may come first.
     if not found and re.search(r"^\d", output, re.MULTILINE):
         raise ExecutorError(f"the output of squeue has an unknown format: {output[:200]!r}")
     return found

@@ -33,8 +33,9 @@ SPREADING: Final = ("nodes", "ntasks", "nodelist", "nodefile")
 GIVEN: Final = "  # from --sbatch"
 """This ends a line that `submit --sbatch` has added. Like an option of sbatch, it overrides a variable SBATCH_..."""
 _TASKS_PER: Final = ("ntasks-per-node", "ntasks-per-gpu", "ntasks-per-socket")
+_ALIASES: Final = {"tasks-per-node": "ntasks-per-node"}
 _KNOWN: Final = (
-    *(*REFUSED, *RESOURCE_OF, *COSMETIC, *SPREADING, *_TASKS_PER),
+    *(*REFUSED, *RESOURCE_OF, *COSMETIC, *SPREADING, *_TASKS_PER, *_ALIASES),
     *("gres", "time", "signal", "exclude", "clusters", "requeue", "no-requeue"),
 )
 _SHORT: Final = {
@@ -127,7 +128,8 @@ def _split(word: str) -> tuple[str, str]:
         return _SHORT.get(letters[:1], word), letters[1:]
     name, _, value = word[2:].partition("=")
     longer = [known for known in _KNOWN if known.startswith(name)]  # sbatch accepts abbreviations.
-    return longer[0] if len(longer) == 1 else name, value
+    name = longer[0] if len(longer) == 1 else name
+    return _ALIASES.get(name, name), value
 
 
 def value_of(directives: Sequence[Directive], name: str, default: str = "") -> str:
@@ -193,8 +195,8 @@ def combine(template: list[Directive], payload: list[Directive], resources: Mapp
     overridden = {*resources, *(each.resource for each in payload)} - {""}
     if value_of(payload, "gres").lower() == "none":
         template = [each for each in template if each.name != "gres"]
-    shrinking = _shrinking(template, payload)
-    combined = [*(each for each in template if each.resource not in overridden and each.name != shrinking), *payload]
+    conflicting = _conflicting(template, payload)
+    combined = [*(each for each in template if each.resource not in overridden and each.name != conflicting), *payload]
     has_one_task = value_of(combined, "ntasks") == "1"
     if not any(each.name in SPREADING and not (each.name == "ntasks" and has_one_task) for each in combined):
         # Slurm could spread the GPUs over several nodes, even those of one task, whose srun would then hang.
@@ -217,8 +219,8 @@ def combine(template: list[Directive], payload: list[Directive], resources: Mapp
     return [*others, directive("gres", ",".join(gres.values()))] if gres else others
 
 
-def _shrinking(template: Sequence[Directive], payload: Sequence[Directive]) -> str:
-    """The name of the template's directive to which sbatch would cut down the payload's nodes or tasks, or ""."""
+def _conflicting(template: Sequence[Directive], payload: Sequence[Directive]) -> str:
+    """The name of the template's directive that does not fit the payload's nodes or tasks, or ""."""
 
     def number(directives: Sequence[Directive], name: str) -> int:
         found = re.match(r"\d+", value_of(directives, name))
@@ -227,8 +229,9 @@ def _shrinking(template: Sequence[Directive], payload: Sequence[Directive]) -> s
     names = {each.name for each in payload}
     if "ntasks" in names:
         nodes = number([*template, *payload], "nodes")
-        is_too_few = nodes * number(template, "ntasks-per-node") < number(payload, "ntasks")
-        return "ntasks-per-node" if nodes and is_too_few else ""
+        tasks, tasks_per_node = number(payload, "ntasks"), number(template, "ntasks-per-node")
+        # sbatch cuts the tasks down to what the nodes take. With fewer tasks than one node takes, the job never starts.
+        return "ntasks-per-node" if (nodes and nodes * tasks_per_node < tasks) or tasks < tasks_per_node else ""
     has_own_nodes = not names.isdisjoint(("nodelist", "nodefile")) and number(template, "ntasks") == 1
     is_too_few = number(template, "ntasks") < number(payload, "nodes")
     return "ntasks" if has_own_nodes or is_too_few or not names.isdisjoint(_TASKS_PER) else ""
