@@ -3,10 +3,13 @@
 The actions are named as in etcdctl.
 """
 
+import shlex
+
 from raftkv.common.input_text import without_password
 from raftkv_cli.call import Call, one_column, one_row
 from raftkv_cli.connection.secrets import new_password
-from raftkv_cli.spec import Action, Argument, Option, UsageError, Verb
+from raftkv_cli.output import readable
+from raftkv_cli.spec import Action, Argument, Failed, Option, UsageError, Verb
 
 
 def add(call: Call) -> None:
@@ -44,8 +47,29 @@ def password_for(call: Call, name: str, given: str | None = None) -> str:
 
 
 def delete(call: Call) -> None:
-    call.client.user_delete(call.arguments["NAME"])
+    name = call.arguments["NAME"]
+    if not call.flag("--keep-jobs"):
+        call.client.user_get(name)  # An unknown user and a missing right are reported before the search.
+        if commands := cancellations(call, name):
+            raise Failed(
+                f"{name} was not deleted, because their recurring jobs would keep running: cancel them with "
+                f"{' and '.join(commands)}, or add --keep-jobs"
+            )
+    call.client.user_delete(name)
     call.show_ok()
+
+
+def cancellations(call: Call, name: str) -> list[str]:
+    """For each queue in which the user has recurring jobs, the command that cancels them."""
+    from raftkv_cli.jobs.listing import all_queues
+
+    commands = []
+    for queue in all_queues(call):
+        waiting = call.client.jobs(queue).scan(state="submitted")
+        if ids := sorted(job.id for job in waiting if job.is_recurring and job.submitter == name):
+            words = ["--", *ids] if any(each.startswith("-") for each in ids) else ids
+            commands.append(f"`{shlex.join(['raftkv', 'job', 'cancel', '--queue', readable(queue), *words])}`")
+    return commands
 
 
 def get(call: Call) -> None:
@@ -115,7 +139,12 @@ ACTIONS = {
     ),
     "list": Action(list_all, "list the users", examples=(("raftkv user list", "one name on each line"),)),
     "delete": Action(
-        delete, "delete a user", (NAME,), examples=(("raftkv user delete ann", "ann can no longer log in"),)
+        delete,
+        "delete a user",
+        (NAME,),
+        (Option("--keep-jobs", "delete the user at once, and let their recurring jobs keep running"),),
+        "It is refused while the user has recurring jobs. The error has the commands that cancel them.",
+        examples=(("raftkv user delete ann", "ann can no longer log in"),),
     ),
 }
 

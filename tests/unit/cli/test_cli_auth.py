@@ -85,7 +85,7 @@ def test_a_refused_login_is_one_line(cli, recording_cluster):
         (["user", "add", "ann:", "--empty-password"], b"", ("user_add", {"name": "ann", "password": ""})),
         (["user", "add", "ann"], b"\xef\xbb\xbfsecret\r\n", ("user_add", {"name": "ann", "password": "secret"})),
         (["user", "passwd", "ann"], b"newer\r\n", ("user_change_password", {"name": "ann", "password": "newer"})),
-        (["user", "delete", "ann"], b"", ("user_delete", {"name": "ann"})),
+        (["user", "delete", "ann", "--keep-jobs"], b"", ("user_delete", {"name": "ann"})),
         (["user", "grant-role", "ann", "r"], b"", ("user_grant_role", {"user": "ann", "role": "r"})),
         (["user", "revoke-role", "ann", "r"], b"", ("user_revoke_role", {"user": "ann", "role": "r"})),
         (["role", "add", "r"], b"", ("role_add", {"role": "r"})),
