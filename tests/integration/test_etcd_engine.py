@@ -68,6 +68,8 @@ def endpoints(request: pytest.FixtureRequest) -> str:
 
 
 ALSO_NATIVE = pytest.mark.parametrize("endpoints", ["etcd", "raftkv"], indirect=True)
+# For tests with more load than the relay of the strict etcd can pass on in time.
+WITHOUT_THE_RELAY = pytest.mark.parametrize("endpoints", ["etcd", "raftkv's etcd API"], indirect=True)
 
 
 @pytest.fixture
@@ -166,7 +168,7 @@ def test_a_waiter_that_gives_up_does_not_let_the_next_one_pass_the_holder(kv):
 
 
 @pytest.mark.parametrize("operations", [129, 20_000, 200_000])
-@pytest.mark.parametrize("endpoints", ["etcd", "raftkv's etcd API"], indirect=True)
+@WITHOUT_THE_RELAY
 def test_a_transaction_above_the_limit_is_refused_and_not_applied(endpoints, operations):
     with raftkv.Client(endpoints, timeout=60, attempt_timeout=20) as kv:
         with pytest.raises((TooManyOperations, RequestTooLarge)) as refusal:
@@ -259,6 +261,7 @@ def test_watches_and_waits(kv: raftkv.Client) -> None:
         kv.wait("seen/no", timeout=3)
 
 
+@WITHOUT_THE_RELAY
 async def test_asyncio(endpoints: str) -> None:
     async with raftkv.connect(endpoints, timeout=60) as kv:  # fifty increments run in turn, in the time of one call
         numbers = await asyncio.gather(*(kv.increment("many/n") for _ in range(50)))

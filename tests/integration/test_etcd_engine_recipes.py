@@ -39,6 +39,8 @@ IN_CI = {
     "test_compare_set",
 }
 NEEDS_RAFTKV = {"test_names_in_the_cluster_are_listed_and_offered"}  # by the console of a member
+# These send thousands of requests at once, which is more than a relay in Python can pass on in time.
+TOO_MUCH_FOR_THE_RELAY = {"test_hundreds_of_rivals_all_get_the_lock", "test_as_many_keys_as_a_large_job_has"}
 store = test_recipes_rendezvous.store
 thing, training = held.thing, held.training
 
@@ -51,8 +53,10 @@ def one_etcd(request):
 
 
 @pytest.fixture
-def healthy(one_etcd):
+def healthy(request, one_etcd):
     """For the tests that break nothing; each uses keys of its own."""
+    if isinstance(one_etcd, OverStrictEtcd) and request.node.originalname in TOO_MUCH_FOR_THE_RELAY:
+        pytest.skip("it runs only on etcd itself")
     return one_etcd
 
 
