@@ -164,7 +164,8 @@ class Pointer:
             # That key is outside the prefix that a team usually has.
             key = os.fsdecode(self.history_key)
             grant = f"raftkv role grant-permission ROLE readwrite {shlex.quote(key)}"
-            error.args = (f"{error.message}; merges also need to read and write {key!r}, which `{grant}` allows",)
+            needs = f"a merge reads and writes its pointer, the keys of its inputs, and {key!r}"
+            error.args = (f"{error.message}; {needs}. For the last one, run `{grant}`",)
             raise
 
 

@@ -8,7 +8,7 @@ from typing import Final, Sequence
 from raftkv.common.file_trees import is_disk_full, sync, tree
 from raftkv.errors import InvalidRequest
 from raftkv.locks.result_names import is_url, path_of
-from raftkv.locks.result_parts import parts_of
+from raftkv.locks.result_parts import check_weights_exist, parts_of
 
 _URL_AS_PATH: Final = re.compile(r"[a-z][a-z0-9+]+:[/\\]")
 """Such as s3:/bucket. A drive of Windows has only one letter."""
@@ -36,7 +36,7 @@ def existing_result(folder: str, key: bytes, name: str) -> str:
             "If the cluster was restored from a backup, that result may have been deleted since. Then copy it back, or "
             "delete the pointer and its records and merge all inputs again. To go on from a newer result instead, "
             "first run `raftkv put INPUT RESULT` for each input that was merged after the backup, or it would count "
-            "twice, and then `raftkv put POINTER RESULT`"
+            "twice, and then `raftkv put POINTER RESULT` and `raftkv del raftkv.results/POINTER`"
         )
     return path
 
@@ -59,6 +59,7 @@ def finish_result(result: str) -> list[str]:
         raise InvalidRequest(
             f"the merge has written nothing to {result!r}, so nothing was published{_advice_on_suffix(name, parts)}"
         )
+    check_weights_exist(folder, name)
     paths = [path for each in (name, *parts) for path in tree(os.path.join(folder, each))]
     if not any(os.path.isfile(path) and os.path.getsize(path) for path in paths):
         _refuse_if_full(result)

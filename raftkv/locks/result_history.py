@@ -30,7 +30,7 @@ _RECHECKED: Final = 20
 _REMAINS_MAX: Final = 1000
 """So many pinned or undeletable results stay in the trash. Older ones are forgotten, and never deleted."""
 _DROPPED_UNDONE_MAX: Final = 500
-_SUFFIXES_OF_DRAFTS: Final = (".data", ".part", ".partial", ".temp", ".tmp")
+_SUFFIXES_OF_DRAFTS: Final = (".data", "_data", ".npy", ".npz", ".part", ".partial", ".temp", ".tmp")
 """What programs append to a path, for its weights or while they write it."""
 _LISTED_MAX: Final = 100
 _LISTED_CHARACTERS_MAX: Final = 64 * 1024
@@ -64,8 +64,6 @@ class History:
     """The latest undone results that have left `results`. An import can bring their records back."""
     written_as: list[object] = field(default_factory=list)
     """The cluster's id, the key and its version at the last write. The id is "" unless there were files to delete."""
-    is_copy: bool = False
-    """Whether it was found to be restored, imported or copied. That is not stored."""
     warning: str = ""
     """What the user has to know about files that were given up since the last write. It is not stored."""
 
@@ -88,7 +86,6 @@ class History:
     def check_origin(self, stored: KeyValue, cluster_id: str) -> None:
         """A restore changes the cluster's id, a copy has another key, and any other write raises the key's version."""
         if self.written_as != [cluster_id, as_text(stored.key), stored.version]:
-            self.is_copy = True
             # Its draft may have been published since, and its results may be in use in the original cluster.
             self._give_up("the history was restored, imported or copied")
 

@@ -202,8 +202,12 @@ def test_the_refusal_after_a_restore_leads_to_a_result_with_each_input_once(team
         InvalidRequest, match=r"first run `raftkv put INPUT RESULT` .* then `raftkv put POINTER RESULT`"
     ):
         team.publish(inputs)
-    for key in (*inputs[1:5], team.key):
+    kv.put(team.key, newest.name)
+    with pytest.raises(InvalidRequest, match="put its name into the keys of all unrecorded inputs"):
+        team.publish(inputs)
+    for key in inputs[1:5]:
         kv.put(key, newest.name)
+    kv.delete(team.history_key)
     for _ in range(2):
         assert content(team.publish(inputs)) == inputs
 

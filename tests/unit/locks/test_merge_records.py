@@ -74,7 +74,7 @@ def test_a_result_that_was_made_by_hand_needs_the_word_of_the_user_that_it_has_t
     inputs = team.fresh(2)
     team.add(team.publish(inputs[:1]), team.folder / "tuned", [])
     team.kv.put(team.key, "tuned")
-    with pytest.raises(InvalidRequest, match=f"may lack recorded inputs .* and then the key '{team.history_key}'"):
+    with pytest.raises(InvalidRequest, match=f"may lack recorded inputs .* and then delete '{team.history_key}'"):
         team.publish(inputs)
     team.kv.delete(team.history_key)
     assert content(team.publish(inputs)) == content(team.publish(inputs, merge=fail)) == inputs
@@ -136,6 +136,16 @@ def test_an_input_whose_record_was_deleted_is_not_added_again(team):
     assert content(team.publish(inputs)) == inputs
 
 
+def test_a_deleted_pointer_does_not_begin_an_empty_result_while_its_inputs_are_recorded(team):
+    last = team.publish()
+    team.kv.delete(team.key)
+    with pytest.raises(InvalidRequest, match=f"was deleted, .* set the key to {last.name}"):
+        team.publish()
+    team.kv.put(team.key, last.name)
+    team.publish()
+    team.check()
+
+
 def test_a_failed_draft_is_not_taken_for_a_later_result(team):
     first = team.publish()
     with suppress(ValueError):
@@ -166,6 +176,7 @@ def test_the_records_of_a_deleted_pointer_that_had_a_seed_are_refused(team):
     team.kv.put(team.key, "base")
     team.publish(inputs := team.fresh())
     team.kv.delete(team.key)
+    team.kv.delete(team.history_key)
     team.publish()
     with pytest.raises(InvalidRequest, match="another or a deleted key"):
         team.publish(inputs)

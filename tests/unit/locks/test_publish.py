@@ -149,6 +149,7 @@ def test_the_record_of_a_deleted_pointer_skips_no_input(raftkv_cluster, tmp_path
     with raftkv.Client() as kv, kv.lock("a") as lock:
         publish("first")
         kv.delete("total.txt")
+        kv.delete("raftkv.results/total.txt")
         for shard in ("second", "third"):
             with pytest.raises(InvalidRequest, match="deleted"):
                 publish("first")

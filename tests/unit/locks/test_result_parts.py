@@ -1,6 +1,7 @@
 """`keep` deletes the files that a merge has written beside its result, and no file of anybody else."""
 
 import os
+import shutil
 import sqlite3
 import uuid
 from contextlib import closing, suppress
@@ -28,7 +29,7 @@ def exporting(neighbour=NEIGHBOURS["a suffix more"], then=lambda: None):
     def export(old, new, todo):
         weights = Path(neighbour(new))
         weights.write_text("weights")
-        Path(new).write_text(f"the graph\n\x08location\x12{len(weights.name):c}{weights.name}")
+        Path(new).write_text(f"\x08the graph\n\x08location\x12{len(weights.name):c}{weights.name}")
         then()
 
     return export
@@ -90,7 +91,21 @@ def test_a_result_that_still_needs_the_weights_of_the_previous_one_is_refused(te
     assert team.kv.get_text(team.key) == first.name
 
 
-@pytest.mark.parametrize("suffix", [".tmp", ".data"])
+@pytest.mark.parametrize("keep", [None, 1])
+def test_the_promotion_of_a_graph_without_its_weights_is_refused(team, tmp_path_factory, keep):
+    def copy_all(_, new, __):
+        os.mkdir(new)
+        for each in candidate.parent.iterdir():
+            shutil.copy(each, new)
+
+    candidate = team.publish(merge=exporting())
+    team.key, team.folder, team.keep = "models/prod", tmp_path_factory.mktemp("prod"), keep
+    with pytest.raises(InvalidRequest, match=f"has its weights in '{candidate.name}.data'"):
+        team.publish(merge=lambda _, new, __: shutil.copy(candidate, new) and None)
+    assert team.publish(merge=copy_all)
+
+
+@pytest.mark.parametrize("suffix", [".tmp", ".data", "_data"])
 def test_merges_that_always_fail_do_not_fill_the_folder(team, suffix):
     for _ in range(3):
         with suppress(ValueError):
