@@ -48,6 +48,7 @@ from raftkv.torch.listener import LOOPBACK, Listener, bind_address, why_unreacha
 from raftkv.torch.proxy_sockets import is_loopback
 from raftkv.torch.proxy_tls import KEY_VARIABLE
 from raftkv.torch.rdzv_conf import Conf
+from raftkv.torch.run_id import guard_id_of_job
 from raftkv.torch.store import RaftKVStore, translated
 from raftkv.torch.url import ROUND_VARIABLE, explained
 from raftkv.torch.watchdog import Watchdog
@@ -83,6 +84,8 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         async def make_agent(kv: AsyncClient) -> Agent:
             return Agent(kv, conf.settings, log)
 
+        settings = conf.settings
+        self._guard = guard_id_of_job(settings.run_id, os.environ) if settings.has_default_id else None
         self.is_restartable = False
         self.has_used_all_restarts = False
         self.program = UNKNOWN_PROGRAM
@@ -336,6 +339,8 @@ class RaftKVRendezvousHandler(RendezvousHandler):
             self._call(self._agent.leave)
         finally:
             self._client.close()
+            if self._guard is not None:
+                self._guard.close()
 
     def shutdown(self) -> bool:
         """Leave the run. An agent other than torch's own reports no outcome, so its workers count as finished."""

@@ -1,8 +1,14 @@
 """The id of a run whose command names none. Trainings that shared a default id would join each other."""
 
+import errno
 import os
 import re
+import socket
+import sys
+from hashlib import blake2b
 from typing import Final, Mapping
+
+from raftkv.errors import ConfigError
 
 NO_RUN_ID: Final = "none"  # torchrun's default
 JOB_ID_CHARS_MAX: Final = 64  # torch names a folder after the run
@@ -19,6 +25,29 @@ def id_of_job(environment: Mapping[str, str]) -> str:
         return ""
     name = re.sub(r"[^\w.-]", "_", job, flags=re.ASCII)[:JOB_ID_CHARS_MAX]
     return f"{queue.replace('/', '_')}_{name}-{start}"
+
+
+def guard_id_of_job(run_id: str, environment: Mapping[str, str]) -> socket.socket | None:
+    """Keep other trainings of this worker of a job from its id, until the returned socket is closed.
+
+    Two that ran at once would mix their nodes. Raises ConfigError for the second. The socket's name is in Linux's
+    abstract namespace, so it needs no folder, and disappears with the process.
+    """
+    if sys.platform != "linux" or "RAFTKV_JOB_RANK" not in environment:
+        return None
+    owner = [run_id, environment["RAFTKV_JOB_RANK"], environment.get("SLURM_PROCID")]
+    guard = socket.socket(socket.AF_UNIX)
+    try:
+        guard.bind(f"\0raftkv-run-{blake2b(ascii(owner).encode(), digest_size=16).hexdigest()}")
+    except OSError as error:
+        guard.close()
+        if error.errno != errno.EADDRINUSE:
+            raise
+        raise ConfigError(
+            "another training of this job runs on this machine without an id, and their nodes would mix: give each "
+            "training an --rdzv-id of its own"
+        ) from None
+    return guard
 
 
 def default_id(environment: Mapping[str, str], *, is_alone: bool) -> str:

@@ -160,7 +160,10 @@ class stoppable:
         stop_signals.keep_catching()
         note_save(SAVE_DONE)
         mark_own_rank()
-        _log.warning("rank %d has saved in %.1f s", rank, time.monotonic() - began_at)
+        if self._progress.was_save_needless:
+            _log.warning("rank %d has written no checkpoint, because its step is that of the last one", rank)
+        else:
+            _log.warning("rank %d has saved in %.1f s", rank, time.monotonic() - began_at)
         # With any other code than 0, the agent of an unaffected node would use up one of its restarts.
         return SystemExit(EXIT_CODE if self._was_signalled or has_other_launcher else StopCode(0))
 

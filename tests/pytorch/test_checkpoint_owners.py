@@ -85,8 +85,10 @@ def test_a_job_uses_the_checkpoint_of_another_training_only_if_it_says_so(tmp_pa
         opened_by(job())
     assert opened_by(job(), any_training=True, keep=1).last_step == 5
     assert opened_by(writer).last_step == 5, "a reader changes nothing"
-    opened_by(job(), any_training=True, keep=1).save(6, write)
-    assert steps(tmp_path) == [6] and opened_by(job()).last_step == 6
+    successor = opened_by(job(), any_training=True, keep=1)
+    for step in (6, 7):
+        successor.save(step, write)
+    assert steps(tmp_path) == [5, 7] and opened_by(job()).last_step == 7
 
 
 @pytest.mark.parametrize(

@@ -248,6 +248,22 @@ def test_different_scripts_of_one_job_do_not_form_a_group(fork, shared_cluster):
     assert "an --rdzv-id of its own" in "".join(map(fails, nodes))
 
 
+def test_of_two_trainings_at_once_on_one_worker_of_a_job_the_second_needs_an_id(fork, shared_cluster):
+    def node(rank):
+        return fork("torchrun", *words, *options, **job, RAFTKV_JOB_RANK=rank)
+
+    job = {"RAFTKV_JOB_QUEUE": "q", "RAFTKV_JOB_ID": "at-once", "RAFTKV_JOB_START": str(os.getpid())}
+    words = "--rdzv-backend=raftkv", f"--rdzv-endpoint={shared_cluster.endpoints}", "--local-addr=127.0.0.1"
+    options = "--nnodes=2", "--no-python", "true"
+    for _ in range(2):  # One after the other, they need none.
+        first = node("0")
+        wait_for(first, "1 of 2 nodes")
+        said = fails(node("0"))
+        assert "an --rdzv-id of its own" in said and "Traceback" not in said
+        finish(node("1"))
+        finish(first)
+
+
 @pytest.mark.long
 def test_workers_of_a_fork_server_get_the_key_of_their_round(start, shared_cluster, tmp_path):
     (script := tmp_path / "second.py").write_text(SUCCEEDS_IN_ROUND_2)

@@ -29,6 +29,9 @@ class LoopProgress:
         self._pass_began_at = 0
         """When the latest whole pass began."""
         self._skipped = ""
+        self._failure: BaseException | None = None
+        self.was_save_needless = False
+        """Whether the stop has had nothing to write, because the last checkpoint is current."""
 
     def note_check(self) -> None:
         began_at = self._last_check_at
@@ -41,13 +44,15 @@ class LoopProgress:
 
     @contextmanager
     def saving(self) -> Iterator[None]:
-        """Surround the `save` of a stop. Raises RuntimeError afterwards if it has skipped work that is not saved."""
+        """Surround the `save` of a stop. Raises afterwards if its checkpoint has failed, or was wrongly skipped."""
         token = _stopping.set(self)
         try:
             yield
         finally:
             _stopping.reset(token)
-            # The rest of `save` has run, and neither its `except` nor its `sys.exit(0)` can hide this.
+            # The rest of `save` has run, and neither its `except` nor its `sys.exit(0)` can hide these.
+            if self._failure is not None:
+                raise self._failure
             if self._skipped:
                 raise RuntimeError(self._skipped)
 
@@ -59,5 +64,20 @@ class LoopProgress:
 
 def note_skipped_save(saved_at: int, error: str) -> None:
     """Fail the caller's stop with this text if the loop has made a pass since `saved_at`. Elsewhere, do nothing."""
-    if (loop := _stopping.get()) is not None and loop._has_gone_on(saved_at):
-        loop._skipped = error
+    if (loop := _stopping.get()) is not None:
+        loop.was_save_needless = not loop._has_gone_on(saved_at)
+        if not loop.was_save_needless:
+            loop._skipped = error
+
+
+@contextmanager
+def noting_failure() -> Iterator[None]:
+    """Surround the writing of a checkpoint. If the last one in a stop raises, the stop fails, whoever catches that."""
+    loop = _stopping.get() or LoopProgress()
+    loop._failure = None
+    loop.was_save_needless = False
+    try:
+        yield
+    except BaseException as error:  # torch's CheckpointException is no Exception.
+        loop._failure = error
+        raise
