@@ -63,6 +63,7 @@ async def publish(place: OwnerPlace, request: Request, merge: Callable[..., obje
         files_before = None
         if keep is not None:
             await _make_room(pointer, folder, name, batch, keep)
+        if keep is not None or pointer.history.last_parts:  # A later merge with `keep` would delete those parts.
             files_before = await call_blocking(place, partial(file_times, folder))
             _check_not_stopped(place)
         await run_merge(place, merge, (old, new, [given[each] for each in batch]) if is_list else (old, new))

@@ -84,10 +84,11 @@ def test_a_result_whose_weights_have_a_name_of_their_own_is_refused_each_time(te
     assert team.publish(merge=exporting(lambda new: team.folder / name(new)), keep=None)
 
 
-def test_a_result_that_still_needs_the_weights_of_the_previous_one_is_refused(team):
+@pytest.mark.parametrize("keep", [None, 1])
+def test_a_result_that_still_needs_the_weights_of_the_previous_one_is_refused(team, keep):
     first = team.publish(merge=exporting())
     with pytest.raises(InvalidRequest, match=r"would delete with the previous result.*Publish a folder"):
-        team.publish(merge=lambda old, new, _: os.link(old, new))
+        team.publish(merge=lambda old, new, _: os.link(old, new), keep=keep)
     assert team.kv.get_text(team.key) == first.name
 
 
