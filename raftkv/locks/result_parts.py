@@ -24,7 +24,11 @@ _GRAPH_BYTES_MAX: Final = 64 * 1024 * 1024
 
 def parts_of(folder: str, name: str) -> list[str]:
     stem = stem_of(name)
-    return sorted(each for each in os.listdir(folder) if each != name and each.removeprefix(".").startswith(stem))
+    return sorted(each for each in os.listdir(folder) if each != name and _begins_with(each, stem))
+
+
+def _begins_with(name: str, stem: str) -> bool:
+    return name.removeprefix(".").startswith(stem)
 
 
 def check_weights_exist(folder: str, name: str) -> None:
@@ -60,9 +64,11 @@ def check_stands_alone(folder: str, name: str, before: Mapping[str, int], earlie
     `before` is what `file_times` has returned before the merge. A file that has changed since may be anybody's, so it
     counts only if the result has its name.
     """
-    own = {name, *parts_of(folder, name)}
-    changed = [each for each, time in file_times(folder).items() if before.get(each) != time and each not in own]
-    needed = _first_named_in(os.path.join(folder, name), [*changed, *earlier_parts])
+    path, stem = os.path.join(folder, name), stem_of(name)
+    if not os.path.isfile(path):
+        return
+    changed = [each for each, time in file_times(folder).items() if before.get(each) != time]
+    needed = _first_named_in(path, [*(each for each in changed if not _begins_with(each, stem)), *earlier_parts])
     if needed in earlier_parts:
         raise InvalidRequest(
             f"the result refers to {needed!r}, which `keep` would delete with the previous result, so nothing was "
@@ -77,7 +83,7 @@ def check_stands_alone(folder: str, name: str, before: Mapping[str, int], earlie
 
 
 def _first_named_in(path: str, names: Sequence[str]) -> str:
-    if not (names and os.path.isfile(path) and os.path.getsize(path)):
+    if not (names and os.path.getsize(path)):
         return ""
     with open(path, "rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
         return next((each for each in names if content.find(_as_reference(os.fsencode(each))) >= 0), "")
