@@ -12,7 +12,7 @@ import pytest
 import raftkv
 import raftkv.torch
 
-from .test_checkpoints import both_places, fail, names, old, steps, write
+from .checkpoint_files import both_places, fail, names, old, steps, write
 
 
 def job(job_id="a", submission="7/100.5", *, queue="jobs", token=10):

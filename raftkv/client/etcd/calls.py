@@ -127,7 +127,7 @@ def _list_keys(command: Command, request: Any) -> Program:
         request.key = response.kvs[-1].key + b"\0"
         response = yield read(request)
         kvs += range_kvs(command, response)
-    return [OK, revision, kvs, response.more, count]
+    return [OK, revision, kvs, response.more, count]  # RangeAnswer
 
 
 def _ping(command: Command) -> Program:

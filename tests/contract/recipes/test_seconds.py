@@ -14,6 +14,7 @@ SECONDS = {"timeout", "ttl", "reconnect_timeout", "patience", "run_limit", "afte
 SECONDS |= {"max_wait", "max_run", "grace", "notice", "delay", "retry_delay"}
 SKIPPED = {"proclaim", "leave", "lead"}  # they raise NotHeld; `lead` is a block, which begins with `campaign`
 ARGUMENTS = {
+    "round_": 1,
     "handler": lambda claim: None,
     "payload": "p",
     "demand": {"gpu": 1},
@@ -64,9 +65,9 @@ def calls():
 
 
 def needed(method, given, text):
-    """A key, and the arguments without a default; `text` for those that ARGUMENTS lacks."""
+    """A key, a round, and the arguments without a default; `text` for those that ARGUMENTS lacks."""
     for name, parameter in inspect.signature(method).parameters.items():
-        is_needed = name == "key" or parameter.default is parameter.empty
+        is_needed = name in ("key", "round_") or parameter.default is parameter.empty
         if name != given and is_needed and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
             yield name, ARGUMENTS.get(name, text)
 

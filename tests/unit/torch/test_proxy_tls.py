@@ -12,8 +12,8 @@ import pytest
 from raftkv.errors import ConfigError
 from raftkv.torch import proxy, proxy_tls
 from tests.unit.torch.proxy_encoding import text
+from tests.unit.torch.proxy_exchange import REQUESTS, RESPONSES, DictStore
 from tests.unit.torch.proxy_writes import request
-from tests.unit.torch.test_proxy import REQUESTS, RESPONSES, DictStore
 
 KEY = "k" * 32
 PING = bytes((proxy.PING,)) + b"ping"
