@@ -4,7 +4,10 @@ import errno
 import os
 import shutil
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import suppress
 from functools import partial
+from itertools import count
+from pathlib import Path
 from unittest.mock import patch
 
 import pytest
@@ -257,6 +260,30 @@ def test_a_successor_waits_while_a_cut_off_group_writes_in_place(
             finish()
         saving.result(60)
     assert has_waited and names(tmp_path / "checkpoint-5") == ["complete", "state"]
+
+
+@pytest.mark.parametrize("call", range(1, 4))
+def test_a_cut_off_group_that_cleans_up_slowly_does_not_remove_the_save_of_its_successor(
+    tmp_path, opened_by, monkeypatch, call
+):
+    """The successor saves while the other group is paused before one of the renames of its removal."""
+
+    def rename(path, target):
+        if next(calls) == call:
+            monkeypatch.setattr(Path, "rename", plain_rename)
+            with suppress(RuntimeError):  # It gives up its wait at once.
+                successor.save(5, write, in_place=True)
+        return plain_rename(path, target)
+
+    cut_off, successor = opened_by(run(1)), opened_by(run(2))
+    calls, plain_rename = count(1), Path.rename
+    monkeypatch.setattr("raftkv.torch.checkpoint_folder.OTHER_SAVE_S", 0)
+    monkeypatch.setattr(Path, "rename", rename)
+    with pytest.raises(OSError, match="broken"):
+        cut_off.save(5, fail, in_place=True)
+    assert Path.rename is plain_rename, "the successor has had its turn"
+    successor.save(5, write, in_place=True)
+    assert names(tmp_path) == ["checkpoint-5"] and names(tmp_path / "checkpoint-5") == ["complete", "state"]
 
 
 @pytest.mark.parametrize("has_locks", [False, True])
