@@ -106,39 +106,65 @@ def send(endpoint, data, seconds):
 def flood(node, seconds):
     """A connection of each protocol at a time, as running threads.
 
-    Each flood comes once, then in random order until the time is up.
+    Each flood comes once, then in random order until the time is up. The floods of reads take turns: each fills its
+    connection's allowance of unread answers, and whether they met would depend on the machine's speed.
     """
     draw = random.Random(SEED)
     # Made before the first ping: this process cannot receive its answer meanwhile.
-    floods = {name: [make(draw) for make in makes.values()] for name, makes in FLOODS.items()}
+    floods = {name: [(kind, make(draw)) for kind, make in makes.items()] for name, makes in FLOODS.items()}
+    turn_of_reads = threading.Lock()
     ends_s = time.monotonic() + seconds
 
     def run(name, draw):
-        endpoint = node.peer_endpoint if name == "peer" else node.client_endpoint
-        for data in draw.sample(floods[name], len(floods[name])):
-            send(endpoint, data, 0.3)
+        def send_one(kind, data):
+            with turn_of_reads if kind == "reads" else contextlib.nullcontext():
+                send(node.peer_endpoint if name == "peer" else node.client_endpoint, data, 0.3)
+
+        for each in draw.sample(floods[name], len(floods[name])):
+            send_one(*each)
         while time.monotonic() < ends_s:
-            send(endpoint, draw.choice(floods[name]), 0.3)
+            send_one(*draw.choice(floods[name]))
 
     return [threading.Thread(target=run, args=(name, random.Random(f"{SEED} {name}"))) for name in floods]
 
 
-def test_floods_by_each_protocol(make_cluster, is_timed):
+@pytest.fixture
+def node(make_cluster):
+    """A member after ordinary use. What it keeps and imports for that is no cost of a flood."""
     (node,) = make_cluster(size=1).start().nodes
     with node.connect() as connection:
         connection.put(b"large", bytes(MIB - 100))
-        term = connection.status()["term"]
-        for _ in range(20):  # what it keeps after ordinary use is no cost of the flood
+        for _ in range(20):
             connection.get(b"large")
-    node.http_get("/status")
+    for path in ("/status", "/metrics", "/api/v1/session"):
+        node.http_get(path)
+    send(node.client_endpoint, http("/v3/maintenance/status", {}), 10)
+    return node
+
+
+def growth_during(node, threads):
     before_bytes, grown_bytes = node.daemon.resident_bytes(), 0
+    for thread in threads:
+        thread.start()
+    while any(thread.is_alive() for thread in threads):
+        grown_bytes = max(grown_bytes, node.daemon.resident_bytes() - before_bytes)
+        time.sleep(0.01)
+    return grown_bytes
+
+
+def test_unread_answers_by_all_protocols_at_once(node):
+    reads = [makes["reads"](None) for makes in (NATIVE, HTTP, GRPC)]
+    threads = [threading.Thread(target=send, args=(node.client_endpoint, data, 10)) for data in reads]
+    grown_bytes = growth_during(node, threads)
+    assert grown_bytes < GROWTH_BYTES_MAX, f"it grew by {grown_bytes // MIB} MiB"
+
+
+def test_floods_by_each_protocol(node, is_timed):
+    with node.connect() as connection:
+        term = connection.status()["term"]
     threads = flood(node, 60 if is_timed else 2)
     with LoopProbe(node) as probe:
-        for thread in threads:
-            thread.start()
-        while any(thread.is_alive() for thread in threads):
-            grown_bytes = max(grown_bytes, node.daemon.resident_bytes() - before_bytes)
-            time.sleep(0.01)
+        grown_bytes = growth_during(node, threads)
     waits_s = sorted(probe.waits_s)
     assert grown_bytes < GROWTH_BYTES_MAX, f"it grew by {grown_bytes // MIB} MiB"
     if is_timed:
