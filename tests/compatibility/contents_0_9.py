@@ -52,6 +52,8 @@ def finish_merges(root: raftkv.Client) -> None:
     assert [publish(root, POINTER, shard) for shard in "abdad"] == [[], [], [stored], [], []]
     assert outcome(lambda: publish(root, POINTER, "c")) == "invalid_request"
     root.delete(POINTER)
+    assert outcome(lambda: publish(root, POINTER, "e")) == "invalid_request"
+    root.delete(f"raftkv.results/{POINTER}")
     assert publish(root, POINTER, "e") == [None]
     assert outcome(lambda: publish(root, POINTER, "a")) == "invalid_request"
 
