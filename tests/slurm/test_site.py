@@ -61,7 +61,8 @@ def test_no_script_repeats_its_work_for_ever(slurm, shell, jobs, tmp_path):
     once = "#SBATCH --no-requeue -p low -w n1"
     # The lines of the script, the signal that it gets, and then its attempts, its starts and its note.
     table = {
-        "cancels-itself": ("", "scancel $SLURM_JOB_ID", "", 1, 3, "3 times in a row"),
+        "cancels-itself": ("", "scancel $SLURM_JOB_ID", "", 2, 4, "4 times in a row"),
+        "has-one-attempt": ("", "scancel $SLURM_JOB_ID", "", 1, 1, "starts only once"),
         "warned": ("", "sleep 999", "TERM", 1, 1, "out of time"),
         "traps-warning": ("", "trap 'kill $!' USR1; sleep 999 & wait", "USR1", 1, 1, "out of time"),
         "preempted": (once, "sleep 999", "", 3, 1, "--no-requeue"),
