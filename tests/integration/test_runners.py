@@ -20,9 +20,11 @@ pytestmark = pytest.mark.integration
 SHORT = ("work", "instant-slurm")
 LOCALES = ("LC_CTYPE=C", "LC_CTYPE=C.UTF-8")
 REAL = ("work-with-users", "slurm-22.05", "slurm-24.11")
+# The imitation of Slurm starts an interpreter for each poll. That takes a whole core, which other tests do not leave.
+INSTANT_SLURM = pytest.param("instant-slurm", marks=pytest.mark.crowd)
 
 
-@pytest.fixture(params=[*SHORT, *(pytest.param(name, marks=pytest.mark.long) for name in REAL)])
+@pytest.fixture(params=["work", INSTANT_SLURM, *(pytest.param(name, marks=pytest.mark.long) for name in REAL)])
 def site(request, make_cluster, tmp_path):
     """The user's shell, and the runner."""
     kind, cluster = request.param, make_cluster(size=1 if request.param in SHORT else 3)
